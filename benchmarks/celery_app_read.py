@@ -76,9 +76,6 @@ def _differences(task: Any, job: Definition) -> Iterator[str]:
         yield "soft time limit"
     if task.rate_limit:
         yield "rate limit"
-    most = getattr(task, "retry_kwargs", {}).get("max_retries", task.max_retries)
-    if getattr(task, "autoretry_for", ()) and most is not None and job.retry.attempts != most + 1:
-        yield f"{most} retries, {job.retry.attempts} attempts"
     if conf.worker_pool in ("prefork", "processes", "solo") and job.isolation is None and not job.is_async:
         yield "performed in a thread"
 

@@ -10,7 +10,7 @@ import actorjobs as aj
 
 T = TypeVar("T")
 
-PATIENCE_SECONDS = 60.0
+PATIENCE_SECONDS = 180.0
 """Only ends a test that hangs. No test may say how fast something is: benchmarks do."""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from threading import Lock
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar, cast
 
 from dramatiq import Actor
 from dramatiq.asyncio import EventLoopThread, get_event_loop_thread, set_event_loop_thread
@@ -27,7 +27,7 @@ def call_actor(actor: Actor[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
     its delay. Other middleware of the broker does nothing here.
     """
     ctx = current_context()
-    message: Any = actor.message_with_options(args=args, kwargs=kwargs, retries=ctx.failures)
+    message = cast("Any", actor).message_with_options(args=args, kwargs=kwargs, retries=ctx.failures)
     message = message.copy(message_id=ctx.run_id)
     current: Any = CurrentMessage()
     _start_loop()

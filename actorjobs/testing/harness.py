@@ -16,7 +16,8 @@ class JobHarness:
     def __init__(self, *jobs: Any, store: str, **options: Any) -> None:
         """`options` are those of `Runtime`. Without `broker` there is none, whatever the environment says."""
         self.clock = VirtualClock()
-        self.runtime = Runtime(**{"store": store, "jobs": jobs, "clock": self.clock, "broker": EMBEDDED, **options})
+        options.setdefault("broker", EMBEDDED)
+        self.runtime = Runtime(store=store, jobs=jobs, clock=self.clock, **options)
 
     async def __aenter__(self) -> Self:
         await self.runtime.open()

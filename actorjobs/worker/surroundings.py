@@ -7,8 +7,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack
 from typing import TypeVar
 
-from actorjobs.jobs.hooks import Observer
-
 T = TypeVar("T")
 
 around_calls: list[Callable[[], AbstractAsyncContextManager[object]]] = []
@@ -17,9 +15,6 @@ actors, and each call of an async observer."""
 
 around_threads: list[Callable[[], AbstractContextManager[object]]] = []
 """Context managers to enter around each plain handler, in its thread."""
-
-observers: list[Observer] = []
-"""They are told what the observers of each runtime are told."""
 
 first_imports: list[str] = []
 """Modules that a child process imports before those with handlers."""

@@ -18,7 +18,7 @@ import time
 import weakref
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from datetime import UTC, datetime
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -60,7 +60,8 @@ async def services() -> AsyncGenerator[Services]:
 
 @asynccontextmanager
 async def slow_services() -> AsyncGenerator[None]:
-    await asyncio.sleep(4)
+    while not os.access(os.environ["TEST_GO"], os.F_OK):
+        await asyncio.sleep(0.01)
     yield
 
 
@@ -123,10 +124,9 @@ async def pid() -> int:
     return os.getpid()
 
 
-@aj.job("iso:time-left", retry=ONCE)
-async def time_left(ctx: aj.JobContext) -> float:
-    assert ctx.deadline is not None
-    return (ctx.deadline - datetime.now(UTC)).total_seconds()
+@aj.job("iso:deadline", isolation="process", retry=ONCE)
+async def deadline(ctx: aj.JobContext) -> datetime | None:
+    return ctx.deadline
 
 
 @aj.job("iso:here", retry=ONCE)

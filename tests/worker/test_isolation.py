@@ -271,25 +271,40 @@ async def test_shutdown_kills_and_hands_back(make_runtime: MakeRuntime, tmp_path
         assert attempt.outcome is aj.Outcome.INTERRUPTED
 
 
-@pytest.mark.long
-async def test_the_time_out_begins_with_the_handler(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(jobs.time_left, context=jobs.slow_services):
-        assert 0 < await (await jobs.time_left.options(timeout=3).dispatch()).result(timeout=60) <= 3
+@pytest.fixture
+def go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """`slow_services` start only while this file is there."""
+    monkeypatch.setenv("TEST_GO", str(tmp_path / "go"))
+    (tmp_path / "go").touch()
+    return tmp_path / "go"
 
 
-async def test_a_cancellation_during_the_start_keeps_the_child(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(jobs.pid) as runtime:
+async def test_the_time_out_begins_with_the_handler(make_runtime: MakeRuntime, go: Path) -> None:
+    async with make_runtime(jobs.deadline, context=jobs.slow_services):
+        os.unlink(go)
+        handle = await jobs.deadline.options(timeout=600).dispatch()
+        await until(children)
+        before = datetime.now(UTC)
+        jobs.mark(go)
+        assert await handle.result(timeout=60) >= before + timedelta(seconds=600)
+
+
+async def test_a_cancellation_during_the_start_keeps_the_child(make_runtime: MakeRuntime, go: Path) -> None:
+    async with make_runtime(jobs.pid, context=jobs.slow_services) as runtime:
+        os.unlink(go)
         handle = await jobs.pid.dispatch()
         await until(children)
         await handle.cancel()
         assert (await ends_as(handle))[1] == [aj.Outcome.CANCELED]
         [child] = children()  # not ready yet
         handle = await jobs.pid.dispatch()
+        while (run := await handle.run()).claimed_at is None:
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(0.2)
+        jobs.mark(go)
         assert await handle.result(timeout=60) == child
         [attempt] = await runtime.runs.attempts(handle.id)
-        run = await handle.run()
         assert attempt.started_at is not None
-        assert run.claimed_at is not None
         assert attempt.started_at - run.claimed_at > timedelta(seconds=0.05)  # it has not started before its child
 
 

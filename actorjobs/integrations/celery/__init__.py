@@ -2,7 +2,6 @@
 
 from celery import Celery
 
-from actorjobs.integrations.celery import results  # noqa: F401  # observes
 from actorjobs.integrations.celery.application import find_application
 from actorjobs.integrations.celery.bridge import CeleryBridge, return_refused
 from actorjobs.integrations.celery.errbacks import call_errback
@@ -11,11 +10,13 @@ from actorjobs.integrations.celery.forwarding import forward
 from actorjobs.integrations.celery.migration import Migration, migrate
 from actorjobs.integrations.celery.names import job_name
 from actorjobs.integrations.celery.performing import call_task
+from actorjobs.integrations.celery.results import CeleryObserver
 from actorjobs.integrations.celery.trial import TrialBridge, trial_runtime
 
 __all__ = [
     "Celery",
     "CeleryBridge",
+    "CeleryObserver",
     "Migration",
     "ModelFields",
     "OtherArguments",

@@ -6,7 +6,8 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from typing import Self
+from functools import partial
+from typing import Any, Self
 
 from celery import Celery
 from kombu import Connection
@@ -16,7 +17,7 @@ from actorjobs.integrations.celery import intake
 from actorjobs.integrations.celery.delayed import declare_delayed_delivery
 from actorjobs.integrations.celery.intake import Intake, Message
 from actorjobs.integrations.celery.plan import MessageRuns, plan_message
-from actorjobs.model import Envelope
+from actorjobs.model import Accepted, Envelope
 from actorjobs.runtime import Runtime
 from actorjobs.telemetry.propagation import within_trace_of
 
@@ -46,10 +47,10 @@ class CeleryBridge:
         wrong address."""
         if isinstance(queues, str) or not queues:
             raise InvalidOption("queues= takes the names of Celery's queues, as in queues=['celery']")
-        self._runtime = runtime
         self._names = queues
         self._app = app
-        self._queues = Intake(connection_to(url, app), queues=queues, take=self._take, prefetch=prefetch)
+        take = partial(accept_message, runtime)
+        self._queues = Intake(connection_to(url, app), queues=queues, take=take, prefetch=prefetch)
 
     async def __aenter__(self) -> Self:
         if self._app is not None:
@@ -61,27 +62,36 @@ class CeleryBridge:
     async def __aexit__(self, *_: object) -> None:
         await self._queues.close()
 
-    async def _take(self, message: Message) -> None:
-        texts = {name.lower(): value for name, value in message.headers.items() if isinstance(value, str)}
-        with within_trace_of(texts):
-            await self._dispatch(*plan_message(self._runtime.find, message))
 
-    async def _dispatch(self, plan: MessageRuns, key: str) -> None:
-        """Create all runs in one transaction. A run with errbacks has a batch of its own, whose failure they wait
-        for."""
-        envelopes: list[Envelope] = []
-        async with AsyncExitStack() as batches:
-            for number, planned in enumerate(plan.runs):
-                run = planned.run
-                if planned.errbacks:
-                    # If an earlier delivery has made this batch, this goes on with it.
-                    own = self._runtime.batch("celery", key=f"celery:{key}:{number}", catch=planned.errbacks)
-                    run = run.model_copy(update={"batch": (await batches.enter_async_context(own)).id})
-                envelopes.append(run)
-            if len(envelopes) == 1:
-                await self._runtime.accept(envelopes[0])  # shares its commit with others
-            else:
-                await self._runtime.accept_many(envelopes)
+async def accept_message(runtime: Runtime, message: Message) -> str:
+    """Make the runs of a message, unless it has come before. Returns the id of the run of its task."""
+    texts = {name.lower(): value for name, value in message.headers.items() if isinstance(value, str)}
+    delivery = message.delivery_info
+    with within_trace_of(texts):
+        accepted = await _accept(runtime, *plan_message(runtime.find, message))
+        if accepted.existing and not delivery.get("redelivered"):
+            # Either the store's first answer was lost, or the application has sent an equal message.
+            facts: Any = (await runtime.runs.get(accepted.run_id)).meta.get("celery", {})
+            if facts.get("delivery") != delivery["id"]:
+                accepted = await _accept(runtime, *plan_message(runtime.find, message, suffix=delivery["id"]))
+    return accepted.run_id
+
+
+async def _accept(runtime: Runtime, plan: MessageRuns, key: str) -> Accepted:
+    """Create all runs in one transaction, and return the answer for the first. A run with errbacks has a batch of its
+    own, whose failure they wait for."""
+    envelopes: list[Envelope] = []
+    async with AsyncExitStack() as batches:
+        for number, planned in enumerate(plan.runs):
+            run = planned.run
+            if planned.errbacks:
+                # If an earlier delivery has made this batch, this goes on with it.
+                own = runtime.batch("celery", key=f"celery:{key}:{number}", catch=planned.errbacks)
+                run = run.model_copy(update={"batch": (await batches.enter_async_context(own)).id})
+            envelopes.append(run)
+        if len(envelopes) == 1:
+            return await runtime.accept(envelopes[0])  # shares its commit with others
+        return (await runtime.accept_many(envelopes))[0]
 
 
 async def return_refused(queues: Sequence[str], *, url: str | None = None, app: Celery | None = None) -> dict[str, int]:

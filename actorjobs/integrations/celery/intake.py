@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeAlias
+from uuid import uuid4
 
 from amqp.exceptions import AccessRefused, NotAllowed, NotFound
 from kombu import Consumer, Producer, Queue
@@ -34,7 +35,8 @@ BUSY_SECONDS: Final = 0.01
 HEARTBEAT_SECONDS: Final = 20
 
 Message: TypeAlias = Any
-"""A message of kombu, whose types say less than is true."""
+"""A message of kombu, whose types say less than is true. Its `delivery_info` also has an `id`, which is new at each
+delivery, and the kind of the `broker`."""
 Take = Callable[[Message], Awaitable[object]]
 """Deals with a message. After an error that is not one of `LATER`, the message is refused."""
 
@@ -45,7 +47,7 @@ _FOR_PEOPLE: Final = (AccessRefused, NotAllowed)
 
 
 class LeftToOthers(Exception):
-    """Raised by `take`: the message returns to its queue, for another consumer."""
+    """Raised by the `take` of a guest: the message returns to its queue, for another consumer."""
 
 
 class Intake:
@@ -121,7 +123,7 @@ class Intake:
             except Exception as error:
                 refusal = error
                 break
-        if isinstance(refusal, LeftToOthers) and message.delivery_info.get("redelivered"):
+        if refusal is not None and self._is_guest and message.delivery_info.get("redelivered"):
             await asyncio.sleep(BACK_SECONDS)
         self._store.over()
         self._dealt_with.put((message, name, refusal))
@@ -176,6 +178,8 @@ class Intake:
             queue = Queue(name, channel=channel, no_declare=True)
 
             def received(message: Message) -> None:
+                own = {"id": uuid4().hex, "broker": connection.transport.driver_type}
+                message.delivery_info = {**message.delivery_info, **own}
                 self._loop.call_soon_threadsafe(self._receive, name, message)
 
             consumer = Consumer(
@@ -192,7 +196,7 @@ class Intake:
     def _end(self, connection: Any, message: Message, name: str, refusal: Exception | None) -> None:
         if message.channel.connection is None or message.channel.connection.client is not connection:
             return  # it comes again
-        if isinstance(refusal, LeftToOthers):
+        if refusal is not None and self._is_guest:
             message.requeue()
             return
         if refusal is not None:

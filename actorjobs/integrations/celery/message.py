@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
+from hashlib import sha256
 from typing import Any, Final, cast
 
 from kombu.serialization import loads
@@ -24,6 +25,7 @@ _PROTOCOL: Final = {
 }
 """What is in the headers besides those of the application. RabbitMQ adds `x-death` and its like to delayed messages."""
 
+_TELL_APART: Final = ("task", "retries", "replaced_task_nesting", "eta")
 
 _CANVAS: Final = {"celery.group", "celery.chord", "celery.chain"}
 """The tasks of signatures that stand for several."""
@@ -34,6 +36,7 @@ class Call:
     """A call of a Celery task. `links` and `chain` follow its success, `errbacks` its failure: each is a signature, as
     Celery writes it. The next step is the last one in `chain`."""
 
+    broker: str
     task: str
     id: str
     args: Sequence[Any]
@@ -43,6 +46,8 @@ class Call:
     links: Sequence[Any] = ()
     errbacks: Sequence[Any] = ()
     chain: Sequence[Any] = ()
+    chord: Any = None
+    """What follows when all tasks of its group are done."""
     is_immutable: bool = False
     """Whether it does not take the result of the call before."""
 
@@ -54,8 +59,15 @@ class Call:
 
     @property
     def needs_celery(self) -> bool:
-        """Whether only Celery can do what follows: `call_task` lets it."""
-        return "left_to_celery" in self.facts
+        """Whether only Celery can publish what follows: a chord, a group, or a task with a delay."""
+        following = [*self.links, *self.chain[-1:]]
+        return bool(self.chord) or any(one["task"] in _CANVAS or _has_delay(one) for one in following)
+
+    @property
+    def left_to_celery(self) -> Mapping[str, Any]:
+        """What the run keeps for `call_task`, which publishes all that follows."""
+        following = {"callbacks": self.links, "errbacks": self.errbacks, "chain": self.chain, "chord": self.chord}
+        return {"left_to_celery": dumps({name: value for name, value in following.items() if value})}
 
     @property
     def request(self) -> Any:
@@ -63,35 +75,36 @@ class Call:
         return _plain({**self.facts, "task": self.task, "args": self.args, "kwargs": self.kwargs})
 
 
-def read_message(message: Message, *, is_alone: bool = False) -> tuple[Call, str]:
-    """The call in a message, and a key that no other one has. If it `is_alone`, all that follows it is left to Celery.
-    Raises an error for what is not JSON or no protocol 2."""
+def read_message(message: Message) -> tuple[Call, str]:
+    """The call in a message, and a key for its content. Raises an error for what is not JSON or no protocol 2."""
     headers = message.headers
     if "task" not in headers:
         raise PayloadInvalid("this is no message of Celery's protocol 2: its headers name no task")
     if message.errors:
         message._reraise_error()
     args, kwargs, embed = loads(message.body, message.content_type, message.content_encoding, accept=ACCEPTED)
-    following = {"left_to_celery": dumps(embed)} if is_alone else _following(embed)
+    broker = message.delivery_info["broker"]
     call = Call(
+        broker=broker,
         task=headers["task"],
         id=headers["id"],
         args=args,
         kwargs=kwargs,
-        options=_options(headers, _priority(message)) | {"meta": {"celery": _facts(message) | following}},
-        links=() if is_alone else embed.get("callbacks") or (),
-        errbacks=() if is_alone else embed.get("errbacks") or (),
-        chain=() if is_alone else embed.get("chain") or (),
+        options=_options(headers, run_priority(message.properties.get("priority"), broker))
+        | {"meta": {"celery": _facts(message)}},
+        links=embed.get("callbacks") or (),
+        errbacks=embed.get("errbacks") or (),
+        chain=embed.get("chain") or (),
+        chord=embed.get("chord"),
     )
-    # A Celery worker publishes a retry under the same id.
-    return call, f"{headers['id']}:{headers.get('retries') or 0}"
+    # The id alone is not enough: retries and `self.replace()` use it again, and so may the application.
+    return call, sha256(repr([call.id, *map(headers.get, _TELL_APART), args, kwargs, embed]).encode()).hexdigest()
 
 
-def _priority(message: Message) -> int | None:
-    """On Redis and its like, 0 comes first."""
-    priority: int | None = message.properties.get("priority")
-    is_turned = message.channel is not None and message.channel.connection.client.transport.driver_type == "redis"
-    return 9 - min(priority, 9) if priority and is_turned else priority
+def run_priority(priority: int | None, broker: str) -> int:
+    """The priority of a run for one of Celery's on this kind of broker. On Redis 0 comes first, here it comes last."""
+    number = min(max(int(priority or 0), 0), 9)
+    return 9 - number if broker.startswith(("redis", "sentinel", "valkey")) else number
 
 
 def read_signature(signature: Any, before: Call, *, first: Any = None, chain: Sequence[Any] = ()) -> Call:
@@ -103,45 +116,35 @@ def read_signature(signature: Any, before: Call, *, first: Any = None, chain: Se
     names = {"id": "task_id", "reply_to": "reply_to", "group": "group_id", "group_index": "group_index"}
     facts = {name: asked.get(option) for name, option in names.items()}
     facts |= {"root_id": before.facts.get("root_id") or before.id, "parent_id": before.id}
-    facts |= _following({"chain": chain, "chord": asked.get("chord")})
     limits = {"timelimit": [asked.get("time_limit"), asked.get("soft_time_limit")]}
     facts |= limits | {"ignore_result": asked.get("ignore_result"), "headers": asked.get("headers")}
+    priority = run_priority(asked.get("priority"), before.broker)
     return Call(
+        broker=before.broker,
         task=signature["task"],
         id=asked.get("task_id") or before.id,
         args=args if first is None or is_immutable else [first, *args],
         kwargs=signature.get("kwargs") or {},
-        options=_options({**asked, **limits}, asked.get("priority")) | {"meta": {"celery": facts}},
+        options=_options({**asked, **limits}, priority) | {"meta": {"celery": facts}},
         links=_several(asked.get("link")),
         errbacks=_several(asked.get("link_error")),
         chain=chain,
+        chord=asked.get("chord"),
         is_immutable=is_immutable,
     )
 
 
-def _following(embed: Mapping[str, Any]) -> dict[str, Any]:
-    """What `call_task` has to know of what follows: the names and ids of the runs in the chain; and what only Celery
-    can publish, as Celery's JSON: a chord, or a chain that goes on with a group or a delay."""
-    chain: Sequence[Any] = embed.get("chain") or ()
-    left = {"chord": embed["chord"]} if embed.get("chord") else {}
-    if chain and (chain[-1]["task"] in _CANVAS or any(_option(chain[-1], name) for name in ("countdown", "eta"))):
-        left["chain"], chain = chain, ()
-    runs = [{"task": one["task"], "options": {"task_id": _option(one, "task_id")}} for one in chain]
-    return ({"chain": runs} if runs else {}) | ({"left_to_celery": dumps(left)} if left else {})
-
-
-def _option(signature: Any, name: str) -> Any:
-    return (signature.get("options") or {}).get(name)
+def _has_delay(signature: Any) -> bool:
+    asked: Mapping[str, Any] = signature.get("options") or {}
+    return bool(asked.get("countdown") or asked.get("eta"))
 
 
 def _several(value: Any) -> Sequence[Any]:
     return cast("Sequence[Any]", value) if isinstance(value, list | tuple) else [value] if value else []
 
 
-def _options(asked: Mapping[str, Any], priority: int | None) -> dict[str, Any]:
-    options: dict[str, Any] = {"timeout": (asked.get("timelimit") or (None, None))[0]}
-    if priority:  # Celery sends 0 if nobody has set one
-        options["priority"] = min(priority, 9)
+def _options(asked: Mapping[str, Any], priority: int) -> dict[str, Any]:
+    options: dict[str, Any] = {"timeout": (asked.get("timelimit") or (None, None))[0], "priority": priority}
     if asked.get("eta"):
         options["run_at"] = moment_of(asked["eta"])
     if expires := asked.get("expires"):
@@ -176,7 +179,7 @@ def _facts(message: Message) -> Any:
     """What a person may want to know of the message later, and the task itself: see `call_task`."""
     headers = message.headers
     names = ("id", "retries", "root_id", "parent_id", "group", "group_index", "origin", "timelimit", "ignore_result")
-    facts = {name: headers.get(name) for name in names}
+    facts = {name: headers.get(name) for name in names} | {"delivery": message.delivery_info["id"]}
     own = {name: value for name, value in headers.items() if name not in _PROTOCOL and "-death" not in name}
     return _plain({**facts, "reply_to": message.properties.get("reply_to"), "headers": own})
 

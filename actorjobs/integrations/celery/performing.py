@@ -5,86 +5,58 @@ from __future__ import annotations
 import ctypes
 import socket
 import threading
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import cache
 from inspect import Parameter, signature
 from typing import Any, Final, NoReturn, cast
 
-from celery import Signature, signals, states
+from celery import signals, states
 from celery.app.trace import build_tracer, setup_worker_optimizations
 from celery.exceptions import Ignore, SoftTimeLimitExceeded
-from kombu.serialization import dumps
-from kombu.utils.json import object_hook
+from kombu.utils.json import dumps, object_hook
 
-from actorjobs.errors import Cancel, Fail, RetryLater, Snooze
+from actorjobs.errors import Cancel, Fail, Snooze
 from actorjobs.integrations.celery.message import left_of, moment_of, read_json, soft_limit
 from actorjobs.jobs import Definition, JobContext
 from actorjobs.jobs.current import current_context
 
-_ARGUMENTS: Final = "celery_arguments"
-"""The key of the checkpoint with the arguments that `self.retry()` has asked for."""
-
-
-class _Following(Signature[Any]):
-    """Stands for a task that follows in the chain. It is a run of its own, so Celery must not publish it."""
-
-    was_called = False
-
-    def clone(self, *_: Any, **__: Any) -> _Following:
-        return self
-
-    def apply_async(self, *_: Any, **__: Any) -> Any:
-        self.was_called = True
-
-
-class _Replaced(Ignore):
-    """The task has given its work to another one, with this result."""
-
-    def __init__(self, result: Any) -> None:
-        super().__init__()
-        self.result = result
+_PLACES: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
+_RETRY: Final = "celery_retry"
+"""The key of the checkpoint with the arguments and the number of the retry that `self.retry()` has asked for."""
 
 
 def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     """In a `def` handler: perform this Celery task with these arguments, and return its result.
 
-    The task gets a request with its id, its number of retries and what follows. These do what they do in a Celery
-    worker: `self.retry()`, `Ignore`, `Reject`, `self.request.chain = None`, `self.replace()`, the hooks of its class,
-    signals, chords and the result backend. `SoftTimeLimitExceeded` is raised between two lines of Python, so not while
-    the task waits for something. If the task retries itself, the job needs
-    `retry=aj.Retry(attempts=..., never=Exception)`.
+    The task gets a request as there, and what it does with it has the same effect: `self.retry()`, `Ignore`, `Reject`,
+    `self.replace()`, the hooks of its class, signals, the result backend. What follows the task, such as a chain, a
+    chord or errbacks, is published by Celery. `SoftTimeLimitExceeded` is raised between two lines of Python, so not
+    while the task waits for something. Celery decides about retries: the job has `retry=aj.Retry(attempts=1)`.
     """
     ctx = current_context()
     facts: Mapping[str, Any] = ctx.meta.get("celery") or {}
-    if (asked := ctx.state.get(_ARGUMENTS)) is not None:
-        args, kwargs = read_json(asked)
-    else:
-        args, kwargs = _as_called(task, args, kwargs, facts.get("passed"))
-    following = [_Following(**one) for one in facts.get("chain") or ()]
+    args, kwargs = _as_called(task, args, kwargs, facts.get("passed"))
+    retries = facts.get("retries") or 0
+    if (asked := ctx.state.get(_RETRY)) is not None:
+        args, kwargs, retries = read_json(asked)
     task_id = facts.get("id") or ctx.run_id
-    request = _request(task, ctx, facts, task_id) | {"chain": [*following] or None}
-    request |= left_of(facts)
+    request = {**_request(task, ctx, facts, task_id), "retries": retries, **left_of(facts)}
     with _time_limit(soft_limit(facts) or task.soft_time_limit or task.app.conf.task_soft_time_limit):
-        info = _tracer(task)(task_id, args, kwargs, request)
-    told = info.info
-    if told is None:
-        if following and not following[-1].was_called:
-            raise Cancel("the task has ended its chain")
-        return info.retval
-    match told.state:
+        result, info, *_ = _tracer(task)(task_id, args, kwargs, request)
+    if info is None:
+        return result
+    match info.state:
         case states.RETRY:
-            raise _later(ctx, told.retval, args, kwargs)
-        case states.IGNORED if isinstance(told.retval, _Replaced):
-            return told.retval.result
+            raise _later(ctx, info.retval)
         case states.IGNORED:
-            raise Cancel(f"the task is to be ignored: {told.retval}")
+            raise Cancel(f"the task is to be ignored: {info.retval}")
         case states.REJECTED:
-            rejected: Any = told.retval
+            rejected: Any = info.retval
             raise Snooze() if rejected.requeue else Fail(f"the task was rejected: {rejected.reason}")
         case _:
-            raise told.retval
+            raise info.retval
 
 
 def calls_task(definition: Definition) -> bool:
@@ -102,17 +74,10 @@ def _as_called(
         return args, kwargs
     count, names = passed
     parameters = signature(task.run).parameters
-    positional: list[Any] = []
-    named: dict[str, Any] = {}
-    for name, value in signature(task.run).bind(*args, **kwargs).arguments.items():
-        kind = parameters[name].kind
-        if kind is Parameter.VAR_POSITIONAL:
-            positional += value
-        elif kind is Parameter.VAR_KEYWORD:
-            named |= value
-        elif kind is not Parameter.KEYWORD_ONLY and len(positional) < count:
-            positional.append(value)
-        elif name in names or value != parameters[name].default:
+    places = [name for name, one in parameters.items() if one.kind in _PLACES]
+    positional, named = [*args[:count]], dict(kwargs)
+    for name, value in zip(places[count:], args[count:], strict=False):
+        if name in names or value != parameters[name].default:
             named[name] = value
     return tuple(map(_revived, positional)), {name: _revived(value) for name, value in named.items()}
 
@@ -121,7 +86,7 @@ def _revived(value: Any) -> Any:
     """The value with what Celery's JSON says in it: see `plan`."""
     if isinstance(value, dict):
         return object_hook({key: _revived(one) for key, one in cast("dict[str, Any]", value).items()})
-    return [_revived(one) for one in value] if isinstance(value, list) else value
+    return [_revived(one) for one in cast("Iterable[Any]", value)] if isinstance(value, list) else value
 
 
 @contextmanager
@@ -159,13 +124,14 @@ def _prepare(app: Any) -> None:
 @cache
 def _tracer(task: Any) -> Any:
     _prepare(task.app)
-    task.replace = _replace
+    task.on_replace = _on_replace
     return build_tracer(task.name, task, app=task.app)
 
 
-def _replace(other: Any) -> NoReturn:
-    """`self.replace()`: perform the other task here, so that what follows gets its result."""
-    raise _Replaced(other.apply(throw=True).get())
+def _on_replace(other: Any) -> NoReturn:
+    """`self.replace()`: the other task has the id of this one, and what follows it."""
+    other.delay()
+    raise Ignore("another task has taken its place")
 
 
 def _request(task: Any, ctx: JobContext[Any], facts: Mapping[str, Any], task_id: str) -> dict[str, Any]:
@@ -173,7 +139,6 @@ def _request(task: Any, ctx: JobContext[Any], facts: Mapping[str, Any], task_id:
         **(facts.get("headers") or {}),  # Celery makes attributes of them, and `headers`
         "id": task_id,
         "task": task.name,
-        "retries": (facts.get("retries") or 0) + ctx.failures,
         "root_id": facts.get("root_id") or task_id,
         "parent_id": facts.get("parent_id"),
         "group": facts.get("group"),
@@ -194,12 +159,11 @@ def _request(task: Any, ctx: JobContext[Any], facts: Mapping[str, Any], task_id:
     }
 
 
-def _later(ctx: JobContext[Any], retry: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RetryLater:
-    """What makes the run start again when the task has asked for it, with the arguments that it has asked for."""
+def _later(ctx: JobContext[Any], retry: Any) -> Snooze:
+    """What makes the run start again, with the arguments and the number that Celery has given to the retry."""
     when: Any = retry.when or 0.0
     if isinstance(when, datetime):
         when = max((moment_of(when) - datetime.now(UTC)).total_seconds(), 0.0)
-    wanted = [[*retry.sig.args], {**retry.sig.kwargs}]
-    if wanted != [[*args], {**kwargs}]:
-        ctx.checkpoint_sync(**{_ARGUMENTS: dumps(wanted, "json")[2]})
-    return RetryLater(when, str(retry))
+    wanted = [[*retry.sig.args], {**retry.sig.kwargs}, retry.sig.options["retries"]]
+    ctx.checkpoint_sync(**{_RETRY: dumps(wanted)})
+    return Snooze(when)

@@ -38,11 +38,12 @@ class Planned:
     errbacks: Sequence[Envelope]
 
 
-def plan_message(find: FindJob, message: Message, *, is_alone: bool = False) -> tuple[MessageRuns, str]:
-    """The runs for a message, and a key that no other message has. If it `is_alone`, what follows the task is left to
-    Celery. `PayloadInvalid`, which names the task, if there can be no runs."""
+def plan_message(find: FindJob, message: Message, *, suffix: str = "") -> tuple[MessageRuns, str]:
+    """The runs for a message, and its key. The `suffix` tells two equal messages apart.
+    `PayloadInvalid`, which names the task, if there can be no runs."""
     try:
-        call, key = read_message(message, is_alone=is_alone)
+        call, key = read_message(message)
+        key += suffix
         plan = MessageRuns(find, key)
         plan.add(call)
     except Exception as error:  # also what Celery raises for a message that it cannot read
@@ -66,12 +67,21 @@ class MessageRuns:
         `UnknownJob`, `PayloadInvalid` or `InvalidOption` for what cannot become a run."""
         if len(self.runs) == MOST_RUNS:
             raise PayloadInvalid(f"the message makes more than {MOST_RUNS} runs")
-        run = self._envelope(call, before)
+        definition = self._definition(call)
+        run = self._envelope(definition, call, before)
+        if calls_task(definition):
+            self.runs.append(Planned(run=run, errbacks=()))  # and Celery publishes what follows
+            return
+        if call.needs_celery:
+            raise PayloadInvalid(
+                f"what follows {call.task} is a chord, a group or has a delay, which needs Celery: let the job "
+                f"{definition.name} use call_task()"
+            )
         errbacks = [self._errback(one, call) for one in call.errbacks]
         self.runs.append(Planned(run=run, errbacks=[one for one in errbacks if one is not None]))
         for link in call.links:
             self.add(read_signature(link, call), run)
-        if "chain" in call.facts:
+        if call.chain:
             self.add(read_signature(call.chain[-1], call, chain=call.chain[:-1]), run)
 
     def _errback(self, signature: Any, call: Call) -> Envelope | None:
@@ -81,7 +91,8 @@ class MessageRuns:
             definition = self._find(job_name(signature["task"]))
             names = definition.payload.fields if definition is not None else None
             first = call.request if names and names[0] == "request" else call.id
-            errback = self._envelope(read_signature(signature, call, first=first))
+            errback_call = read_signature(signature, call, first=first)
+            errback = self._envelope(self._definition(errback_call), errback_call)
             return errback.model_copy(update={"idempotency_key": None})  # its batch calls it once
         except Exception as error:
             logger.warning(
@@ -93,7 +104,7 @@ class MessageRuns:
             )
             return None
 
-    def _envelope(self, call: Call, before: Envelope | None = None) -> Envelope:
+    def _definition(self, call: Call) -> Definition:
         name = job_name(call.task)
         definition = self._find(name)
         if definition is None and call.task.startswith("celery."):
@@ -103,18 +114,18 @@ class MessageRuns:
             )
         if definition is None:
             raise UnknownJob(f"no job is registered for the Celery task {call.task!r}: give one the alias {name!r}")
-        if call.needs_celery and not calls_task(definition):
-            raise PayloadInvalid(
-                f"what follows {call.task} is a chord, a group or has a delay, which needs Celery: let the job "
-                f"{definition.name} use call_task()"
-            )
+        return definition
+
+    def _envelope(self, definition: Definition, call: Call, before: Envelope | None = None) -> Envelope:
         self._count += 1
-        options = {**call.options, "idempotency_key": f"{self._key}:{self._count}", "on_failed_key": "return"}
-        if not calls_task(definition):  # nobody raises SoftTimeLimitExceeded there
-            options["timeout"] = soft_limit(call.facts) or options["timeout"]
         takes_result = before is not None and not call.is_immutable
-        facts = {**call.facts, "passed": [len(call.args) + takes_result, [*call.kwargs]]}
-        options["meta"] = {"celery": facts}
+        options = {**call.options, "idempotency_key": f"{self._key}:{self._count}", "on_failed_key": "return"}
+        if calls_task(definition):
+            passed = {"passed": [len(call.args) + takes_result, [*call.kwargs]]}
+            options["meta"] = {"celery": {**call.facts, **passed, **call.left_to_celery}}
+        else:
+            options["timeout"] = soft_limit(call.facts) or options["timeout"]
+            options["priority"] = options["priority"] or None  # its own
         if before is None:
             return _with_arguments(definition, call.args, call.kwargs, options)
         if call.is_immutable:

@@ -1,46 +1,53 @@
-"""Tells Celery's result backend of runs that ended without their task: its process died, it took too long, or somebody
-has canceled the run. Otherwise who waits for the result, or a chord, would wait forever."""
+"""`CeleryObserver`: tells Celery of the ends that a task cannot report itself."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable
 from typing import Any, Final
 
 from billiard.exceptions import TimeLimitExceeded, WorkerLostError
-from celery import current_app, states
+from celery import Celery
 from celery.app.task import Context
-from celery.backends.base import DisabledBackend
 
+from actorjobs.errors import Cancel, ProcessDied
 from actorjobs.integrations.celery.message import left_of
 from actorjobs.jobs.current import find_dispatcher
-from actorjobs.model import Observation, Run, RunState
-from actorjobs.worker.surroundings import observers
+from actorjobs.model import Observation, Outcome, RunState
 
-_WITHOUT_RESULT: Final = {RunState.DEAD_LETTERED, RunState.CANCELED, RunState.EXPIRED}
-
-
-async def _observe(observation: Observation) -> None:
-    if observation.state in _WITHOUT_RESULT and observation.run_id and observation.job:
-        run = await find_dispatcher(observation.job).runs.get(observation.run_id)
-        facts: Mapping[str, Any] = run.meta.get("celery") or {}
-        has_canceled_itself = bool(run.errors) and run.errors[-1].name == "Cancel"
-        if facts.get("id") and not has_canceled_itself:
-            await asyncio.to_thread(_tell, run, facts)
+_REVOKED: Final = {RunState.CANCELED, RunState.EXPIRED}
 
 
-def _tell(run: Run, facts: Mapping[str, Any]) -> None:
-    backend: Any = current_app.backend
-    if isinstance(backend, DisabledBackend) or backend.get_state(facts["id"]) in states.READY_STATES:
-        return
-    request = Context({**facts, "task": run.job, "chain": None, **left_of(facts)})
-    if run.state is not RunState.DEAD_LETTERED:
-        backend.mark_as_revoked(facts["id"], run.reason or str(run.state), request=request)
-        return
-    error = run.errors[-1] if run.errors else None
-    is_late = error is not None and error.name == "AttemptTimedOut"
-    why = TimeLimitExceeded(run.timeout) if is_late else WorkerLostError(error.message if error else run.reason)
-    backend.mark_as_failure(facts["id"], why, request=request)
+class CeleryObserver:
+    """An observer for runtimes whose jobs use `call_task`: `observers=[CeleryObserver(celery_app)]`.
 
+    If the process of a task dies or is killed at its time limit, or its run is canceled or expires, this tells the
+    result backend, the chord and the errbacks, as the main process of a Celery worker does. Without it, `get()` waits
+    forever.
+    """
 
-observers.append(_observe)
+    def __init__(self, app: Celery) -> None:
+        self._app: Any = app
+
+    def __call__(self, seen: Observation) -> Awaitable[None] | None:
+        was_killed = seen.event in (Outcome.TIMED_OUT, Outcome.LOST) or seen.error == ProcessDied.__name__
+        has_failed = seen.state is RunState.DEAD_LETTERED and was_killed
+        is_revoked = seen.state in _REVOKED and seen.error != Cancel.__name__ and seen.event != "deleted"
+        return self._report(seen) if has_failed or is_revoked else None
+
+    async def _report(self, seen: Observation) -> None:
+        run = await find_dispatcher(seen.job or "").runs.get(seen.run_id or "")
+        facts: dict[str, Any] = run.meta.get("celery") or {}
+        if not facts.get("id"):
+            return
+        request = Context({**facts, "task": run.job, "delivery_info": {}, **left_of(facts)})
+
+        def report() -> None:
+            backend = self._app.backend  # each thread has its own
+            if seen.state in _REVOKED:
+                backend.mark_as_revoked(facts["id"], run.reason or str(run.state), request=request)
+            else:
+                kind = TimeLimitExceeded if seen.event == Outcome.TIMED_OUT else WorkerLostError
+                backend.mark_as_failure(facts["id"], kind(f"see run {run.id}"), request=request)
+
+        await asyncio.to_thread(report)

@@ -12,19 +12,22 @@ from typing import Final, Self
 
 from celery import Celery
 
-from actorjobs.errors import InvalidOption
+from actorjobs.errors import InvalidOption, PayloadInvalid
+from actorjobs.integrations.celery.bridge import accept_message
 from actorjobs.integrations.celery.delayed import has_quorum_queues
 from actorjobs.integrations.celery.intake import Intake, LeftToOthers, Message
 from actorjobs.integrations.celery.migration import migrate
 from actorjobs.integrations.celery.migration.tasks import queue_of
 from actorjobs.integrations.celery.names import job_name
-from actorjobs.integrations.celery.plan import plan_message
+from actorjobs.integrations.celery.results import CeleryObserver
 from actorjobs.jobs.collect import definitions_in
 from actorjobs.model import RunState
 from actorjobs.runtime import Runtime
 
 logger = logging.getLogger("actorjobs.broker")
 
+LOOKED_AT: Final = 100
+"""Messages at a time. Those of other tasks return to the head of the queue, where they are in the way."""
 STOP_SECONDS: Final = 30.0
 """How long runs may go on at the end. Then they are canceled, and Celery's workers get their messages."""
 
@@ -45,8 +48,9 @@ class TrialBridge:
             )
         self._runtime = runtime
         self._task = task
-        connection, prefetch = app.connection_for_read(), _concurrency(app)
-        self._queue = Intake(connection, queues=[queue], take=self._take, prefetch=prefetch, is_guest=True)
+        self._free = _concurrency(app)
+        connection = app.connection_for_read()
+        self._queue = Intake(connection, queues=[queue], take=self._take, prefetch=LOOKED_AT, is_guest=True)
         self._closes = asyncio.Event()
 
     async def __aenter__(self) -> Self:
@@ -59,15 +63,22 @@ class TrialBridge:
 
     async def _take(self, message: Message) -> None:
         # Celery's workers keep any number of delayed messages in memory. Here they would be in the way of others.
-        if self._closes.is_set() or message.headers.get("task") != self._task or message.headers.get("eta"):
+        if (
+            not self._free
+            or self._closes.is_set()
+            or message.headers.get("task") != self._task
+            or message.headers.get("eta")
+        ):
             raise LeftToOthers
+        self._free -= 1
         try:
-            plan, _ = plan_message(self._runtime.find, message, is_alone=True)
-        except Exception as error:
+            if not await self._performs(await accept_message(self._runtime, message)):
+                raise LeftToOthers
+        except PayloadInvalid as error:
             logger.warning("left to Celery's workers: %s", error)
             raise LeftToOthers from error
-        if not await self._performs((await self._runtime.accept(plan.runs[0].run)).run_id):
-            raise LeftToOthers
+        finally:
+            self._free += 1
 
     async def _performs(self, run_id: str) -> bool:
         """Wait until the run is over. False if it was canceled because this closes."""
@@ -97,7 +108,13 @@ def trial_runtime(app: Celery, place: str, task: str, folder: Path) -> tuple[Run
     if job is None:
         why = [note for note in written.notes if task in note]
         raise InvalidOption("; ".join([f"there can be no job for {task}", *why]))
-    runtime = Runtime(store=f"sqlite:///{folder}/trial.db", jobs=[job], queues={job.queue: _concurrency(app)})
+    tell = CeleryObserver(app)
+    runtime = Runtime(
+        store=f"sqlite:///{folder}/trial.db",
+        jobs=[job],
+        queues={job.queue: _concurrency(app)},
+        observers=[lambda seen: None if seen.state is RunState.CANCELED else tell(seen)],  # Celery gets those back
+    )
     return runtime, queue_of(app.tasks[task])
 
 

@@ -16,6 +16,8 @@ from uuid import uuid4
 import pytest
 from kombu import Connection, Queue
 
+from tests.patience import PATIENCE_SECONDS
+
 PROJECT = Path(__file__).parent / "project"
 DELAYS = [f"celery_delayed_{level}" for level in range(28)]
 
@@ -53,7 +55,7 @@ class Shop:
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", lines, env=self.environment, stdout=subprocess.PIPE
         )
-        output, _ = await asyncio.wait_for(process.communicate(), 60)
+        output, _ = await asyncio.wait_for(process.communicate(), PATIENCE_SECONDS)
         assert process.returncode == 0
         sent: dict[str, str] = json.loads(output)
         return sent

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any
 
 import pytest
+from kombu import Connection, Queue
 
 import actorjobs as aj
 from actorjobs.integrations.celery import Celery, CeleryBridge, ModelFields, call_errback, return_refused
@@ -180,18 +182,30 @@ async def test_a_celery_function_makes_its_model_of_text(shop: Shop, sqlite_url:
     assert run.result == {"number": 7, "total": "1.50"}
 
 
-async def test_a_message_that_comes_again_makes_no_second_run(shop: Shop, sqlite_url: str) -> None:
+@pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
+@pytest.mark.parametrize("is_redelivered", [True, False])
+async def test_a_task_id_that_is_used_again_is_told_from_a_message_that_comes_again(
+    shop: Shop, sqlite_url: str, is_redelivered: bool
+) -> None:
     await shop.produce(f"""
         for _ in range(3):
             add.apply_async((1,), task_id="{UUID_TEXT}", link=report.s(), link_error=send_all.s())
             fetch.apply_async(("x",), task_id="another", link_error=report.s())
+        add.apply_async((2,), task_id="{UUID_TEXT}")
     """)
+    while (await shop.count(shop.queue) or 0) < 7:
+        await asyncio.sleep(0.02)
+    if is_redelivered:
+        with Connection(shop.url) as connection:
+            queue: Any = Queue(shop.queue, channel=connection.default_channel, no_declare=True)
+            for message in [queue.get() for _ in range(7)]:
+                message.requeue()
+    times = 1 if is_redelivered else 3
     async with bridged(shop, sqlite_url) as runtime:
-        await ended(runtime, 4)
-    assert await shop.count(shop.queue) == 0
+        await ended(runtime, 4 * times + 1)
     async with aj.Runtime(jobs=JOBS, store=sqlite_url).client() as runtime:
-        jobs = sorted(run.job for run in (await runtime.runs.list()).runs)
-    assert jobs == ["shop.tasks.add", "shop.tasks.fetch", *["shop.tasks.report"] * 2]
+        jobs = Counter(run.job for run in (await runtime.runs.list()).runs)
+    assert jobs == {"shop.tasks.add": times + 1, "shop.tasks.fetch": times, "shop.tasks.report": 2 * times}
 
 
 async def test_a_lost_connection_loses_and_doubles_nothing(shop: Shop, sqlite_url: str) -> None:

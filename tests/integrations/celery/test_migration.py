@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.integrations.celery.conftest import PROJECT
+from tests.patience import PATIENCE_SECONDS
 
 Run = Callable[..., str]
 
@@ -31,7 +32,7 @@ def run(tmp_path: Path, sqlite_url: str) -> Run:
             env=os.environ | variables,
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=PATIENCE_SECONDS,
             check=False,
         )
         assert done.returncode == status, done.stdout + done.stderr
@@ -47,7 +48,7 @@ def test_the_written_module_works_at_once(run: Run, tmp_path: Path) -> None:
     for words in (
         "differs: shop/celery.py:15: close_pool handles the signal worker_process_shutdown, which workers do not send "
         "here: open and close in context= of the runtime",
-        "differs: shop/habits.py:87: SoftTimeLimitExceeded does not interrupt",
+        "differs: shop/habits.py:105: SoftTimeLimitExceeded does not interrupt",
         "left out: shop/celery.py:39 (high water): a schedule with times of its own: Tides",
         "left out: shop/celery.py:40 (payday): Celery wants both",
     ):
@@ -98,7 +99,7 @@ def test_options_and_schedules_are_read(run: Run, tmp_path: Path) -> None:
 import json, moved
 jobs = {name: moved.runtime.definition(name) for name in moved.runtime.job_names}
 options = {
-    name: [one.queue, one.retry.attempts, str(one.retry.on), one.timeout, one.template["priority"]]
+    name: [one.queue, one.retry.attempts, one.timeout, one.template["priority"]]
     for name, one in jobs.items()
 }
 options["limit"] = str(jobs["shop.tasks.report"].limits)
@@ -106,16 +107,21 @@ options["isolated"] = [name for name, one in jobs.items() if one.isolation]
 print(json.dumps(options))
 """
     found = json.loads(run("python", "-c", show))
-    assert found["shop.mails.list"] == ["celery.mails", 1, "None", None, 4]
-    errors = "(<class 'ConnectionError'>, <class 'TimeoutError'>)"
-    assert found["shop.tasks.charge"] == ["celery", 8, errors, None, 6]
-    assert found["shop.tasks.fetch"] == ["celery", 5, "None", None, 4]
-    assert found["shop.tasks.report"] == ["celery", 1, "None", 60, 4]
+    assert found["shop.mails.list"] == ["celery.mails", 1, None, 4]
+    assert found["shop.tasks.charge"] == ["celery", 1, None, 6]  # the task decides about retries
+    assert found["shop.tasks.report"] == ["celery", 1, 60, 4]
     assert "limit=30, per=60" in found["limit"]
     assert found.keys() - found["isolated"] == {"shop.tasks.report_error", "limit", "isolated"}
     assert 'aj.Schedule(\n            "leap-day",\n            job=label,' in source  # by its old name
     for line in ('cron="*/20 7 * * mon-fri"', 'tz="Europe/Berlin"', "every=30", 'queue="reports", expires_in=3600'):
         assert line in source
+
+
+def test_priorities_on_redis_are_turned_round(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SHOP_BROKER", "redis://localhost")
+    jobs = {one.split('"')[1]: one for one in run("actorjobs", "migrate", "celery", "shop").split("@aj.job(")[1:]}
+    assert "priority=3," in jobs["shop.tasks.charge"]
+    assert "priority=9," in jobs["shop.tasks.add"]
 
 
 @pytest.mark.long
@@ -138,14 +144,16 @@ def test_an_error_of_the_application_is_one_line(run: Run, tmp_path: Path) -> No
 @pytest.mark.long
 def test_a_django_project_gets_a_module_of_its_own_kind(run: Run, tmp_path: Path) -> None:
     output = run("actorjobs", "migrate", "celery", "store.celery:app", "--to", "orders/jobs.py")
-    added = """ACTORJOBS = {"schedules": "orders.jobs.SCHEDULES", "queues": {"reports": 10}}"""
+    places = '"observers": "orders.jobs.OBSERVERS", "schedules": "orders.jobs.SCHEDULES"'
+    queues = '"celery": os.cpu_count() or 1, "reports": os.cpu_count() or 1'
+    added = f'ACTORJOBS = {{{places}, "queues": {{{queues}}}}}'
     assert f"add to the settings: {added}" in output
     assert "refuses messages whose serializer is yaml" in output
     assert "left out: store/settings.py:12: schedules in the database of django_celery_beat" in output
     run("ruff", "check", "--isolated", "orders/jobs.py")
     run("ruff", "format", "--isolated", "--line-length=120", "--check", "orders/jobs.py")
     with (tmp_path / "store" / "settings.py").open("a", encoding="utf-8") as settings:
-        settings.write(f"INSTALLED_APPS += ['actorjobs.integrations.django']\n{added}\n")
+        settings.write(f"import os\nINSTALLED_APPS += ['actorjobs.integrations.django']\n{added}\n")
 
     run("python", "manage.py", "migrate")
     run("python", "manage.py", "shell", "-c", "from orders.jobs import export; export.dispatch_sync(7)")

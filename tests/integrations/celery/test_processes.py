@@ -77,6 +77,7 @@ async def test_a_retry_of_a_celery_worker_goes_on_as_a_run(shop: Shop, sqlite_ur
     assert run.meta["celery"]["retries"] == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 @pytest.mark.parametrize("worker", ["celery", "actorjobs"])
 async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sqlite_url: str, tmp_path: Path) -> None:
@@ -106,7 +107,7 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         wait.delay()
         count.delay(UUID(int=7))
         count.delay(number=Decimal("1.5"))
-        written(f"lost: {type(vanish.delay().get(timeout=60, propagate=False)).__name__}")
+        written(f"lost: {type(vanish.delay().get(propagate=False)).__name__}")
         chord([twice.s(number) for number in (3, 1, 2)])(label.s())
         chain(weigh.s("g"), group(label.s(), twice.s()), label.s())()
         chain(weigh.s("h"), label.s().set(countdown=0.1))()

@@ -14,6 +14,7 @@ from tests.patience import PATIENCE_SECONDS, until
 COUNT = 100
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGKILL])
 async def test_nothing_is_lost_when_it_ends(shop: Shop, broker: str, tmp_path: Path, stop: signal.Signals) -> None:

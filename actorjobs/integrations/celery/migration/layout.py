@@ -11,6 +11,7 @@ from actorjobs.frozen import frozen
 from actorjobs.integrations.celery.migration.schedules import WrittenSchedule
 from actorjobs.integrations.celery.migration.tasks import WrittenJob
 from actorjobs.integrations.celery.migration.text import INDENT, quoted, wrapped
+from actorjobs.integrations.celery.migration.types import HERE
 
 HEAD: Final = '''\
 """Jobs for the Celery tasks of {app}. Written by `actorjobs migrate celery`.
@@ -23,6 +24,7 @@ Each job calls the function of its task. Move the code here, one task after the 
 {imports}
 celery_app = {name}
 '''
+_OBSERVERS: Final = f"[{HERE}.CeleryObserver(celery_app)]"
 
 
 @frozen
@@ -44,6 +46,7 @@ def with_runtime(parts: Parts) -> str:
     options = _list("jobs", [job.name for job in parts.jobs])
     options += _list("schedules", [one.source for one in parts.schedules])
     options += wrapped("queues={", _items(parts.queues), "},")
+    options += f"observers={_OBSERVERS},\n"
     runtime = f"\n\nruntime = aj.Runtime(\n{indent(options, INDENT)})\n"
     return f"{_head(parts, has_runtime=True)}celery_app.loader.import_default_modules()\n{_jobs(parts)}{runtime}"
 
@@ -53,7 +56,7 @@ def for_django(parts: Parts, tasks: Iterable[str]) -> str:
     them together, Celery would set Django up again and check the whole project."""
     load = "".join(f"celery_app.loader.import_task_module({quoted(one)})\n" for one in sorted(tasks))
     schedules = "".join(f"{indent(one.source, INDENT)},\n" for one in parts.schedules)
-    tail = f"\n\nSCHEDULES = [\n{schedules}]\n" if schedules else ""
+    tail = f"\n\nOBSERVERS = {_OBSERVERS}\n" + (f"SCHEDULES = [\n{schedules}]\n" if schedules else "")
     return f"{_head(parts, has_runtime=False)}{load}{_jobs(parts)}{tail}"
 
 
@@ -63,8 +66,9 @@ def notes_for_django(module: str, queues: Mapping[str, str], *, has_schedules: b
         'Django: add "actorjobs.integrations.django" to INSTALLED_APPS. Workers find jobs in the module `jobs` of each '
         f"installed application, so {module} has to be one of these"
     )
-    schedules = f'"schedules": "{module}.SCHEDULES", ' if has_schedules else ""
-    yield f'Django: add to the settings: ACTORJOBS = {{{schedules}"queues": {{{", ".join(_items(queues))}}}}}'
+    names = ("observers", "schedules") if has_schedules else ("observers",)
+    places = "".join(f'"{name}": "{module}.{name.upper()}", ' for name in names)
+    yield f'Django: add to the settings: ACTORJOBS = {{{places}"queues": {{{", ".join(_items(queues))}}}}}'
     yield (
         "Django: start manage.py migrate, then manage.py actorjobs worker, and the bridge with "
         "manage.py actorjobs bridge celery -Q ... --app ..."
@@ -78,7 +82,7 @@ def _items(queues: Mapping[str, str]) -> list[str]:
 def _head(parts: Parts, *, has_runtime: bool) -> str:
     body = "".join([one.source for one in parts.jobs] + [one.source for one in parts.schedules])
     module, _, attribute = parts.app.partition(":")
-    used = {module, *(one for one in parts.modules if f"{one}." in body)}
+    used = {module, HERE, *(one for one in parts.modules if f"{one}." in body)}
     used |= {"os"} if has_runtime and any("os." in one for one in parts.queues.values()) else set()
     standard = {one for one in used if one.partition(".")[0] in sys.stdlib_module_names}
     ours = {one for one in used if one.startswith("actorjobs.")}

@@ -72,6 +72,9 @@ def migrate(app: Celery, name: str, module: str = "myapp.jobs", *, is_django: bo
             schedules.append(one)
     is_django = "DJANGO_SETTINGS_MODULE" in os.environ if is_django is None else is_django
     queues = _queues(app, jobs.values(), schedules)
+    if app.conf.worker_concurrency and len(queues) > 1:
+        text = f"worker_concurrency={app.conf.worker_concurrency} is now that of each queue, not of all together"
+        notes.add(settings.place("worker_concurrency"), Kind.DIFFERS, text)
     if app.conf.worker_pool in PROCESSES:
         notes.add(None, Kind.CHOICE, _ABOUT_PROCESSES)
     if is_django:

@@ -12,8 +12,9 @@ from celery.schedules import crontab, maybe_schedule, schedule
 from actorjobs.cron import Cron
 from actorjobs.errors import InvalidOption
 from actorjobs.frozen import frozen
+from actorjobs.integrations.celery.message import run_priority
 from actorjobs.integrations.celery.migration.notes import Kind, Note
-from actorjobs.integrations.celery.migration.tasks import queue_name
+from actorjobs.integrations.celery.migration.tasks import broker_of, queue_name
 from actorjobs.integrations.celery.migration.text import INDENT, literal
 from actorjobs.integrations.celery.names import job_name
 
@@ -36,7 +37,7 @@ def write_schedule(name: str, entry: Mapping[str, Any], task: Any, job: str, not
     if payload is None:
         note(Kind.LEFT_OUT, "its arguments are no plain values")
         return None
-    options = _options(entry.get("options") or {}, note)
+    options = _options(entry.get("options") or {}, broker_of(task.app), note)
     text = ", ".join(f"{option}={literal(value)}" for option, value in options.items())
     lines = [f'"{job_name(name).rstrip("-")}"', f"job={job}{f'.options({text})' if options else ''}", *timing]
     lines += [f"payload={payload}"] if given else []
@@ -44,14 +45,14 @@ def write_schedule(name: str, entry: Mapping[str, Any], task: Any, job: str, not
     return WrittenSchedule(source=source, queue=options.get("queue"))
 
 
-def _options(given: Mapping[str, Any], note: Note) -> dict[str, Any]:
+def _options(given: Mapping[str, Any], broker: str, note: Note) -> dict[str, Any]:
     options: dict[str, Any] = {}
     for name, value in given.items():
         match name:
             case "queue":
                 options["queue"] = queue_name(value)
-            case "priority" if value:
-                options["priority"] = min(value, 9)
+            case "priority":
+                options["priority"] = run_priority(value, broker)
             case "headers":
                 options["meta"] = {"celery": {"headers": value}}
             case "time_limit" if value:

@@ -12,11 +12,11 @@ from celery import Task
 from celery.exceptions import SoftTimeLimitExceeded
 
 from actorjobs.frozen import frozen
+from actorjobs.integrations.celery.message import run_priority
 from actorjobs.integrations.celery.migration.notes import Kind, Note
 from actorjobs.integrations.celery.migration.text import INDENT, literal, quoted, wrapped
 from actorjobs.integrations.celery.migration.types import ANY, HERE, TypeWriter
 from actorjobs.integrations.celery.names import job_name
-from actorjobs.retry import MOST_ATTEMPTS
 
 _PLACES: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 _NAMED: Final = {Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD}
@@ -50,12 +50,11 @@ class WrittenJob:
 def write_job(task: Any, aliases: Sequence[str], name: str, types: TypeWriter, note: Note) -> WrittenJob:
     """The job for a task, which other names lead to as well."""
     parameters = _parameters(task, types)
-    options = _options(task, types, note)
+    options = _options(task, note)
     if aliases:
         options = {"aliases": literal([job_name(one) for one in aliases]) or "", **options}
     if _ERRBACK.fullmatch(" ".join(one.name for one in parameters)):
         return _write_errback(task, name, options, types, parameters[3:])
-    types.modules.add(HERE)
     declared = [_declaration(one, types) for one in parameters]
     named = [index for index, one in enumerate(parameters) if one.kind in _NAMED]
     if named and parameters[named[0]].kind is Parameter.KEYWORD_ONLY:
@@ -74,7 +73,6 @@ def _write_errback(
     task: Any, name: str, options: Mapping[str, str], types: TypeWriter, others: Sequence[Parameter]
 ) -> WrittenJob:
     """The job for a function that takes the request, the error and its traceback before these `others`."""
-    types.modules.add(HERE)
     kept = {option: value for option, value in options.items() if option != "isolation"}  # it awaits the function
     declared = ["ctx: aj.JobContext", f"request: dict[str, {ANY}]", *(_declaration(one, types) for one in others)]
     passed = [f"celery_app.tasks[{_name(task)}]", "ctx", "request", *(one.name for one in others)]
@@ -130,23 +128,20 @@ def _signature(task: Any) -> inspect.Signature:
 def _declaration(parameter: Parameter, types: TypeWriter) -> str:
     if parameter.kind in _OTHERS:
         return f"{parameter.name}: {_OTHERS[parameter.kind]}"
-    default: Any = parameter.default
-    annotation: Any = parameter.annotation
-    if annotation is Parameter.empty and default is not Parameter.empty and default is not None:
-        annotation = default.__class__
+    default, annotation = parameter.default, parameter.annotation
     text = None if annotation is Parameter.empty else types.text(annotation, default)
     if default is Parameter.empty:
         return f"{parameter.name}: {text or ANY}"
     return f"{parameter.name}: {text or ANY} = {literal(default) or types.value(default)}"
 
 
-def _options(task: Any, types: TypeWriter, note: Note) -> Mapping[str, str]:
+def _options(task: Any, note: Note) -> Mapping[str, str]:
     """The options of the job, as source code."""
     if task.serializer not in ("json", task.app.conf.task_serializer):
         note(Kind.TO_DO, f"the bridge refuses messages whose serializer is {task.serializer}: set serializer='json'")
-    options = {"queue": quoted(_queue(task)), "retry": _retry(task, types, note)}
-    if priority := _route(task).get("priority", task.priority):
-        options["priority"] = str(min(int(priority), 9))
+    options = {"queue": quoted(_queue(task)), "retry": "aj.Retry(attempts=1)"}
+    if priority := run_priority(_route(task).get("priority", task.priority), broker_of(task.app)):
+        options["priority"] = str(priority)
     hard, soft = (getattr(task, one) or task.app.conf[f"task_{one}"] for one in ("time_limit", "soft_time_limit"))
     if hard:
         options["timeout"] = str(hard)
@@ -165,6 +160,11 @@ def _options(task: Any, types: TypeWriter, note: Note) -> Mapping[str, str]:
             options["limits"] = f"aj.Rate(1, per={seconds / float(number):g})"
         note(Kind.DIFFERS, "the rate limit counts in all workers together, not in each")
     return options
+
+
+def broker_of(app: Any) -> str:
+    """The kind of the application's broker, or its address, which begins with the kind."""
+    return str(app.conf.broker_transport or app.conf.broker_write_url)
 
 
 def _route(task: Any) -> Mapping[str, Any]:
@@ -187,42 +187,3 @@ def _queue(task: Any) -> str:
 def queue_name(queue: str) -> str:
     """The queue of the runs for a queue of Celery's."""
     return job_name(queue).replace(":", "-")
-
-
-def _retry(task: Any, types: TypeWriter, note: Note) -> str:
-    """Celery retries only what asks for it."""
-    causes: tuple[Any, ...] = tuple(getattr(task, "autoretry_for", ()))
-    if not causes and not _retries_itself(task):
-        return "aj.Retry(attempts=1)"
-    given = getattr(task, "retry_kwargs", {})
-    most = given.get("max_retries", task.max_retries)
-    attempts = MOST_ATTEMPTS if most is None else most + 1
-    if factor := float(getattr(task, "retry_backoff", False)):
-        base = max(1.0, factor)
-        backoff = f"aj.Exponential({base:g}, cap={max(base, getattr(task, 'retry_backoff_max', 600)):g})"
-    else:
-        backoff = f"aj.Fixed({given.get('countdown', task.default_retry_delay)})"
-    words = [f"attempts={attempts}", f"backoff={backoff}"]
-    if not causes:  # the task decides
-        return f"aj.Retry(attempts={attempts}, never=Exception)"
-    if Exception not in causes:
-        words += _errors("on", causes, types, note)
-    if never := tuple(getattr(task, "dont_autoretry_for", ())):
-        words += _errors("never", never, types, note)
-    return f"aj.Retry({', '.join(words)})"
-
-
-def _errors(option: str, classes: tuple[Any, ...], types: TypeWriter, note: Note) -> list[str]:
-    names = [types.name(one) for one in classes]
-    if None in names:
-        text = f"retry: {option}= is missing, because some of its classes cannot be imported by their names"
-        note(Kind.DIFFERS, text)
-        return []
-    text = ", ".join(map(str, names))
-    return [f"{option}={text if len(names) == 1 else f'({text})'}"]
-
-
-def _retries_itself(task: Any) -> bool:
-    """Whether it may: with `bind=True` also in a function that it calls."""
-    code = getattr(function_of(task), "__code__", None)
-    return inspect.ismethod(getattr(task, "_orig_run", task.run)) or (code is not None and "retry" in code.co_names)
