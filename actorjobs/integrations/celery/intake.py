@@ -18,6 +18,7 @@ from kombu import Consumer, Producer, Queue
 
 from actorjobs.background import ProblemLog, start_task
 from actorjobs.errors import BrokerUnavailable, NoRuntime, StoreUnavailable
+from actorjobs.integrations.celery import redis_lists
 
 logger = logging.getLogger("actorjobs.broker")
 
@@ -28,6 +29,7 @@ REASON: Final = "x-actorjobs-refused"
 AGAIN_SECONDS: Final = 1.0
 CLOSE_SECONDS: Final = 10.0
 IDLE_SECONDS: Final = 0.5
+POLL_SECONDS: Final = 0.05
 BACK_SECONDS: Final = 0.2
 """How long a message is kept that has returned before: nobody else was free."""
 BUSY_SECONDS: Final = 0.01
@@ -58,14 +60,23 @@ class Intake:
     """
 
     def __init__(
-        self, connection: Any, *, queues: Sequence[str], take: Take, prefetch: int, is_guest: bool = False
+        self,
+        connection: Any,
+        *,
+        queues: Sequence[str],
+        take: Take,
+        prefetch: int,
+        is_guest: bool = False,
+        priority: int = 0,
     ) -> None:
-        """`is_guest` if `take` leaves to others what it refuses: then there are no queues for that."""
+        """`is_guest` if `take` leaves to others what it refuses: then there are no queues for that. `priority` is
+        the usual one of the messages: on Redis, the others are found by polling."""
         self._connection = connection
         self._queues = queues
         self._take = take
         self._prefetch = prefetch
         self._is_guest = is_guest
+        self._priority = priority
         self._dealt_with = SimpleQueue[tuple[Message, str, Exception | None]]()
         """Messages with their queues, and why they were not taken."""
         self._in_hand = set[asyncio.Task[None]]()
@@ -155,6 +166,7 @@ class Intake:
     def _consume(self, connection: Any) -> None:
         """Until the connection is lost, or this is closed."""
         consumers, checked_at = dict[str, Consumer](), -AGAIN_SECONDS
+        is_redis = connection.transport.driver_type == "redis"
         while not self._is_closing.is_set() or not self._dealt_with.empty():
             if time.monotonic() - checked_at >= AGAIN_SECONDS:
                 checked_at = time.monotonic()
@@ -162,8 +174,16 @@ class Intake:
                     if name not in consumers and (consumer := self._consumer(connection, name)) is not None:
                         consumers[name] = consumer
                 connection.heartbeat_check()
-            with suppress(TimeoutError):
-                connection.drain_events(timeout=BUSY_SECONDS if self._in_hand else IDLE_SECONDS)
+                if is_redis:
+                    connection.default_channel.qos.restore_visible(num=None, interval=1)
+            seconds = BUSY_SECONDS if self._in_hand else IDLE_SECONDS
+            if is_redis:
+                # Who has waited for the longest gets the next message, so a guest must not begin again too often.
+                seconds = seconds if self._is_guest else min(seconds, POLL_SECONDS)
+                redis_lists.receive({name: one.channel for name, one in consumers.items()}, seconds, self._priority)
+            else:
+                with suppress(TimeoutError):
+                    connection.drain_events(timeout=seconds)
             with suppress(Empty):
                 while True:
                     self._end(connection, *self._dealt_with.get_nowait())

@@ -49,8 +49,10 @@ class TrialBridge:
         self._runtime = runtime
         self._task = task
         self._free = _concurrency(app)
-        connection = app.connection_for_read()
-        self._queue = Intake(connection, queues=[queue], take=self._take, prefetch=LOOKED_AT, is_guest=True)
+        connection, priority = app.connection_for_read(), app.tasks[task].priority or 0
+        self._queue = Intake(
+            connection, queues=[queue], take=self._take, prefetch=LOOKED_AT, is_guest=True, priority=priority
+        )
         self._closes = asyncio.Event()
 
     async def __aenter__(self) -> Self:

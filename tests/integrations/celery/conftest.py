@@ -19,7 +19,6 @@ from kombu import Connection, Queue
 from tests.patience import PATIENCE_SECONDS
 
 PROJECT = Path(__file__).parent / "project"
-DELAYS = [f"celery_delayed_{level}" for level in range(28)]
 
 Process = subprocess.Popen[bytes]
 
@@ -47,7 +46,15 @@ class Shop:
             "SHOP_LOG": str(self._log),
             "PYTHONPATH": os.pathsep.join((str(PROJECT), *sys.path[:1], os.environ.get("PYTHONPATH", ""))),
         }
+        self.shared: list[str] = []
+        """Queues and exchanges with fixed names, to be deleted at the end. Only one test may use them."""
         self._started: list[Process] = []
+
+    def set_visibility(self, seconds: float) -> None:
+        """On Redis: when processes that start from now on take back what others have not acknowledged. The prefix keeps
+        them away from the messages of other tests."""
+        options = {"visibility_timeout": seconds, "global_keyprefix": self.queue, "unacked_restore_throttle": 1}
+        self.environment["SHOP_OPTIONS"] = json.dumps(options)
 
     async def produce(self, code: str) -> dict[str, str]:
         """Run `code` in a producer. Returns what it puts into `sent`, as texts."""
@@ -105,10 +112,10 @@ class Shop:
         names = (self.queue, f"{self.queue}.mails")
         with Connection(self.url) as connection:
             channel: Any = connection.default_channel
-            for name in (*names, *(f"{name}.refused" for name in names), *DELAYS):
+            for name in (*names, *(f"{name}.refused" for name in names), *self.shared):
                 channel.queue_delete(name)
             if self.url.startswith("amqp"):
-                for name in (*names, f"{self.queue}.events", "celery_delayed_delivery", *DELAYS):
+                for name in (*names, f"{self.queue}.events", *self.shared):
                     channel.exchange_delete(name)
 
 

@@ -12,8 +12,9 @@ import pytest
 from kombu import Connection, Producer, Queue
 
 from actorjobs.errors import BrokerUnavailable, StoreUnavailable
+from actorjobs.integrations.celery import redis_lists
 from actorjobs.integrations.celery.intake import Intake, Take
-from tests.patience import until
+from tests.patience import PATIENCE_SECONDS, until
 
 BROKERS = pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 
@@ -96,6 +97,50 @@ async def test_at_the_end_messages_in_hand_are_finished_and_the_others_return(qu
     await closing
     assert left_in(queue) == 4 - len(finished)
     assert 1 <= len(finished) <= 2
+
+
+@pytest.mark.parametrize("broker", ["valkey"])
+@pytest.mark.parametrize("waits", [False, True])
+async def test_on_redis_a_message_that_never_reaches_its_consumer_comes_again(
+    queue: Any, valkey_server: str, waits: bool
+) -> None:
+    taken: list[Any] = []
+
+    async def take(message: Any) -> None:
+        taken.append(message.payload)
+
+    def die(_message: Any) -> None:
+        raise SystemError
+
+    own = {name: f"{queue.name}.{name}" for name in ("unacked_key", "unacked_index_key", "unacked_mutex_key")}
+    with Connection(valkey_server, transport_options=own) as connection:
+        channel: Any = connection.default_channel
+        channel.basic_qos(prefetch_count=1)
+        channel.connection._callbacks[queue.name] = die
+        asyncio.get_running_loop().call_later(0.5, publish, queue, "one") if waits else publish(queue, "one")
+        with pytest.raises(SystemError):
+            await asyncio.to_thread(redis_lists.receive, {queue.name: channel}, PATIENCE_SECONDS, 0)
+    other = Connection(valkey_server, transport_options={**own, "visibility_timeout": 0.001})
+    intake = Intake(other, queues=[queue.name], take=take, prefetch=1)
+    await intake.open()
+    await until(lambda: "one" in taken)
+    await intake.close()
+
+
+@pytest.mark.parametrize("broker", ["valkey"])
+async def test_on_redis_what_is_no_message_is_kept_aside(queue: Any) -> None:
+    taken: list[Any] = []
+
+    async def take(message: Any) -> None:
+        taken.append(message.payload)
+
+    queue.channel.client.lpush(queue.name, "hello")
+    publish(queue, "one")
+    intake = consuming(queue, take)
+    await intake.open()
+    await until(lambda: taken == ["one"])
+    await intake.close()
+    assert queue.channel.client.rpop(f"{queue.name}.unreadable") == b"hello"
 
 
 async def test_a_wrong_password_is_a_matter_for_people(rabbitmq_server: str) -> None:

@@ -46,11 +46,11 @@ def test_the_written_module_works_at_once(run: Run, tmp_path: Path) -> None:
     output = run("actorjobs", "migrate", "celery", "shop.celery:app", "--to", "moved.py")
     source = (tmp_path / "moved.py").read_text(encoding="utf-8")
     for words in (
-        "differs: shop/celery.py:15: close_pool handles the signal worker_process_shutdown, which workers do not send "
+        "differs: shop/celery.py:16: close_pool handles the signal worker_process_shutdown, which workers do not send "
         "here: open and close in context= of the runtime",
         "differs: shop/habits.py:105: SoftTimeLimitExceeded does not interrupt",
-        "left out: shop/celery.py:39 (high water): a schedule with times of its own: Tides",
-        "left out: shop/celery.py:40 (payday): Celery wants both",
+        "left out: shop/celery.py:40 (high water): a schedule with times of its own: Tides",
+        "left out: shop/celery.py:41 (payday): Celery wants both",
     ):
         assert words in output
         assert words in source

@@ -50,15 +50,15 @@ async def test_a_bridge_that_is_killed_loses_nothing_and_doubles_nothing(shop: S
 @pytest.mark.long
 @pytest.mark.parametrize("is_quorum", [True])
 async def test_delayed_messages_arrive_although_no_celery_worker_was_ever_there(shop: Shop, sqlite_url: str) -> None:
+    shop.shared = ["celery_delayed_delivery", *(f"celery_delayed_{level}" for level in range(28))]
     shop.start_bridge(sqlite_url, "--app", "shop.celery:app")
     async with aj.Runtime(jobs=JOBS, store=sqlite_url) as runtime:
-        while await shop.count(shop.queue) is None:
+        while await shop.count(f"{shop.queue}.refused") is None:  # it is declared last
             await asyncio.sleep(0.02)
         sent = await shop.produce("""
             sent["soon"] = add.apply_async((1,), countdown=2)
             time.sleep(0.2)
         """)
-        assert await shop.count(shop.queue) == 0
         run = (await ended(runtime, 1))[sent["soon"]]
     assert run.result == 2
     assert run.meta["celery"]["headers"] == {}

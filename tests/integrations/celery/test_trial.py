@@ -18,6 +18,7 @@ COUNT = 100
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGKILL])
 async def test_nothing_is_lost_when_it_ends(shop: Shop, broker: str, tmp_path: Path, stop: signal.Signals) -> None:
+    shop.set_visibility(3600)
     await shop.produce(f"""
         for number in range({COUNT}): chain(add.s(number), greet.s())()
     """)
@@ -28,7 +29,8 @@ async def test_nothing_is_lost_when_it_ends(shop: Shop, broker: str, tmp_path: P
     assert not [line for line in shop.log if line.startswith("greet")]
     trial.send_signal(stop)
     trial.wait(PATIENCE_SECONDS)
-    shop.environment["SHOP_VISIBILITY"] = "5"
+    if stop is signal.SIGKILL:
+        shop.set_visibility(5)
     shop.start_worker()
     expected = {f"add {number} 1" for number in range(COUNT)} | {f"greet {number + 1}" for number in range(COUNT)}
     await until(lambda: not expected - {*shop.log})
@@ -37,7 +39,7 @@ async def test_nothing_is_lost_when_it_ends(shop: Shop, broker: str, tmp_path: P
         assert not twice
         assert "shop.tasks.add: " in output.read_text(encoding="utf-8")
     elif broker == "rabbitmq":  # with a short visibility timeout, others perform things twice, too
-        assert len(twice) <= 4  # what it was performing
+        assert max(Counter(shop.log).values()) <= 2  # what it had not acknowledged yet
 
 
 async def test_what_it_cannot_perform_stays_with_the_workers(shop: Shop, tmp_path: Path) -> None:

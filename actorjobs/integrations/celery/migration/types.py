@@ -27,7 +27,7 @@ class TypeWriter:
     """Writes types, and notes which modules have to be imported for them."""
 
     def __init__(self) -> None:
-        self.modules = {"typing"}
+        self.modules = {"typing", HERE}
 
     @property
     def names(self) -> dict[str, ModuleType]:
@@ -42,7 +42,6 @@ class TypeWriter:
         except InvalidOption:
             return None
         if is_payload(annotation):
-            self.modules.add(HERE)
             text: str | None = f"{HERE}.ModelFields"
         else:
             text = self.name(annotation)

@@ -1,5 +1,6 @@
 """The application. $SHOP_QUEUE is its default queue, $SHOP_BROKER its RabbitMQ."""
 
+import json
 import os
 
 from celery import Celery
@@ -25,7 +26,7 @@ app.conf.update(
     task_acks_late=True,
     result_backend=os.environ.get("SHOP_RESULTS"),
     result_chord_retry_interval=0.1,
-    broker_transport_options={"visibility_timeout": int(os.environ.get("SHOP_VISIBILITY", "3600"))},
+    broker_transport_options=json.loads(os.environ.get("SHOP_OPTIONS", "{}")),
     timezone="Europe/Berlin",
     worker_enable_remote_control=False,
     event_exchange=f"{queue}.events",
