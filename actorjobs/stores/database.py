@@ -32,9 +32,9 @@ Problem = Callable[[], str | None]
 """Says what is wrong, in a line; None when nothing is."""
 Works = Callable[[], None]
 
-Only: TypeAlias = Literal["text", "one statement"]
-"""What a transaction is made of, where a database is faster if it knows: nothing but `text()`, or a single statement
-that writes."""
+Only: TypeAlias = Literal["text", "one statement", "one write"]
+"""What a transaction is made of, where a database is faster if it knows: nothing but `text()`; a single statement;
+or reads that lock nothing and then one statement that writes."""
 
 _SEVERAL_HOSTS = re.compile(r"(?P<before>postgres[^:]*://([^@/]*@)?)(?P<hosts>[^@/?]*,[^@/?]*)(?P<after>.*)", re.DOTALL)
 BACKENDS = ("sqlite", "postgresql", *MYSQL)

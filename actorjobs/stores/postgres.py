@@ -193,6 +193,8 @@ class PostgresDatabase(PooledDatabase):
             connected = partial(nullcontext, self._direct)
         elif only == "text" and self._has_prepared:
             connected = self._direct.begin
+        elif only == "one write" and self._has_prepared:
+            connected = self._reading.connect
         return await self._answered(connected, work)
 
     async def _answered(

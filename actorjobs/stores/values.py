@@ -241,7 +241,7 @@ class Look:
     `due` has those of its queues in which runs wait, and in how many seconds the first of them is due; runs that wait
     in lanes are left out, and their queues are in `limited`. `queues` and `limits` are what operators have set.
     `cancel` has the runs of this worker to cancel, with the reason given. `sweeps` names those that have something to
-    do: "expiry", "waits", "schedules". `is_dead`: others have declared this worker dead.
+    do: "expiry", "waits", "schedules", "reconcile". `is_dead`: others have declared this worker dead.
     """
 
     due: dict[str, float]

@@ -44,13 +44,15 @@ class Workers(Duty):
         )
         return now
 
-    @writes
-    def beat(self, connection: Connection, owner: str, *, loop_lag: float = 0.0) -> datetime | None:
+    async def beat(self, owner: str, *, loop_lag: float = 0.0) -> datetime | None:
         """Renew the lease; the database's time, or None when the worker has been declared dead.
 
         Each beat writes another `beat_at`, even when the database's clock was set back. A change of `beat_at` is how
         others see that the worker lives. While it cannot beat, its open connection shows that: see
         `without_connection`."""
+        return await self.transactions.write(lambda one: self._beat(one, owner, loop_lag), only="one write")
+
+    def _beat(self, connection: Connection, owner: str, loop_lag: float) -> datetime | None:
         self._lock_name(connection, owner)
         now = self._core.now(connection)
         beat_at = case(

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from random import Random
 
 import pytest
 
 import actorjobs as aj
+from actorjobs.brokers.notifier import Notifier
+from actorjobs.clock import SystemClock
 from actorjobs.stores import Store
 from tests.patience import becomes, until
 
@@ -62,3 +65,14 @@ async def test_a_look_finds_runs_with_limits_that_the_worker_does_not_know(every
         handle = await before.dispatch(quick.envelope(7))
     async with shop(every_url) as worker:
         assert await worker.runs.wait(handle.id, 60)
+
+
+@pytest.mark.parametrize(("due_in", "tells"), [(-5, False), (0, False), (1, False), (60, True)])
+async def test_claims_ask_for_the_next_run_while_some_are_due_soon(sqlite_url: str, due_in: float, tells: bool) -> None:
+    """A look knows only the first run of a queue. One that is due just after it must not wait for the next look."""
+    async with shop(sqlite_url).client() as office:
+        notifier = Notifier(store=office.store, clock=SystemClock(), random=Random())
+        look = await office.store.queues.look("", ["quick"])
+    look.due["quick"] = due_in
+    notifier.looked(look)
+    assert notifier.tells("quick") is tells
