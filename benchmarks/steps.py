@@ -4,9 +4,10 @@
 
 Alternating trials, each in a process and a database of its own, 100 runs at once. `plain` has no steps, `beside` is the
 same in a store where many other runs sleep (`--asleep`). `steps` has five empty ones, `checkpoints` five calls of
-`ctx.checkpoint`. `messages` sends one to each run that sleeps. `answer` has the milliseconds from `send` to the end of
-the run, one after the other. DBOS does five empty steps with threads and a pool of 10 connections, which was its best
-setting; Temporal's development server five empty activities. `--install` installs both into `.bench/`. Medians.
+`ctx.checkpoint`, `progress` five of `ctx.progress`. `messages` sends one to each run that sleeps. `answer` has the
+milliseconds from `send` to the end of the run, one after the other. DBOS does five empty steps with threads and a pool
+of 10 connections, which was its best setting; Temporal's development server five empty activities. `--install` installs
+both into `.bench/`. Medians.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from benchmarks.servers import drop_database, server_store
 from benchmarks.systems import POSTGRESQL
 
 STEPS, TOGETHER, ANSWERS = 5, 100, 200
-KINDS = ("plain", "beside", "steps", "checkpoints", "messages", "answer", "dbos", "temporal")
+KINDS = ("plain", "beside", "steps", "checkpoints", "progress", "messages", "answer", "dbos", "temporal")
 PEERS = ("dbos", "temporal")
 FEW = 300
 """Runs that Temporal's development server performs: it takes long."""
@@ -61,6 +62,13 @@ async def checkpoints(ctx: aj.JobContext, number: int) -> int:
         number += 1
         await ctx.checkpoint(number=number)
     return number
+
+
+@aj.job("bench:progress")
+async def progress(ctx: aj.JobContext, number: int) -> int:
+    for done in range(STEPS):
+        await ctx.progress(done / STEPS)
+    return number + STEPS
 
 
 @aj.job("bench:messages")
@@ -98,7 +106,8 @@ async def measured(kind: str, store: str, count: int, asleep: int) -> float:
     spare_the_collector()
     if kind == "beside":
         await _put_to_sleep(store, asleep)
-    job: Any = {"plain": plain, "beside": plain, "steps": steps, "checkpoints": checkpoints}.get(kind, messages)
+    jobs = {"plain": plain, "beside": plain, "steps": steps, "checkpoints": checkpoints, "progress": progress}
+    job: Any = jobs.get(kind, messages)
     count = ANSWERS if kind == "answer" else count
     async with aj.Runtime(store=store, jobs=[job]).client() as runtime:
         run_ids = [run.id for run in await runtime.dispatch_many(job.envelopes([{"number": n} for n in range(count)]))]

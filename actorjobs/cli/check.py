@@ -29,6 +29,8 @@ def check(
     unserved = runtime.unserved
     if old is not None:
         print_error(f"warning: {old}: {ADVICE}")
+    for job, names in report.unchecked.items():
+        print_error(f"warning: not checked, because they were not found in the code of {job}: {', '.join(names)}")
     if as_json:
         jobs, queues = runtime.job_names, sorted(runtime.declared_queues)
         found = {"unserved": unserved, "checked": report.checked, "misfits": report.misfits}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Any, TypedDict, TypeVar
@@ -15,7 +16,7 @@ from actorjobs.jobs.batch import Batch
 from actorjobs.jobs.context import C, JobContext
 from actorjobs.jobs.dispatch import DispatchRequest, RunHandle
 from actorjobs.jobs.queue import Actor
-from actorjobs.jobs.step_names import numbered, run_message, wait_key
+from actorjobs.jobs.step_names import GIVEN_UP, moved_on, numbered, run_message, wait_key
 from actorjobs.jobs.step_values import message_text
 from actorjobs.model import Accepted, CancelReason, Envelope, StepRecord, new_id, new_traceparent
 
@@ -67,6 +68,8 @@ class LocalSteps:
         return self.done
 
     async def save_step(self, step: StepRecord) -> bool:
+        for old, new in moved_on(self.done, step.name) if step.error == GIVEN_UP else ():
+            self.done[new] = replace(self.done.pop(old), name=new)
         is_free = step.name not in self.done or self.done[step.name].result is None
         if is_free:
             self.done[step.name] = step
@@ -74,6 +77,9 @@ class LocalSteps:
 
     async def save_step_in(self, step: StepRecord, _tx: Any) -> bool:
         return await self.save_step(step)
+
+    async def has_run(self, _run_id: str) -> bool:
+        return True
 
     def span(self, _name: str) -> AbstractContextManager[object]:
         return nullcontext()

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from itertools import count
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import count, dropwhile, pairwise
 
 from actorjobs.errors import InvalidOption
 from actorjobs.model import StepRecord
@@ -12,7 +12,7 @@ LONGEST_NAME = 100
 TIMED_OUT, GIVEN_UP = "null", '"given up"'
 """Errors of a wait, whose time was over, and of a wait or a step that the handler has canceled."""
 
-SLEEP, WAIT = "sleep(", "wait_for("
+SLEEP, WAIT, DISPATCH = "sleep(", "wait_for(", "dispatch("
 RUN_WAIT = f"{WAIT}run/"
 """No message of the application has a name like this."""
 
@@ -35,9 +35,14 @@ def check_step_name(name: str) -> str:
     return name
 
 
-def no_step(run_id: str, name: str) -> InvalidOption:
-    """The error if a run has no record of this step."""
-    return InvalidOption(f"run {run_id} has no step {name!r}: `actorjobs runs show {run_id}` lists its steps")
+def raised_in(key: str) -> str:
+    """The note on an error that a step has raised. A step that makes its attempt fail has no other record."""
+    return f"raised in step {key!r}"
+
+
+def has_own_value(step: StepRecord) -> bool:
+    """Whether this is the result of a step, or a message of the application."""
+    return step.result is not None and DISPATCH not in step.name and not step.name.startswith(RUN_WAIT)
 
 
 def run_message(run_id: str) -> str:
@@ -72,3 +77,16 @@ def awaited_messages(steps: Iterable[StepRecord]) -> list[str]:
 def caught(key: str) -> str:
     """The name of the record that the handler has caught the failure of the run that it waited for, and went on."""
     return key.replace(WAIT, "caught(", 1)
+
+
+def moved_on(known: Mapping[str, StepRecord], canceled: str) -> list[tuple[str, str]]:
+    """The old and the new name of each message that moves to the next wait because this one was canceled, the last
+    one first."""
+    names = list[str]()
+    for name in dropwhile(lambda name: name != canceled, numbered(canceled.partition("#")[0])):
+        step = known.get(name, StepRecord(name=name))
+        if name == canceled or step.error is None:
+            names.append(name)
+            if step.result is None:
+                break
+    return [*pairwise(names)][::-1]

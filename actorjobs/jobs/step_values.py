@@ -38,9 +38,15 @@ def error_text(error: BaseException) -> str:
     """The class by its name, the arguments, and the plain attributes."""
     if isinstance(error, CancelledError):
         return GIVEN_UP
-    kind = type(error)
+    return codec.encode(_told(error))
+
+
+def _told(error: Any) -> Mapping[str, Any]:
+    kind: type = error.__class__
     if isinstance(error, ValidationError):
         arguments: Any = [error.title, error.errors(include_url=False, include_context=False, include_input=False)]
+    elif issubclass(kind, ExceptionGroup):
+        arguments = [error.message, [_told(one) for one in error.exceptions]]
     else:
         try:
             arguments = codec.decode(codec.encode(error.args))
@@ -48,22 +54,30 @@ def error_text(error: BaseException) -> str:
             arguments = [str(error)]
     plain = {name: value for name, value in vars(error).items() if isinstance(value, str | int | float | None)}
     told = {"type": f"{kind.__module__}:{kind.__qualname__}", "args": arguments}
-    return codec.encode(told | ({"attributes": plain} if plain else {}))
+    if isinstance(error, OSError) and isinstance(error.filename, str):
+        plain["filename"] = error.filename
+    return told | ({"attributes": plain} if plain else {})
 
 
 def error_of(known: StepRecord) -> Exception:
     """The error that a step has raised, or `StepFailed` if its class is not here."""
-    told: Any = codec.decode(known.error or "")
+    return _error_of(known.name, codec.decode(known.error or ""))
+
+
+def _error_of(step: str, told: Any) -> Exception:
     module, _, name = told["type"].partition(":")
-    arguments = tuple(told["args"])
+    arguments: Any = tuple(told["args"])
     try:
         kind = attrgetter(name)(sys.modules[module])  # a handler that catches it has imported it
         if not issubclass(kind, Exception):
             raise TypeError
-        error = _invalid(*arguments) if kind is ValidationError else _made(kind, arguments)
-        vars(error).update(told.get("attributes", {}))
+        if ExceptionGroup in kind.__mro__:
+            arguments = (arguments[0], [_error_of(step, one) for one in arguments[1]])
+        error = _invalid(*told["args"]) if kind is ValidationError else _made(kind, arguments)
+        for attribute, value in told.get("attributes", {}).items():
+            BaseException.__setattr__(error, attribute, value)  # also of a frozen one
     except Exception:
-        return StepFailed(f"step {known.name!r} failed: {name}{arguments}")
+        return StepFailed(f"step {step!r} failed: {name}{arguments}")
     return error
 
 
@@ -92,6 +106,11 @@ def is_async(work: Callable[..., Any]) -> bool:
     """Whether it is surely a coroutine function."""
     work = _unwrapped(work)
     return iscoroutinefunction(work) or iscoroutinefunction(getattr(work, "__call__", None))  # noqa: B004
+
+
+def is_dispatch(work: Callable[..., Any]) -> bool:
+    """Whether it is `dispatch` of a context, a job or a batch."""
+    return getattr(work, "__name__", "") == "dispatch" and work.__module__.startswith("actorjobs.")
 
 
 def returned_by(work: Callable[..., Any]) -> codec.TypeCodec:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Final
 
 from actorjobs.codec import encode
 from actorjobs.errors import PayloadInvalid
 from actorjobs.jobs.registry import Registry
-from actorjobs.jobs.step_types import misfit
+from actorjobs.jobs.step_names import has_own_value
+from actorjobs.jobs.step_types import StepTypes
 from actorjobs.lifecycle import TERMINAL
 from actorjobs.model import Run, RunFilter, RunState, StepRecord
 from actorjobs.stores import Store
@@ -17,6 +19,7 @@ from actorjobs.stores import Store
 PAGE_RUNS: Final = 200
 EXAMPLES: Final = 3
 MOST_GROUPS: Final = 1000
+MOST_UNCHECKED: Final = 10
 PENDING: Final = tuple(state for state in RunState if state not in TERMINAL)
 
 
@@ -36,10 +39,14 @@ class Misfit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PendingReport:
-    """How many runs were checked, and which do not fit. Without `misfits`, this code can perform all of them."""
+    """How many runs were checked, and which do not fit. Without `misfits`, this code can perform all of them.
+
+    `unchecked` names by job some recorded steps and messages that were not found in the code: they were renamed or
+    removed, or only the running handler knows their name or function."""
 
     checked: int
     misfits: tuple[Misfit, ...]
+    unchecked: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
 
 
 @dataclass
@@ -53,9 +60,18 @@ async def check_pending(
 ) -> PendingReport:
     """Check all runs that wait or run, oldest first."""
     groups: dict[tuple[str, int, str], _Group] = {}
-    checked = 0
+    checked, unchecked = 0, dict[str, list[str]]()
+
+    @cache
+    def types_of(job: str) -> StepTypes:
+        return StepTypes(registry.jobs[job])
+
     async for run, steps in _pending(store):
-        reason = why_not(registry, run, steps)
+        reason = why_not(registry, run)
+        for step in filter(has_own_value, steps if reason is None else ()):
+            reason = reason or types_of(run.job).misfit(step)
+            if not types_of(run.job).of(step):
+                unchecked[run.job] = sorted({*unchecked.get(run.job, ()), step.name.partition("#")[0]})[:MOST_UNCHECKED]
         checked += 1
         if on_progress is not None and checked % PAGE_RUNS == 0:
             on_progress(checked)
@@ -72,7 +88,7 @@ async def check_pending(
         Misfit(job=job, version=version, reason=reason, runs=group.runs, examples=tuple(group.examples))
         for (job, version, reason), group in sorted(groups.items())
     ]
-    return PendingReport(checked=checked, misfits=tuple(misfits))
+    return PendingReport(checked=checked, misfits=tuple(misfits), unchecked=unchecked)
 
 
 async def _pending(store: Store) -> AsyncIterator[tuple[Run, Sequence[StepRecord]]]:
@@ -86,7 +102,7 @@ async def _pending(store: Store) -> AsyncIterator[tuple[Run, Sequence[StepRecord
             yield run, [*steps.get(run.id, {}).values()]
 
 
-def why_not(registry: Registry, run: Run, steps: Sequence[StepRecord] = ()) -> str | None:
+def why_not(registry: Registry, run: Run) -> str | None:
     """Why this code could not perform the run, without any value of its payload. None if it could."""
     if run.job not in registry.jobs:
         return "unknown job"
@@ -102,4 +118,4 @@ def why_not(registry: Registry, run: Run, steps: Sequence[StepRecord] = ()) -> s
         return str(error)
     except Exception as error:  # the application's own validator may raise anything, and quote the value
         return f"payload: validating it raised {type(error).__name__}"
-    return misfit(definition.handler, steps)
+    return None

@@ -59,6 +59,7 @@ class CallerTransactions:
         try:
             with _own_names(connection), self._core.dialect.as_guest(connection) as place:
                 self._check_database(connection, place)
+                self._core.dialect.begin_for_caller(connection)
                 return work(connection)
         except DBAPIError as error:
             if not self._core.database.has_rolled_back(error):

@@ -130,6 +130,10 @@ class Dialect(ABC):
         the schema that this session uses from others that its engine leads to."""
         return nullcontext()
 
+    def begin_for_caller(self, connection: Connection) -> None:
+        """Make sure that the caller's transaction has begun in the database, too."""
+        return
+
     def lock_name(self, connection: Connection, name: str) -> bool:
         """Lock a name until the connection ends. False if it could not be locked."""
         return True

@@ -20,12 +20,14 @@ from actorjobs.errors import ActorJobsError, RunStateConflict
 from actorjobs.frozen import frozen
 from actorjobs.jobs.current import Transaction
 from actorjobs.jobs.step_names import (
+    DISPATCH,
     GIVEN_UP,
     RUN_WAIT,
     SLEEP,
     WAIT,
     is_wait,
     message_name,
+    moved_on,
     numbered,
     run_message,
     run_waited_for,
@@ -76,9 +78,9 @@ class Steps(Duty):
         def work(connection: Connection) -> set[tuple[str, str]]:
             if waits_:
                 _lock(connection, sorted({row["run_id"] for row in waits_}))
-            for row in waits_:
-                if row["error"] == GIVEN_UP:
-                    _make_way(connection, row["run_id"], row["name"])
+            for fence, step in items:
+                if step.error == GIVEN_UP and is_wait(step.name):
+                    _make_way(connection, fence, step.name)
             for fence, step in asked:  # who asks again, wants to know how that run is now
                 told = steps.c.run_id == fence.run_id, steps.c.name == step.name, exists().where(*holds(fence))
                 connection.execute(update(steps).where(*told).values(attempt=0))
@@ -187,10 +189,10 @@ def send(core: StoreCore, connection: Connection, messages: Sequence[Message]) -
             continue
         run = readable(runs, inbox.run)[0]
         state = RunState(run["state"])
-        if state in TERMINAL:
-            answers.append(RunStateConflict(f"run {one.run_id} is {state}: nobody will read the message"))
-        elif one.key and one.key in inbox.keys:
+        if one.key and one.key in inbox.keys:
             answers.append(None)
+        elif state in TERMINAL:
+            answers.append(RunStateConflict(f"run {one.run_id} is {state}: nobody will read the message"))
         else:
             added = inbox.put(one, now)
             is_awaited = added["of_name"] in inbox.open
@@ -210,16 +212,14 @@ def send(core: StoreCore, connection: Connection, messages: Sequence[Message]) -
     return answers
 
 
-def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, new_id: str) -> bool:
+def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, new_id: str) -> None:
     """Let a run begin with this step of an older one, or of its own: it has the records of those before, and the
-    messages of all. False if there is no such step. If the step lies in the block of a batch that had been left, it
-    begins with that block."""
+    messages of all. A step without a record comes last. If the step lies in the block of a batch that had been left,
+    it begins with that block."""
     query = select(steps).where(steps.c.run_id == old_id).order_by(steps.c.at, steps.c.name)
     rows = [dict(readable(steps, row)[0]) for row in connection.execute(query).mappings()]
     names = [row["name"] for row in rows]
-    if step not in names:
-        return False
-    begin = names.index(step)
+    begin = [*names, step].index(step)
     while True:
         kept = {name for name in names[:begin] if not name.startswith(f"{step}/")}
         before = [row for row in rows if row["name"] in kept]
@@ -247,12 +247,11 @@ def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, ne
         if row["attempt"] == SENT and not row["name"].startswith(RUN_WAIT)
     ]
     send(core, connection, sent)
-    return True
 
 
 def _made_by(rows: Sequence[Row]) -> list[str]:
     """The runs and batches that these steps have made."""
-    return [made for row in rows if "dispatch(" in row["name"] and row["result"] for made in decode(row["result"])]
+    return [made for row in rows if DISPATCH in row["name"] and row["result"] for made in decode(row["result"])]
 
 
 def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) -> None:
@@ -294,14 +293,17 @@ def wake_sent(core: StoreCore, connection: Connection, asleep: Sequence[Settleme
     return woken
 
 
-def _make_way(connection: Connection, run_id: str, name: str) -> None:
-    """The handler has canceled this wait. A message that has come belongs to the next one."""
-    mine = steps.c.run_id == run_id
-    query = select(steps.c.name, steps.c.result).where(mine, steps.c.name.startswith(WAIT, autoescape=True))
-    known = {row.name: row.result for row in connection.execute(query)}
-    if known.get(name) is not None:
-        after = next(one for one in numbered(name.partition("#")[0]) if one not in known)
-        connection.execute(update(steps).where(mine, steps.c.name == name).values(name=after))
+def _make_way(connection: Connection, fence: Fence, name: str) -> None:
+    """The handler has canceled this wait. Messages that have come belong to the next ones."""
+    mine = steps.c.run_id == fence.run_id
+    query = select(*_COLUMNS).where(mine, steps.c.name.startswith(WAIT, autoescape=True), exists().where(*holds(fence)))
+    known = {
+        row.name: StepRecord(name=row.name, result=row.result, error=row.error) for row in connection.execute(query)
+    }
+    for old, new in moved_on(known, name):
+        if new in known and not known[new].is_over:
+            connection.execute(delete(steps).where(mine, steps.c.name == new))
+        connection.execute(update(steps).where(mine, steps.c.name == old).values(name=new))
 
 
 def _lock(connection: Connection, run_ids: Sequence[str], namespace: str | None = None) -> dict[str, Row]:

@@ -50,7 +50,7 @@ class Workers(Duty):
         Each beat writes another `beat_at`, even when the database's clock was set back. A change of `beat_at` is how
         others see that the worker lives. While it cannot beat, its open connection shows that: see
         `without_connection`."""
-        return await self.transactions.write(lambda one: self._beat(one, owner, loop_lag), only="one write")
+        return await self._core.database.write(lambda one: self._beat(one, owner, loop_lag), only="one write")
 
     def _beat(self, connection: Connection, owner: str, loop_lag: float) -> datetime | None:
         self._lock_name(connection, owner)

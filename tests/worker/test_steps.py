@@ -12,12 +12,14 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, Field, ValidationError
 from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 
 import actorjobs as aj
+from actorjobs.jobs.current import find_dispatcher
 from actorjobs.testing.harness import JobHarness
+from tests.patience import PATIENCE_SECONDS
 
 DAY = timedelta(days=1)
 TWICE = aj.Retry(attempts=3, backoff=aj.Fixed(10))
@@ -728,3 +730,191 @@ async def test_a_step_whose_result_cannot_be_kept_is_refused(sqlite_url: str) ->
 
     found = await ended(sqlite_url, handler)
     assert "step 'connect': result: this type cannot become JSON" in found.run.errors[-1].message
+
+
+# --- transactions, races and deployments -----------------------------------------------------------------------------
+
+
+def engine() -> Any:
+    return find_dispatcher("steps:job").store.engine
+
+
+async def test_a_step_that_is_rolled_back_is_done_again_and_each_one_has_its_attempts(every_url: str) -> None:
+    async def handler(ctx: aj.JobContext) -> None:
+        async def book(name: str) -> None:
+            async with engine().begin() as tx:
+                await ctx.record_step_in(tx)  # before any other write
+                await do(name, None if name in done else Declined())
+
+        for name in "abcd":
+            await ctx.step(name, book, name)
+
+    end = await ended(every_url, handler)
+    assert (end.run.state, "".join(end.done)) == ("succeeded", "aabbccdd")
+
+
+async def test_a_step_may_catch_its_own_rollback(every_url: str) -> None:
+    async def handler(ctx: aj.JobContext) -> None:
+        async def book() -> str:
+            with suppress(Declined):
+                async with engine().begin() as tx:
+                    await ctx.record_step_in(tx, "booked")
+                    await do("book", Declined())
+            return "declined"
+
+        done.append(await ctx.step("book", book))
+        await ctx.sleep(DAY)
+
+    assert (await ended(every_url, handler)).done == ["book", "declined", "declined"]
+
+
+@aj.job("steps:note")
+async def note(text: str) -> str:
+    return await do(text)
+
+
+async def test_dispatches_in_a_transaction_and_with_a_name_are_done_once(every_url: str) -> None:
+    @aj.job("steps:job")
+    async def job(ctx: aj.JobContext) -> str | None:
+        if ctx.attempt > 1:  # a new release
+            added = await ctx.step("added", ctx.dispatch, note, "added")
+        async with engine().begin() as tx:
+            await note.options(tx=tx).dispatch("old")
+        await ctx.sleep(DAY)
+        await ctx.sleep(DAY)
+        return await ctx.wait_for(added)
+
+    async with performing(every_url, job, note) as harness:
+        run = await job.dispatch()
+        await harness.advance(days=3)
+        assert ((await run.run()).result, done) == ("added", ["old", "added"])
+
+
+async def first_of(*waits: Awaitable[Any]) -> Any:
+    [first], others = await asyncio.wait([*map(asyncio.ensure_future, waits)], return_when=asyncio.FIRST_COMPLETED)
+    for other in others:
+        other.cancel()
+    return first.result()
+
+
+async def test_canceled_waits_keep_the_order_of_messages(every_url: str) -> None:
+    @aj.job("steps:job")
+    async def job(ctx: aj.JobContext) -> None:
+        got = [await first_of(ctx.wait_for("a", str), ctx.wait_for("b", str)) for _ in range(6)]
+        done.append("".join(got))
+        await ctx.sleep(DAY)
+
+    async with performing(every_url, job) as harness:
+        run = await job.options(delay=60).dispatch()
+        for number, name in enumerate("ababba"):
+            await harness.runtime.runs.send(run.id, name, str(number), key=str(number))
+        await harness.advance(days=2)
+        await harness.runtime.runs.send(run.id, "a", "0", key="0")  # it was delivered, so this is no error
+    assert done == ["012345", "012345"]
+
+
+@pytest.mark.parametrize(("hours", "first"), [(1, "yes"), (30, None)])
+async def test_of_a_message_and_a_sleep_the_same_one_is_first(sqlite_url: str, hours: int, first: str | None) -> None:
+    @aj.job("steps:job")
+    async def job(ctx: aj.JobContext) -> None:
+        done.append(await first_of(ctx.sleep(DAY, "deadline"), ctx.wait_for("answer", str)))
+        await ctx.sleep(2 * DAY)
+
+    async with performing(sqlite_url, job) as harness:
+        run = await job.dispatch()
+        await harness.advance(hours=hours)
+        await harness.runtime.runs.send(run.id, "answer", "yes")
+        await harness.advance(days=5)
+    assert done == [first, first]
+
+
+async def test_steps_inside_steps_can_be_renamed(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    async def handler(ctx: aj.JobContext) -> None:
+        is_old = ctx.attempt == 1
+
+        async def outer() -> None:
+            await ctx.step("pay" if is_old else ("charge", "pay"), do, "pay")
+            await do("outer", Declined() if is_old else None)
+
+        await ctx.step("greet" if is_old else "welcome", do, "greet")
+        await ctx.step("old" if is_old else ("new", "old"), outer)
+
+    assert (await ended(sqlite_url, handler)).done == ["greet", "pay", "outer", "greet", "outer"]
+    assert "no longer asks for: greet. " in caplog.text
+
+
+async def test_a_replay_may_begin_with_the_step_that_has_failed(sqlite_url: str) -> None:
+    @aj.job("steps:job", retry=aj.Retry(attempts=1))
+    async def job(ctx: aj.JobContext) -> None:
+        await ctx.step("charge", do, "charge")
+        await ctx.step("ship", do, "ship", None if "ship" in done else Declined())
+
+    async with performing(sqlite_url, job) as harness:
+        run = await job.dispatch()
+        await harness.drain()
+        await harness.runtime.runs.replay(run.id, from_step="ship")
+        await harness.drain()
+    assert done == ["charge", "ship", "ship"]
+
+
+async def test_a_caught_group_of_errors_comes_again(sqlite_url: str) -> None:
+    async def handler(ctx: aj.JobContext) -> None:
+        try:
+            await ctx.step("read", do, "read", ExceptionGroup("files", [FileNotFoundError(2, "missing", "a.csv")]))
+        except* FileNotFoundError as group:
+            done.append(group.exceptions[0].filename)
+        await ctx.sleep(DAY)
+
+    assert (await ended(sqlite_url, handler)).done == ["read", "a.csv", "a.csv"]
+
+
+class Card(BaseModel):
+    pin: str = Field("pin-4711", repr=False)
+
+
+@pytest.mark.parametrize("isolation", [None, "process"])
+async def test_errors_do_not_show_the_secrets_of_steps_and_messages(sqlite_url: str, isolation: str | None) -> None:
+    job = tells_apart if isolation else tells
+    async with aj.Runtime(store=sqlite_url, jobs=[job]) as runtime:
+        run = await job.dispatch()
+        await runtime.runs.send(run.id, "card", Card(pin="pin-0815"))
+        errors = (await runtime.runs.wait(run.id, PATIENCE_SECONDS)).errors
+    assert {error.message for error in errors} == {"•••••• is not ••••••"}
+
+
+@aj.job("steps:tells", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
+async def tells(ctx: aj.JobContext) -> None:
+    raise Declined(f"{(await ctx.step('card', Card)).pin} is not {(await ctx.wait_for('card', Card)).pin}")
+
+
+@aj.job("steps:tells-apart", retry=aj.Retry(attempts=1), isolation="process")
+async def tells_apart(ctx: aj.JobContext) -> None:
+    await tells(ctx)
+
+
+async def helper(ctx: aj.JobContext) -> None:
+    await ctx.step("in a helper", Approval)
+
+
+@pytest.mark.parametrize("name", ["old", "order 7", "in a helper", "removed"])
+async def test_the_check_finds_steps_however_they_are_named(sqlite_url: str, name: str) -> None:
+    @aj.job("steps:job")
+    async def before(ctx: aj.JobContext) -> None:
+        await ctx.step(name, do, "a text")
+        await ctx.dispatch(note, "child")
+        await ctx.sleep(DAY)
+
+    @aj.job("steps:job")
+    async def after(ctx: aj.JobContext) -> None:
+        await ctx.step(("new", "old"), Approval)
+        await ctx.step(f"order {ctx.attempt}", Approval)
+        await helper(ctx)
+
+    async with performing(sqlite_url, before, note) as harness:
+        run = await before.dispatch()
+        await harness.drain()
+        assert not (await harness.runtime.runs.list(search=run.id[-8:])).runs  # it is in the key of the child
+    async with aj.Runtime(store=sqlite_url, jobs=[after]).client() as runtime:
+        report = await runtime.check_pending()
+    found = [one.reason.partition(":")[0] for one in report.misfits]
+    assert (found, report.unchecked) == (([], {"steps:job": [name]}) if name == "removed" else ([name], {}))

@@ -49,6 +49,9 @@ class PipeSteps:
     async def save_step_in(self, step: StepRecord, tx: Transaction) -> bool:
         raise InvalidOption("record_step_in() does not work in a child process: leave out isolation=")
 
+    async def has_run(self, _run_id: str) -> bool:
+        return True  # there is no `tx=` here, so every dispatch is committed
+
     def span(self, _name: str) -> AbstractContextManager[object]:
         return nullcontext()  # only the worker records spans
 
