@@ -15,7 +15,7 @@ URL = "--url=amqp://guest@localhost/"
         ((URL,), "which queues? Name those that Celery producers publish to: -Q celery"),
         (("-Q", "celery"), "where is Celery's broker? Give --app"),
         (("-Q", "celery", "--url=pigeon://localhost"), "the address of Celery's broker cannot be used"),
-        (("-Q", "celery", URL, "--app=shop:runtime"), "shop:runtime is of type Runtime, not Celery"),
+        (("-Q", "celery", URL, "--app=shop:runtime"), "shop:runtime is no Celery application"),
     ],
 )
 def test_what_is_missing_is_named(here: Here, arguments: tuple[str, ...], words: str) -> None:

@@ -11,6 +11,7 @@ from sentry_sdk.transport import Transport
 
 import actorjobs as aj
 from actorjobs.integrations.sentry import SentryObserver
+from actorjobs.worker import surroundings
 from tests.patience import until
 
 EVENTS: list[dict[str, Any]] = []
@@ -26,9 +27,11 @@ class Keeps(Transport):
 @pytest.fixture(autouse=True)
 def sentry() -> Generator[None]:
     EVENTS.clear()
+    before = [*surroundings.around_calls]
     sentry_sdk.init("http://key@localhost/1", transport=Keeps, release="shop@7", default_integrations=False)
     yield
-    sentry_sdk.init()
+    sentry_sdk.get_global_scope().set_client(None)
+    surroundings.around_calls[:] = before
 
 
 @aj.job("shop:charge", queue="payments", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
