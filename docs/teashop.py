@@ -236,7 +236,7 @@ async def operate(web: httpx.AsyncClient) -> None:
         await clock.sleep(max(0.0, minutes_ago() - minutes) * 60)
         await act()
 
-    why = {"reason": "the tax service is down until 14:30"}
+    why = {"reason": "the tax service is down"}
     await at(60, lambda: web.post("/schedules/reports:weekly/pause"))
     await at(44, lambda: web.post("/queues/billing/pause", data=why))
     await at(20, lambda: split.dispatch("spring.csv"))

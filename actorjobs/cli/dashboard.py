@@ -104,9 +104,9 @@ async def serve(
     app = _below(root_path, site) if root_path else site
     config = uvicorn.Config(app, log_level="warning", lifespan="off", timeout_graceful_shutdown=STOP_SECONDS)
     with _listening(host, port) as socket:
-        shown = f"[{host}]" if ":" in host else host
+        shown, port = f"[{host}]" if ":" in host else host, socket.getsockname()[1]
         async with nullcontext() if runtime.is_open else runtime.client():
-            print_line(f"dashboard of {runtime.store.url} at http://{shown}:{socket.getsockname()[1]}/{start}")
+            print_line(f"dashboard of {runtime.store.url} at http://{shown}:{port}{root_path}/{start}")
             for number in (signal.SIGINT, signal.SIGTERM):
                 signal.signal(number, _ignore)  # the server raises them again once it has stopped
             await Server(config).serve(sockets=[socket])

@@ -5,11 +5,13 @@ such as `password`. Their values are hidden wherever else they appear."""
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final, cast
+from urllib.parse import quote, quote_plus
 
 from actorjobs.codec.error_info import clip
 from actorjobs.model import Attempt, ErrorInfo, HistoryEntry, Run
@@ -41,6 +43,13 @@ def _is_number(value: object) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
+def _spellings(value: str) -> Iterator[str]:
+    raw = value.encode(errors="replace")
+    yield from (value, quote(raw), quote(raw, safe=""), quote_plus(raw), repr(raw)[2:-1])
+    yield from (repr(value)[1:-1], repr(value + '"')[1:-2])  # beside a ", repr() escapes a '
+    yield from (json.dumps(value, ensure_ascii=is_ascii)[1:-1] for is_ascii in (True, False))
+
+
 def is_telling(name: str) -> bool:
     """Whether the name of a field says that it is secret."""
     return _TELLING.search(name) is not None
@@ -65,8 +74,8 @@ class Mask:
 
     @cached_property
     def _longest_first(self) -> Sequence[str]:
-        """One secret may be a part of another."""
-        return sorted(self._values, key=len, reverse=True)
+        """The secrets, also as Python, JSON and addresses quote them. One may be a part of another."""
+        return sorted({one for value in self._values for one in _spellings(value)}, key=len, reverse=True)
 
     def _secrets(self, value: Any, *, is_marked: bool = False, is_telling_name: bool = False) -> Iterator[str]:
         if isinstance(value, Mapping):
@@ -92,10 +101,11 @@ class Mask:
 
     def _masked(self, value: Any) -> Any:
         if isinstance(value, Mapping):
-            return {
-                key: MASK if item is not None and (key in self._marked or is_telling(key)) else self._masked(item)
-                for key, item in cast("Mapping[str, Any]", value).items()
-            }
+            masked = dict[str, Any]()
+            for key, item in cast("Mapping[str, Any]", value).items():
+                is_hidden = item is not None and (key in self._marked or is_telling(key))
+                masked[self._key(key, len(masked))] = MASK if is_hidden else self._masked(item)
+            return masked
         if isinstance(value, list | tuple):
             return [self._masked(item) for item in cast("list[Any]", value)]
         if (isinstance(value, str) or _is_number(value)) and str(value) in self._values:
@@ -104,6 +114,11 @@ class Mask:
             return value
         text = clip(value, LONGEST_TEXT)  # hides passwords in addresses, too
         return _ASSIGNED.sub(rf"\1{MASK}", text) if len(self._values) > MOST_SECRETS else self.text(text)
+
+    def _key(self, key: str, position: int) -> str:
+        """A secret may be a key, too. Its position keeps it apart from others."""
+        has_secret = key in self._values or (len(self._values) <= MOST_SECRETS and self._without_values(key) != key)
+        return f"{MASK} {position + 1}" if has_secret and key not in self._marked else key
 
     def text(self, text: str) -> str:
         """A text, such as the message of an error, without the secrets."""

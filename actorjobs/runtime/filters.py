@@ -26,10 +26,11 @@ class Criteria(TypedDict, total=False):
     quotes. Each has to be in the job, the payload, the idempotency key, a tag or the last error; upper and lower case
     are the same. `order_id:1042` also finds a field of the payload, at any depth. `payload` maps paths to texts:
     {"order.id": "1042"}. `since` and `until` limit the time of acceptance. `replayed` is True for runs that were
-    replayed, False for the others. `error` is the id of an error group, or several."""
+    replayed, False for the others. `error` is the id of an error group, or several. `jobs` has whole names."""
 
     state: States
     job: str | None
+    jobs: Sequence[str] | None
     queue: str | None
     tenant: str | None
     tag: str | None
@@ -49,6 +50,7 @@ class Criteria(TypedDict, total=False):
 def run_filter(
     *,
     state: States = None,
+    jobs: Sequence[str] | None = None,
     replayed: bool | None = None,
     error: str | Sequence[str] | None = None,
     payload: Mapping[str, str] | None = None,
@@ -64,10 +66,12 @@ def run_filter(
     words_of(criteria.get("search"))
     if not (replayed is None or isinstance(replayed, bool)):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise InvalidOption("replayed is True, False or None")
-    groups = (error,) if isinstance(error, str) else None if error is None else tuple(error)
-    for text in (*(groups or ()), *(payload or {}), *(payload or {}).values()):
-        check_words(**{"error and payload": text})
-    return RunFilter(state=_states(state), replayed=replayed, error=groups, payload=payload, **times, **criteria)
+    groups, names = ((one,) if isinstance(one, str) else None if one is None else tuple(one) for one in (error, jobs))
+    for text in (*(names or ()), *(groups or ()), *(payload or {}), *(payload or {}).values()):
+        check_words(**{"jobs, error and payload": text})
+    return RunFilter(
+        state=_states(state), jobs=names, replayed=replayed, error=groups, payload=payload, **times, **criteria
+    )
 
 
 def check_words(**words: object) -> None:

@@ -39,15 +39,25 @@ class Masks:
 
     def of_job(self, job: str, *contents: Any) -> Mask:
         """What hides the secrets of these contents."""
-        definition = self._runtime.find(job)
-        names = self._known.get(job)
-        if definition is not None:
-            names = definition.hidden_fields | (names or frozenset())
-        return Mask(names, *contents)
+        return Mask(self._names(job), *contents)
+
+    def _names(self, job: str) -> frozenset[str] | None:
+        definition, names = self._runtime.find(job), self._known.get(job)
+        return names if definition is None else definition.hidden_fields | (names or frozenset())
+
+    @property
+    def _jobs(self) -> set[str]:
+        own = map(self._runtime.definition, self._runtime.job_names)
+        return {*self._known, *(name for one in own for name in (one.name, *one.aliases))}
+
+    @property
+    def shown_jobs(self) -> list[str]:
+        """The jobs whose payloads are not hidden as a whole."""
+        return sorted(job for job in self._jobs if "" not in (self._names(job) or ()))
 
     def check_searchable(self, path: str) -> None:
         """`InvalidOption` for a path to a secret, which a search could guess."""
-        hidden = {name for names in self._known.values() for name in names}
+        hidden = {name for job in self._jobs for name in self._names(job) or ()}
         if any(part in hidden or is_telling(part) for part in path.split(".")):
             raise InvalidOption(f"payload.{path} is secret: it cannot be searched")
 

@@ -440,7 +440,11 @@ class Runtime(Dispatcher):
         repaired: list[Finding] = []
         if is_repairing:
             repaired = await repair(opened.core, count_losses=opened.settings.count_losses)
-        return [*repaired, *await examine(opened.store), *await examine_broker(opened.broker, opened.store)]
+        return [
+            *repaired,
+            *await examine(opened.store, self.unserved),
+            *await examine_broker(opened.broker, opened.store),
+        ]
 
     def statistics(self) -> dict[str, Any]:
         """The state of each pool, by queue."""

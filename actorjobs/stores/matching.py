@@ -7,6 +7,7 @@ from datetime import UTC
 import orjson
 from sqlalchemy import ColumnElement, and_, false, func, not_, or_, select, true
 
+from actorjobs.jobs.step_names import DISPATCH
 from actorjobs.model import RunFilter, RunState
 from actorjobs.stores.core import StoreCore
 from actorjobs.stores.dialects import Dialect
@@ -39,6 +40,8 @@ def matching(core: StoreCore, where: RunFilter) -> ColumnElement[bool]:
     ):
         if value is not None:
             conditions.append(runs.c[column] == value)
+    if where.jobs is not None:
+        conditions.append(runs.c.job.in_([one for one in where.jobs if not unstorable(one)]))
     if where.error is not None:
         conditions.append(runs.c.error_group.in_(where.error))
     for path, value in (where.payload or {}).items():
@@ -61,10 +64,11 @@ def _has_word(dialect: Dialect, word: Term) -> ColumnElement[bool]:
     """The condition for runs that have this word in their job, payload, key, tags or last error. See `has_words`."""
     found: list[ColumnElement[bool]] = []
     failed: list[ColumnElement[bool]] = []
+    is_own_key = not_(dialect.contains(runs.c.idempotency_key, DISPATCH))  # keys that we make have random ids in them
     for text in spellings(word.text):
         quoted, has = in_json(text), dialect.mentions
         found += [has(runs.c.payload, quoted), has(runs.c.job, text)]
-        found += [has(runs.c.idempotency_key, text), has(runs.c.tags, quoted)]
+        found += [and_(has(runs.c.idempotency_key, text), is_own_key), has(runs.c.tags, quoted)]
         parts = (dialect.json_text(attempts.c.error, [name]) for name in ("name", "message"))
         # Parsing takes long, so at first the whole text is looked at, which has the traceback, too.
         failed.append(and_(has(attempts.c.error, quoted), or_(*(has(part, text) for part in parts))))

@@ -50,11 +50,11 @@ def refused(core: StoreCore, connection: Connection, envelopes: Sequence[Envelop
     for index, one in enumerate(envelopes):
         if index in late:
             found[index] = RunStateConflict(f"run {one.replay_of} was retried or replayed meanwhile")
-        elif one.id in circle:
-            words = f"after= makes a circle, in which no run could start: {' after '.join(circle)}"
-            found[index] = InvalidOption(words)
         elif own := [after.id for after in one.after if after.id in behind.get(one.batch or "", ())]:
             words = f"after= names {own[0]}, which cannot end before this run, a part of batch {one.batch}"
+            found[index] = InvalidOption(words)
+        elif one.id in circle:
+            words = f"after= makes a circle, in which no run could start: {' after '.join(circle)}"
             found[index] = InvalidOption(words)
         elif one.batch is not None and (error := closed.get(batch_id_of(one.batch))) is not None:
             there = _holder(core, connection, one) or _twin(core, connection, one)
@@ -110,10 +110,15 @@ def _is_in(connection: Connection, run: Row, batch: str) -> bool:
 
 
 def _circle(envelopes: Sequence[Envelope]) -> Sequence[str]:
-    """The ids of runs of which each waits for the next one, and the last for the first. Runs that exist already cannot
-    wait for new ones."""
+    """The ids of runs and batches of which each waits for the next one, and the last for the first. Runs that exist
+    already cannot wait for new ones."""
+    graph = TopologicalSorter[str]()
+    for one in envelopes:
+        if one.after:
+            graph.add(one.id, *(after.id for after in one.after))
+            graph.add(one.batch or "", one.id)
     try:
-        TopologicalSorter({one.id: [after.id for after in one.after] for one in envelopes if one.after}).prepare()
+        graph.prepare()
     except CycleError as error:
         circle: Sequence[str] = error.args[1]
         return circle[::-1]

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from actorjobs.errors import InvalidOption
+from actorjobs.jobs.step_names import DISPATCH
 from actorjobs.model import Run
 
 LONGEST_SEARCH: Final = 4_000
@@ -93,7 +94,8 @@ def has_words(run: Run, words: Sequence[Term], hidden: Sequence[str]) -> bool:
     """Whether all words are in what is known of the run. The texts in `hidden` stand for what is not."""
     payload = _json(run.payload, hidden)
     errors = [text for error in run.errors[-1:] for text in (error.name, error.message)]
-    texts = "\0".join([payload, *(_json(one, hidden) for one in (run.job, run.idempotency_key, *run.tags, *errors))])
+    key = "" if DISPATCH in (run.idempotency_key or "") else run.idempotency_key
+    texts = "\0".join([payload, *(_json(one, hidden) for one in (run.job, key, *run.tags, *errors))])
     texts = texts.casefold()
     return all(
         in_json(word.text).casefold() in texts

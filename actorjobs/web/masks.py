@@ -38,7 +38,11 @@ def restored(value: Any, shown: Any, original: Any) -> Any:
         return original
     if objects := _objects(value, shown, original):
         given, before, whole = objects
-        return {key: restored(item, before[key], whole[key]) if key in before else item for key, item in given.items()}
+        real = dict(zip(before, whole, strict=False))  # keys may be hidden, too
+        return {
+            real.get(key, key): restored(item, before[key], whole[real[key]]) if key in real else item
+            for key, item in given.items()
+        }
     lists = _lists(value, shown, original)
     if lists and len(lists[0]) == len(lists[1]):
         return [restored(*three) for three in zip(*lists, strict=True)]

@@ -36,6 +36,7 @@ from actorjobs.runtime.explanation import workers_in
 from actorjobs.runtime.filters import chosen, has_criteria
 from actorjobs.runtime.masks import Masks
 from actorjobs.runtime.names import Names
+from actorjobs.runtime.runs import SURE_CHARACTERS
 from actorjobs.stores.statistics import HOUR
 from actorjobs.stores.values import Act, Backlog, Counted, ErrorGroup, QueueInfo, RunCounts, ScheduleInfo, WorkerInfo
 from actorjobs.stores.words import words_of
@@ -170,8 +171,9 @@ class Visit:
             raise PolicyDenied(f"{self.user.name} sees the runs of tenant {self.user.tenant!r}, and nothing else")
 
     async def run(self, run_id: str) -> Run:
-        """The run. `RunNotFound` also for another tenant's."""
-        run = await self.runtime.runs.get(run_id)
+        """The run with this id, or with these last twelve characters. `RunNotFound` also for another tenant's."""
+        runs = self.runtime.runs
+        run = await runs.get(await runs.find(run_id) if len(run_id) >= SURE_CHARACTERS else run_id)
         if self.user.tenant not in (None, run.tenant):
             raise RunNotFound(f"there is no run {run_id!r}")
         return run
@@ -235,6 +237,8 @@ class Visit:
             criteria = await self._placed(criteria)
         if any(value[:1] in ("{", "[") for value in criteria.get("payload", {}).values()):  # a secret may be in there
             raise InvalidOption("single values choose the runs to change, not objects and lists: payload.order.id:1042")
+        if "payload" in criteria:
+            criteria["jobs"] = self.site.masks.shown_jobs  # as in the list of what the search finds
         # The user's tenant is no choice: an empty search means all runs of the tenant.
         if not everything and not has_criteria(chosen(None, parse_search(text))):
             raise InvalidOption(

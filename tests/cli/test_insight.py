@@ -120,6 +120,7 @@ def test_what_cannot_be_served(shell: Shell, here: Here) -> None:
     assert "error: job build will not be served: a child process has to import it" in here("check", "other:runtime")[2]
     held = here.json("dispatch", "build", "{}", "--app", "other:runtime")["id"]
     run_id = here.json("dispatch", "good", "{}", "--app", "other:runtime")["id"]
+    assert "job build is not served" in str(here.json("doctor", "--app", "other:runtime", status=1))  # without a worker
     shell.start("worker", "other:runtime")
     wait_for(lambda: here.json("runs", "show", run_id)["run"]["state"] == "succeeded")
     assert "a child process has to import it" in here("runs", "explain", held)[1]

@@ -23,7 +23,7 @@ from actorjobs.lifecycle import TERMINAL, WAITING
 from actorjobs.stores.values import Released
 from actorjobs.worker.lease import LockFile, new_owner_id, new_worker
 from tests.model.programs import Numbers, Writer, programs, readable
-from tests.model.reference import CALLBACK_SECONDS, PAUSE_SECONDS
+from tests.model.reference import CALLBACK_SECONDS, PAUSE_SECONDS, Batch
 
 AT_ONCE = 50
 PROGRAMS = int(os.environ.get("ACTORJOBS_PROGRAMS", "300"))
@@ -245,6 +245,10 @@ async def _wrong_end(runtime: aj.Runtime, writer: Writer, names: Mapping[str, An
             info = next((one for one in await runtime.batches.list() if one.id == names[batch.label].id), None)
             if info is not None and (info.ended_at is None or (info.state == "succeeded") != batch.is_done):
                 return f"{batch.label} is {info.state}"
+            places = {one if isinstance(one, Batch) else one.last for one in batch.places}
+            counts = sum(one.is_done for one in places), len(places)
+            if info is not None and ((info.done, info.total) != counts or info.done + info.failed > info.total):
+                return f"{batch.label} has done {info.done} and failed {info.failed} of {info.total}, not {counts}"
     return None
 
 

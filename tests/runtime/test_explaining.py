@@ -70,7 +70,7 @@ async def test_a_run_that_tells_its_progress_does_not_hang(stores: Stores, sqlit
 
     async def may_hang() -> bool:
         assert await store.workers.beat("w1")
-        [late] = [one for one in await examine(store) if "are due for" in one.found]
+        [late] = [one for one in await examine(store, {}) if "are due for" in one.found]
         return "may hang" in late.advice
 
     await clock.advance(seconds=120)

@@ -24,11 +24,11 @@ from actorjobs.stores.schema import metadata
 from actorjobs.web import Dashboard, Tokens, User
 from tests.stores.databases import admin_engine
 
-LIMIT = 60
+LIMIT = 180
 """In seconds; reached only if something stands still."""
 PAGES = ("", "/runs", "/errors", "/queues", "/limits", "/workers", "/jobs", "/schedules", "/batches", "/acts")
 API = ("/runs", "/queues", "/limits", "/errors")
-JSON = ('{"n":1,}', "[1", "7", "null", '"x"', "[[1]]")
+JSON = ('{"n":1,}', "[1", "7", "null", '"x"', "[[1]]", "[" * 600 + "]" * 600)
 NO_TEXT = ("CAST(x'22ff22' AS TEXT)", "x'00ff'")
 UNREADABLE = {"'x'", "'20260-01-01'", "'infinity'", "'[1'"}
 PLAIN_TEXT = ("script", "tracestate", "baggage", "reason")
@@ -248,14 +248,15 @@ async def filled(shop: Shop) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 @on_two_stores
-async def test_other_tables(system_store_url: str, columns_of: ColumnsOf) -> None:
+@pytest.mark.parametrize("most_values", [1, pytest.param(100, marks=pytest.mark.repeats)])
+async def test_other_tables(system_store_url: str, columns_of: ColumnsOf, most_values: int) -> None:
     async with opened(system_store_url) as shop:
         await filled(shop)
         for table in metadata.sorted_tables:
             if table.name == "actorjobs_waits":
                 await mail.options(after=await order.dispatch(Order(n=1), delay=3600)).dispatch(1)
             if table.name != "actorjobs_runs":
-                await _check_table(shop, table, columns_of(table))
+                await _check_table(shop, table, columns_of(table), most_values)
 
 
 async def test_what_people_have_set_is_named_and_can_be_removed(sqlite_url: str) -> None:
@@ -276,7 +277,7 @@ async def test_what_people_have_set_is_named_and_can_be_removed(sqlite_url: str)
         assert (await runtime.queues.scale("mails", 5)).reason is None
 
 
-async def _check_table(shop: Shop, table: Table, columns: Sequence[Column[Any]]) -> None:
+async def _check_table(shop: Shop, table: Table, columns: Sequence[Column[Any]], most_values: int) -> None:
     """Damage a column in all rows at once, then the next one."""
     before = await shop.transact(lambda connection: connection.execute(select(table)).mappings().all())
     assert before, f"{table.name} is empty"
@@ -288,7 +289,7 @@ async def _check_table(shop: Shop, table: Table, columns: Sequence[Column[Any]])
     for column in columns:
         if not column.name.startswith("within_"):  # they are all alike
             taken = [value for value in reversed(values_for(column)) if await shop.is_damaged(column, value)]
-            for value in taken[:1]:
+            for value in taken[:most_values]:
                 await shop.is_damaged(column, value)
                 await shop.check_others()
                 await shop.transact(restore)

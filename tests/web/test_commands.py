@@ -66,7 +66,7 @@ def test_it_may_be_below_a_path_that_a_proxy_strips_or_not(shell: Shell) -> None
         "dashboard", "--app", "shop:runtime", "--no-token", "--port", "0", "--root-path", "/ops/jobs"
     )
     assert dashboard.stdout is not None
-    address = re.search(r"http://\S+", dashboard.stdout.readline())
+    address = re.search(r"http://\S+(?=ops/jobs/$)", dashboard.stdout.readline())
     assert address is not None
     for path in ("runs", "ops/jobs/runs"):
         assert 'href="/ops/jobs/static/app.css"' in httpx.get(address[0] + path).text

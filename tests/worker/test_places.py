@@ -515,3 +515,11 @@ async def test_a_batch_that_nobody_fills_any_more_can_be_sealed(runtime: aj.Runt
             raise LookupError
     await runtime.batches.seal(batch.id)
     assert (await ended(runtime, batch)).state == "succeeded"
+
+
+async def test_two_batches_cannot_wait_for_each_other_by_dispatches_at_the_same_moment(runtime: aj.Runtime) -> None:
+    async with runtime.batch("one") as one, runtime.batch("other") as other:
+        both = one.dispatch(work.options(after=other), "a"), other.dispatch(work.options(after=one), "b")
+        answers = await asyncio.gather(*both, return_exceptions=True)
+    assert aj.InvalidOption in map(type, answers)
+    assert [(await ended(runtime, batch)).state for batch in (one, other)] == ["succeeded"] * 2

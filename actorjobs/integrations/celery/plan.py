@@ -20,6 +20,7 @@ from actorjobs.integrations.celery.names import job_name
 from actorjobs.integrations.celery.performing import calls_task
 from actorjobs.jobs import ArgsDispatchable, Definition, Dispatchable
 from actorjobs.jobs.payloads import ParametersPayload
+from actorjobs.jobs.step_names import DISPATCH
 from actorjobs.model import After, Envelope
 
 logger = logging.getLogger("actorjobs.broker")
@@ -119,7 +120,8 @@ class MessageRuns:
     def _envelope(self, definition: Definition, call: Call, before: Envelope | None = None) -> Envelope:
         self._count += 1
         takes_result = before is not None and not call.is_immutable
-        options = {**call.options, "idempotency_key": f"{self._key}:{self._count}", "on_failed_key": "return"}
+        key = f"{DISPATCH}celery)/{self._key}/{self._count}"
+        options = {**call.options, "idempotency_key": key, "on_failed_key": "return"}
         if calls_task(definition):
             passed = {"passed": [len(call.args) + takes_result, [*call.kwargs]]}
             options["meta"] = {"celery": {**call.facts, **passed, **call.left_to_celery}}
