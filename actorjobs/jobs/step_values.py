@@ -26,6 +26,11 @@ def message_text(value: object) -> str:
     return type_codec(kind).encode(value)[1]
 
 
+def made_by(result: str | None) -> list[str]:
+    """The ids of the runs or of the batch in the record of a dispatch."""
+    return [*codec.decode(result)["ids"]] if result else []
+
+
 def decoded(returns: codec.TypeCodec, known: StepRecord) -> Any:
     """What is recorded. `ResultInvalid` if it does not fit the type."""
     try:

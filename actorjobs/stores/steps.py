@@ -33,8 +33,9 @@ from actorjobs.jobs.step_names import (
     run_waited_for,
     wait_key,
 )
+from actorjobs.jobs.step_values import made_by
 from actorjobs.lifecycle import TERMINAL
-from actorjobs.model import RunState, StepRecord
+from actorjobs.model import AFTER_OTHERS, RunState, StepRecord
 from actorjobs.stores.batches import left_around, make_anew
 from actorjobs.stores.caller import CallerTransactions
 from actorjobs.stores.columns import EPOCH, MICROSECOND
@@ -155,7 +156,8 @@ class _Inbox:
     def add(self, step: Row) -> None:
         (self.taken if step["result"] or step["error"] else self.open).add(step["name"])
         self.keys.add(step["key"] or "")
-        self.latest = max(step["at"], self.latest)
+        if step["at"] < AFTER_OTHERS:  # else it is damaged
+            self.latest = max(step["at"], self.latest)
 
     def put(self, message: Message, now: datetime) -> dict[str, Any]:
         """The row of one more message."""
@@ -251,7 +253,7 @@ def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, ne
 
 def _made_by(rows: Sequence[Row]) -> list[str]:
     """The runs and batches that these steps have made."""
-    return [made for row in rows if DISPATCH in row["name"] and row["result"] for made in decode(row["result"])]
+    return [made for row in rows if DISPATCH in row["name"] for made in made_by(row["result"])]
 
 
 def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) -> None:

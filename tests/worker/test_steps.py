@@ -918,3 +918,61 @@ async def test_the_check_finds_steps_however_they_are_named(sqlite_url: str, nam
         report = await runtime.check_pending()
     found = [one.reason.partition(":")[0] for one in report.misfits]
     assert (found, report.unchecked) == (([], {"steps:job": [name]}) if name == "removed" else ([name], {}))
+
+
+async def test_a_step_that_is_tried_again_may_dispatch_other_runs(sqlite_url: str) -> None:
+    @aj.job("steps:job", retry=TWICE)
+    async def job(ctx: aj.JobContext) -> None:
+        async def mail() -> None:
+            for name in "ab" if ctx.attempt == 1 else "cbd":
+                await note.dispatch(name)
+            if ctx.attempt == 1:
+                raise Declined
+
+        await ctx.step("mail", mail)
+        await note.dispatch(f"attempt {ctx.attempt}")  # between steps this is the same one
+        await ctx.sleep(DAY)
+
+    async with performing(sqlite_url, job, note) as harness:
+        await job.dispatch()
+        await harness.advance(days=2)
+    assert sorted(done) == ["a", "attempt 2", "b", "c", "d"]
+
+
+async def test_a_handler_with_a_checkpoint_dispatches_each_page_once(sqlite_url: str) -> None:
+    @aj.job("steps:latest", unique=aj.Unique(while_="queued", on_conflict="replace"))
+    async def latest() -> None:
+        await do("latest")
+
+    @aj.job("steps:job")
+    async def job(ctx: aj.JobContext) -> None:
+        await ctx.step("login", do, "login")
+        await latest.dispatch()
+        if (page := ctx.state.get("page", 0)) < 3:
+            await note.dispatch(str(page))
+            await ctx.checkpoint(page=page + 1)
+            raise aj.Snooze(60)
+
+    async with performing(sqlite_url, job, note, latest) as harness:
+        await job.dispatch()
+        await harness.advance(days=1)
+    assert sorted(done) == ["0", "1", "2", "latest", "login"]
+
+
+async def test_a_child_has_the_same_key_in_a_replay_and_keeps_its_secrets(sqlite_url: str) -> None:
+    @aj.job("steps:card")
+    async def card(ctx: aj.JobContext) -> Card:
+        done.append(ctx.idempotency_key)
+        return Card()
+
+    @aj.job("steps:job")
+    async def job(ctx: aj.JobContext) -> None:
+        raise aj.Fail((await ctx.wait_for(await ctx.step("card", card.dispatch))).pin)
+
+    async with performing(sqlite_url, job, card) as harness:
+        run = await job.dispatch()
+        await harness.advance(60)
+        assert (await run.run()).errors[-1].message == "••••••"
+        await harness.runtime.runs.replay(run.id)
+        await harness.advance(60)
+    assert done == [done[0]] * 2

@@ -7,14 +7,15 @@ import socket
 import threading
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 from inspect import Parameter, signature
-from typing import Any, Final, NoReturn, cast
+from typing import Any, Final, cast
 
 from celery import signals, states
 from celery.app.trace import build_tracer, setup_worker_optimizations
-from celery.exceptions import Ignore, SoftTimeLimitExceeded
+from celery.exceptions import SoftTimeLimitExceeded
 from kombu.utils.json import dumps, object_hook
 
 from actorjobs.errors import Cancel, Fail, Snooze
@@ -25,6 +26,8 @@ from actorjobs.jobs.current import current_context
 _PLACES: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 _RETRY: Final = "celery_retry"
 """The key of the checkpoint with the arguments and the number of the retry that `self.retry()` has asked for."""
+_retries = ContextVar[list[Any]]("celery_retries")
+"""The signatures that `self.retry()` would have published."""
 
 
 def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -43,13 +46,14 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
         args, kwargs, retries = read_json(asked)
     task_id = facts.get("id") or ctx.run_id
     request = {**_request(task, ctx, facts, task_id), "retries": retries, **left_of(facts)}
+    _retries.set(wanted := list[Any]())
     with _time_limit(soft_limit(facts) or task.soft_time_limit or task.app.conf.task_soft_time_limit):
         result, info, *_ = _tracer(task)(task_id, args, kwargs, request)
+    if wanted:  # also if the task has caught `Retry`
+        raise _later(ctx, wanted[-1])
     if info is None:
         return result
     match info.state:
-        case states.RETRY:
-            raise _later(ctx, info.retval)
         case states.IGNORED:
             raise Cancel(f"the task is to be ignored: {info.retval}")
         case states.REJECTED:
@@ -124,14 +128,16 @@ def _prepare(app: Any) -> None:
 @cache
 def _tracer(task: Any) -> Any:
     _prepare(task.app)
-    task.on_replace = _on_replace
+    task.signature_from_request = partial(_signature, task.signature_from_request)
     return build_tracer(task.name, task, app=task.app)
 
 
-def _on_replace(other: Any) -> NoReturn:
-    """`self.replace()`: the other task has the id of this one, and what follows it."""
-    other.delay()
-    raise Ignore("another task has taken its place")
+def _signature(original: Any, *args: Any, **options: Any) -> Any:
+    """`self.retry()` asks for the signature of the next try, and publishes it. Here the run starts again instead."""
+    made, wanted = original(*args, **options), _retries.get(None)
+    if "retries" in options and wanted is not None:
+        made.apply_async = partial(wanted.append, made)
+    return made
 
 
 def _request(task: Any, ctx: JobContext[Any], facts: Mapping[str, Any], task_id: str) -> dict[str, Any]:
@@ -149,7 +155,6 @@ def _request(task: Any, ctx: JobContext[Any], facts: Mapping[str, Any], task_id:
         "timelimit": facts.get("timelimit"),
         "ignore_result": facts.get("ignore_result"),
         "hostname": socket.gethostname(),
-        "is_eager": True,  # so that `self.retry()` publishes nothing
         "delivery_info": {
             "exchange": "",
             "routing_key": ctx.queue,
@@ -161,9 +166,9 @@ def _request(task: Any, ctx: JobContext[Any], facts: Mapping[str, Any], task_id:
 
 def _later(ctx: JobContext[Any], retry: Any) -> Snooze:
     """What makes the run start again, with the arguments and the number that Celery has given to the retry."""
-    when: Any = retry.when or 0.0
-    if isinstance(when, datetime):
-        when = max((moment_of(when) - datetime.now(UTC)).total_seconds(), 0.0)
-    wanted = [[*retry.sig.args], {**retry.sig.kwargs}, retry.sig.options["retries"]]
+    when: Any = retry.options.get("countdown") or retry.options.get("eta") or 0.0
+    if isinstance(when, datetime | str):
+        when = (moment_of(when) - datetime.now(UTC)).total_seconds()
+    wanted = [[*retry.args], {**retry.kwargs}, retry.options["retries"]]
     ctx.checkpoint_sync(**{_RETRY: dumps(wanted)})
-    return Snooze(when)
+    return Snooze(max(when, 0.0))

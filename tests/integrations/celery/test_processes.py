@@ -105,6 +105,7 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         sign.delay("bill")
         app.send_task("shop.habits.old_label", ("f",))
         wait.delay()
+        ring.delay()
         count.delay(UUID(int=7))
         count.delay(number=Decimal("1.5"))
         written(f"lost: {type(vanish.delay().get(propagate=False)).__name__}")
@@ -119,6 +120,7 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         *("label ['ii', 'jj']", "label [None, 'gggg']", "label {'parcel': 'full', 'rest': 1}"),
         *("left a note at door", "no room for d", "nobody answers at 7", "signed by ann", "success bill", "swept yard"),
         *("waited too long", "lost: WorkerLostError", "count Decimal('1.5') [] {'number': Decimal('1.5')}"),
+        *("ring 0 eager=False", "ring 1 eager=False"),
         f"count {UUID(int=7)!r} [{UUID(int=7)!r}] {{}}",
     ]
     await until(lambda: not {*expected} - {*shop.log})

@@ -116,5 +116,12 @@ def sign(paper):
     return paper
 
 
+@app.task(bind=True)
+def ring(self):
+    written(f"ring {self.request.retries} eager={self.request.is_eager}")
+    if not self.request.retries:
+        self.retry(countdown=0, throw=False)
+
+
 app.finalize()
 app.tasks["shop.habits.old_label"] = app.tasks["shop.habits.label"]
