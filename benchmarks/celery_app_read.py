@@ -70,6 +70,8 @@ def _differences(task: Any, job: Definition) -> Iterator[str]:
             yield f"{one.name} is required"
     conf = task.app.conf
     hard, soft = (getattr(task, one) or conf[f"task_{one}"] for one in ("time_limit", "soft_time_limit"))
+    if conf.worker_pool in ("threads", "solo"):
+        hard = soft = None
     if hard != job.timeout:
         yield f"time limit {hard}, timeout {job.timeout}"
     if soft and "SoftTimeLimitExceeded" in function_of(task).__code__.co_names:

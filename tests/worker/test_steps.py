@@ -852,6 +852,8 @@ async def test_a_replay_may_begin_with_the_step_that_has_failed(sqlite_url: str)
     async with performing(sqlite_url, job) as harness:
         run = await job.dispatch()
         await harness.drain()
+        [told] = [one for one in await harness.runtime.examine() if one.check == "dead letters"]
+        assert "runs retry --error" in told.advice  # a plain replay would charge again
         await harness.runtime.runs.replay(run.id, from_step="ship")
         await harness.drain()
     assert done == ["charge", "ship", "ship"]

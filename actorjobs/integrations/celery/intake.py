@@ -38,7 +38,7 @@ HEARTBEAT_SECONDS: Final = 20
 
 Message: TypeAlias = Any
 """A message of kombu, whose types say less than is true. Its `delivery_info` also has an `id`, which is new at each
-delivery, and the kind of the `broker`."""
+delivery, the kind of the `broker`, and `is_guest` of the intake."""
 Take = Callable[[Message], Awaitable[object]]
 """Deals with a message. After an error that is not one of `LATER`, the message is refused."""
 
@@ -198,7 +198,7 @@ class Intake:
             queue = Queue(name, channel=channel, no_declare=True)
 
             def received(message: Message) -> None:
-                own = {"id": uuid4().hex, "broker": connection.transport.driver_type}
+                own = {"id": uuid4().hex, "broker": connection.transport.driver_type, "is_guest": self._is_guest}
                 message.delivery_info = {**message.delivery_info, **own}
                 self._loop.call_soon_threadsafe(self._receive, name, message)
 

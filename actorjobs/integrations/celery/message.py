@@ -179,7 +179,10 @@ def _facts(message: Message) -> Any:
     """What a person may want to know of the message later, and the task itself: see `call_task`."""
     headers = message.headers
     names = ("id", "retries", "root_id", "parent_id", "group", "group_index", "origin", "timelimit", "ignore_result")
-    facts = {name: headers.get(name) for name in names} | {"delivery": message.delivery_info["id"]}
+    facts, delivery = {name: headers.get(name) for name in (*names, "eta", "expires")}, message.delivery_info
+    facts |= {"delivery": delivery["id"], "is_trial": delivery["is_guest"]}
+    facts["route"] = {name: delivery.get(name) for name in ("exchange", "routing_key")}
+    facts["route"]["priority"] = message.properties.get("priority")
     own = {name: value for name, value in headers.items() if name not in _PROTOCOL and "-death" not in name}
     return _plain({**facts, "reply_to": message.properties.get("reply_to"), "headers": own})
 

@@ -26,7 +26,7 @@ from actorjobs.jobs.current import current_context
 _PLACES: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 _RETRY: Final = "celery_retry"
 """The key of the checkpoint with the arguments and the number of the retry that `self.retry()` has asked for."""
-_retries = ContextVar[list[Any]]("celery_retries")
+_retries = ContextVar[list[Any] | None]("celery_retries")
 """The signatures that `self.retry()` would have published."""
 
 
@@ -46,21 +46,30 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
         args, kwargs, retries = read_json(asked)
     task_id = facts.get("id") or ctx.run_id
     request = {**_request(task, ctx, facts, task_id), "retries": retries, **left_of(facts)}
-    _retries.set(wanted := list[Any]())
-    with _time_limit(soft_limit(facts) or task.soft_time_limit or task.app.conf.task_soft_time_limit):
+    wanted = list[Any]()
+    _retries.set(None if facts.get("is_trial") else wanted)  # a trial may be over before the retry is due
+    seconds = soft_limit(facts) or task.soft_time_limit or task.app.conf.task_soft_time_limit
+    with _time_limit(seconds if has_time_limits(task.app) else None):
         result, info, *_ = _tracer(task)(task_id, args, kwargs, request)
     if wanted:  # also if the task has caught `Retry`
         raise _later(ctx, wanted[-1])
     if info is None:
         return result
     match info.state:
+        case states.RETRY:
+            raise Cancel(f"Celery's workers get the retry: {info.retval}")
         case states.IGNORED:
             raise Cancel(f"the task is to be ignored: {info.retval}")
         case states.REJECTED:
             rejected: Any = info.retval
-            raise Snooze() if rejected.requeue else Fail(f"the task was rejected: {rejected.reason}")
+            raise Snooze() if rejected.requeue and task.acks_late else Fail(f"the task was rejected: {rejected.reason}")
         case _:
             raise info.retval
+
+
+def has_time_limits(app: Any) -> bool:
+    """Celery's pools `threads` and `solo` ignore them."""
+    return app.conf.worker_pool not in ("threads", "solo")
 
 
 def calls_task(definition: Definition) -> bool:
@@ -154,11 +163,14 @@ def _request(task: Any, ctx: JobContext[Any], facts: Mapping[str, Any], task_id:
         "correlation_id": task_id,
         "timelimit": facts.get("timelimit"),
         "ignore_result": facts.get("ignore_result"),
+        "eta": facts.get("eta"),
+        "expires": facts.get("expires"),
         "hostname": socket.gethostname(),
         "delivery_info": {
             "exchange": "",
             "routing_key": ctx.queue,
             "priority": None,
+            **(facts.get("route") or {}),
             "redelivered": ctx.attempt > ctx.failures + 1,
         },
     }

@@ -6,13 +6,14 @@ import asyncio
 import logging
 import os
 import sys
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Final, Self
 
 from celery import Celery
 
-from actorjobs.errors import InvalidOption, PayloadInvalid
+from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict
 from actorjobs.integrations.celery.bridge import accept_message
 from actorjobs.integrations.celery.delayed import has_quorum_queues
 from actorjobs.integrations.celery.intake import Intake, LeftToOthers, Message
@@ -92,7 +93,9 @@ class TrialBridge:
             return True
         if (await runs.get(run_id)).state is RunState.RUNNING:
             await asyncio.wait({over}, timeout=STOP_SECONDS)
-        if not over.done():
+        if over.done():
+            return True
+        with suppress(RunStateConflict):  # it has ended just now
             await runs.cancel(run_id, reason="Celery's workers get it back")
         return (await over).state is not RunState.CANCELED
 

@@ -49,6 +49,7 @@ def test_the_written_module_works_at_once(run: Run, tmp_path: Path) -> None:
         "differs: shop/celery.py:16: close_pool handles the signal worker_process_shutdown, which workers do not send "
         "here: open and close in context= of the runtime",
         "differs: shop/habits.py:105: SoftTimeLimitExceeded does not interrupt",
+        "differs: type hints are checked",
         "left out: shop/celery.py:40 (high water): a schedule with times of its own: Tides",
         "left out: shop/celery.py:41 (payday): Celery wants both",
     ):

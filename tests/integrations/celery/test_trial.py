@@ -58,3 +58,15 @@ async def test_what_it_cannot_do_is_said(shop: Shop, tmp_path: Path, task: str, 
         trial = shop.start("actorjobs", "try", "celery", "shop", f"--task=shop.tasks.{task}", stderr=file)
     assert trial.wait(PATIENCE_SECONDS) == 2
     assert words in output.read_text(encoding="utf-8")
+
+
+@pytest.mark.long
+async def test_a_retry_goes_to_celerys_workers(shop: Shop) -> None:
+    await shop.produce("from shop.habits import ring; ring.delay(1)")
+    trial = shop.start("actorjobs", "try", "celery", "shop", "--task=shop.habits.ring", "--port=0")
+    await until(lambda: shop.log)
+    trial.terminate()
+    assert trial.wait(PATIENCE_SECONDS) == 0
+    shop.start_worker()
+    await until(lambda: len(shop.log) > 1)
+    assert shop.log == ["ring 0 eager=False", "ring 1 eager=False"]

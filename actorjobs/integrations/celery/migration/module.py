@@ -44,8 +44,8 @@ class Migration:
 
 def migrate(app: Celery, name: str, module: str = "myapp.jobs", *, is_django: bool | None = None) -> Migration:
     """The jobs and schedules for the application at `name`, which is module:attribute. Connects to nothing. `module` is
-    what the result will be, as in "orders.jobs". A Django project gets no runtime, because it has one."""
-    app.loader.import_default_modules()
+    what the result will be, as in "orders.jobs". A Django project gets no runtime, because it has one. The tasks
+    have to be imported, as by `find_application`."""
     app.finalize()
     settings, notes, types = settings_of(name.partition(":")[0]), Notes(), TypeWriter()
     note_settings(app, settings, notes)

@@ -15,6 +15,7 @@ from celery import Celery, signals
 from celery.utils.dispatch import Signal
 
 from actorjobs.integrations.celery.migration.notes import Kind, Notes, place_of, shown
+from actorjobs.integrations.celery.migration.tasks import signature_of
 
 _SENT: Final = {
     *("import_modules", "worker_process_init"),
@@ -74,7 +75,10 @@ def note_settings(app: Celery, settings: Sources, notes: Notes) -> None:
     if (serializer := app.conf.task_serializer) != "json":
         place = settings.place("task_serializer")
         text = f"the bridge refuses messages whose serializer is {serializer}: set task_serializer='json' first"
-        notes.add(place, Kind.TO_DO, text)
+        notes.add(place, Kind.DIFFERS, text)
+    if app.conf.worker_concurrency == 1:
+        text = "tasks that arrive together start in any order, unless the bridge has --prefetch 1"
+        notes.add(settings.place("worker_concurrency"), Kind.DIFFERS, text)
     if (scheduler := app.conf.beat_scheduler) != _SCHEDULER or "django_celery_beat" in sys.modules:
         name = "django_celery_beat" if scheduler == _SCHEDULER else scheduler
         place = settings.place("beat_scheduler") or settings.place(name)
@@ -94,10 +98,17 @@ def note_calls(tasks: Collection[Any], notes: Notes) -> None:
     if early := sum(not task.acks_late for task in tasks):
         text = f"without acks_late=True ({early} tasks): if a worker dies, Celery forgets them, here they start again"
         notes.add(None, Kind.DIFFERS, text)
+    if typed := sum(_has_hints(task) for task in tasks):
+        text = f"type hints are checked ({typed} tasks): for an int, '7' becomes 7 and None is refused; Any takes all"
+        notes.add(None, Kind.DIFFERS, text)
     tops = {type(task).__module__.partition(".")[0] for task in tasks}
     for place in Sources(sorted(one for one in [*sys.modules] if _is_in(one, tops))).find(_CONTROL):
         text = "Celery's remote control does not reach runs: use run.cancel() and runtime.queues"
         notes.add(place, Kind.DIFFERS, text)
+
+
+def _has_hints(task: Any) -> bool:
+    return any(one.annotation is not one.empty for one in signature_of(task).parameters.values())
 
 
 def _handlers(signal: Any) -> Iterator[Any]:

@@ -17,6 +17,7 @@ from actorjobs.integrations.celery.migration.notes import Kind, Note
 from actorjobs.integrations.celery.migration.text import INDENT, literal, quoted, wrapped
 from actorjobs.integrations.celery.migration.types import ANY, HERE, TypeWriter
 from actorjobs.integrations.celery.names import job_name
+from actorjobs.integrations.celery.performing import has_time_limits
 
 _PLACES: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 _NAMED: Final = {Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD}
@@ -60,7 +61,7 @@ def write_job(task: Any, aliases: Sequence[str], name: str, types: TypeWriter, n
     if named and parameters[named[0]].kind is Parameter.KEYWORD_ONLY:
         declared.insert(named[0], "*")
     passed = [_PASSED.get(one.kind, "{0}").format(one.name) for one in parameters]
-    result = types.text(_signature(task).return_annotation) or ANY
+    result = types.text(signature_of(task).return_annotation) or ANY
     # They are never changed: each run gets values of its own.
     excuse = "  # noqa: B006" if any(isinstance(one.default, list | dict | set) for one in parameters) else ""
     source = wrapped(f"def {name}(", declared, f") -> {result}:{excuse}")
@@ -99,7 +100,7 @@ def function_of(task: Any) -> Any:
 def _parameters(task: Any, types: TypeWriter) -> list[Parameter]:
     """The parameters that the job declares. Those with a default that cannot be written, and what comes after them, go
     into the ones for other arguments: then Celery's function takes its own default."""
-    given = [*_signature(task).parameters.values()]
+    given = [*signature_of(task).parameters.values()]
     kinds: dict[Any, Parameter] = {one.kind: one for one in given}
     unwritable = [
         index
@@ -118,7 +119,7 @@ def _parameters(task: Any, types: TypeWriter) -> list[Parameter]:
     return [*places, *filter(None, (listed, *named, others))]
 
 
-def _signature(task: Any) -> inspect.Signature:
+def signature_of(task: Any) -> inspect.Signature:
     try:
         return inspect.signature(task.run, eval_str=True)
     except Exception:  # a type that is imported only for type checkers
@@ -138,16 +139,21 @@ def _declaration(parameter: Parameter, types: TypeWriter) -> str:
 def _options(task: Any, note: Note) -> Mapping[str, str]:
     """The options of the job, as source code."""
     if task.serializer not in ("json", task.app.conf.task_serializer):
-        note(Kind.TO_DO, f"the bridge refuses messages whose serializer is {task.serializer}: set serializer='json'")
+        note(Kind.DIFFERS, f"the bridge refuses messages whose serializer is {task.serializer}: set serializer='json'")
     options = {"queue": quoted(_queue(task)), "retry": "aj.Retry(attempts=1)"}
     if priority := run_priority(_route(task).get("priority", task.priority), broker_of(task.app)):
         options["priority"] = str(priority)
     hard, soft = (getattr(task, one) or task.app.conf[f"task_{one}"] for one in ("time_limit", "soft_time_limit"))
+    if not has_time_limits(task.app):
+        hard = soft = None
     if hard:
         options["timeout"] = str(hard)
     if hard or task.app.conf.worker_pool in PROCESSES:  # a thread cannot be killed
         options["isolation"] = '"process"'
-    if soft and SoftTimeLimitExceeded.__name__ in getattr(function_of(task), "__code__", _signature.__code__).co_names:
+    if (
+        soft
+        and SoftTimeLimitExceeded.__name__ in getattr(function_of(task), "__code__", signature_of.__code__).co_names
+    ):
         note(Kind.DIFFERS, "SoftTimeLimitExceeded does not interrupt a call that waits: it is raised afterwards")
     if isinstance(expires := getattr(task, "expires", None), int | float):
         options["expires_in"] = str(expires)

@@ -117,10 +117,10 @@ def sign(paper):
 
 
 @app.task(bind=True)
-def ring(self):
+def ring(self, pause=0):
     written(f"ring {self.request.retries} eager={self.request.is_eager}")
     if not self.request.retries:
-        self.retry(countdown=0, throw=False)
+        self.retry(countdown=pause, throw=False)
 
 
 app.finalize()
