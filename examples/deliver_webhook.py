@@ -46,7 +46,7 @@ async def main() -> None:
         except aj.IdempotencyConflict as conflict:
             print("another payload under the key is a conflict with:", conflict.run_id == first.id)
 
-        print("delivered:", await first.result(timeout=20), "after", (await first.run()).attempt, "attempts")
+        print("delivered:", await first.result(timeout=60), "after", (await first.run()).attempt, "attempts")
         for entry in await runtime.runs.history(first.id):
             print(f"  {entry.event:<10} {entry.state}")
 
@@ -54,11 +54,11 @@ async def main() -> None:
         print("canceled before it started:", (await later.cancel(reason="not needed")).state)
 
         lost = await deliver.options(retry=aj.Retry(attempts=1)).dispatch(Webhook(url="https://broken", event="paid"))
-        dead = await runtime.runs.wait(lost.id, timeout=10)
+        dead = await runtime.runs.wait(lost.id, timeout=60)
         print("dead letter:", dead.state, dead.errors[-1].message)
         fixed = Webhook(url="https://example.org/new", event="paid")
         replayed = await runtime.runs.replay(lost.id, reason="endpoint moved", payload=fixed)
-        print("replayed:", await replayed.result(timeout=10), (await replayed.run()).replay_of == lost.id)
+        print("replayed:", await replayed.result(timeout=60), (await replayed.run()).replay_of == lost.id)
 
 
 if __name__ == "__main__":

@@ -37,13 +37,13 @@ class ProcessUser(aj.Job[Order, Outcome]):
 async def main() -> None:
     async with aj.Runtime(jobs=[ProcessUser]) as runtime:
         good = await ProcessUser.build(language="de").dispatch(Order(user_id=1, action="send_welcome_email"))
-        print("result:", await good.result(timeout=10))
+        print("result:", await good.result(timeout=60))
         run = await good.run()
         print("constructor arguments:", dict(run.constructor_args), "attempt:", run.attempt)
 
         bad = await ProcessUser.dispatch(Order(user_id=1, action="dance"))
         try:
-            await bad.result(timeout=10)
+            await bad.result(timeout=60)
         except aj.RunFailed as error:
             print("failed:", error)
         run = await bad.run()

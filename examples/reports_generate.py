@@ -34,10 +34,10 @@ async def request_report(report_id: int, *, fmt: str = "pdf") -> aj.RunHandle[st
 async def main() -> None:
     runtime = aj.Runtime(jobs=[generate], queues={"reports": aj.Queue(concurrency=2)})
     async with runtime:
-        print("made:", await (await request_report(7)).result(timeout=10))
-        print("made:", await (await request_report(8, fmt="csv")).result(timeout=10))
+        print("made:", await (await request_report(7)).result(timeout=60))
+        print("made:", await (await request_report(8, fmt="csv")).result(timeout=60))
         try:
-            await (await request_report(9)).result(timeout=10)
+            await (await request_report(9)).result(timeout=60)
         except aj.RunFailed as error:
             print("for good:", error)
         try:

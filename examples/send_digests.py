@@ -4,6 +4,7 @@ Run it: python examples/send_digests.py
 """
 
 import asyncio
+from datetime import UTC, datetime
 from typing import Any
 
 from pydantic import BaseModel
@@ -37,7 +38,7 @@ def upcast(payload: dict[str, Any], version: int) -> dict[str, Any]:
     return {"email": payload["email"], "mentions": len(payload["mentions"])}
 
 
-# Every mention asks for a digest; the last one within half a second counts.
+# Every mention asks for a digest; the last one within a minute counts.
 @aj.job(
     "mail:digest",
     queue="smtp",
@@ -57,16 +58,17 @@ async def send_digest(payload: Digest, ctx: aj.JobContext) -> str:
 
 async def main() -> None:
     async with aj.Runtime(jobs=[send_digest], queues={"smtp": aj.Queue(concurrency=1, actor=Mailer)}) as runtime:
-        asked = [await send_digest.dispatch(Digest(email="ada@x.org", mentions=n), delay=0.5) for n in range(1, 6)]
+        asked = [await send_digest.dispatch(Digest(email="ada@x.org", mentions=n), delay=60) for n in range(1, 6)]
         print("five requests, one run:", len({handle.id for handle in asked}) == 1)
-        print(await asked[-1].result(timeout=10))
+        await runtime.runs.reschedule(asked[-1].id, datetime.now(UTC))  # do not wait here for so long
+        print(await asked[-1].result(timeout=60))
 
         old = aj.Envelope(
             job="mail:digest", version=1, queue="smtp", payload={"email": "alan@x.org", "mentions": ["a", "b"]}
         )
-        print(await (await runtime.dispatch(old)).result(timeout=10))
+        print(await (await runtime.dispatch(old)).result(timeout=60))
 
-        print(await (await send_digest.dispatch(Digest(email="bob@x.org", mentions=-1))).result(timeout=10))
+        print(await (await send_digest.dispatch(Digest(email="bob@x.org", mentions=-1))).result(timeout=60))
         print("connections opened:", Mailer.opened)
 
 

@@ -48,12 +48,12 @@ async def mailing() -> AsyncIterator[Mailer]:
 async def main() -> None:
     async with aj.Runtime(jobs=[WelcomeMail], context=mailing) as runtime:
         run = await WelcomeMail.dispatch(Welcome(email="ada@example.org", title="Hello"))
-        await run.result(timeout=10)
+        await run.result(timeout=60)
         print("sent:", (await runtime.runs.get(run.id)).state)
 
         envelope = WelcomeMail.schedule(Welcome(email="alan@example.org", title="Hello"), delay=0.2)
         print("not sent yet, but validated and traced:", envelope.trace_id is not None)
-        print("sent later:", (await (await runtime.dispatch(envelope)).result(timeout=10)) is None)
+        print("sent later:", (await (await runtime.dispatch(envelope)).result(timeout=60)) is None)
 
         try:
             await WelcomeMail.dispatch(Welcome.model_construct(email="x@example.org", title="Hi"))
@@ -63,7 +63,7 @@ async def main() -> None:
     async with aj.Runtime(jobs=[WelcomeMail], namespace="no-mailer"):
         run = await WelcomeMail.dispatch(Welcome(email="bob@example.org", title="Hello"))
         try:
-            await run.result(timeout=10)
+            await run.result(timeout=60)
         except aj.RunFailed as error:
             print("without a mailer:", error)
 

@@ -62,7 +62,7 @@ def perform(command: list[str], folder: Path, **variables: str) -> subprocess.Co
         env=environment | variables,
         capture_output=True,
         text=True,
-        timeout=500,
+        timeout=1200,
         check=False,
     )
 

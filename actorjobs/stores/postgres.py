@@ -172,6 +172,8 @@ class PostgresDatabase(PooledDatabase):
         event.listen(engine, "connect", self._remember)
 
     def _translated(self, error: Exception) -> Exception:
+        if type(error).__name__ == "InternalClientError":  # a dying connection; older SQLAlchemy lets it through
+            error = ConnectionError(error)
         found = super()._translated(error)
         if isinstance(error, DBAPIError) and error_code(error) in _LOST_STATEMENT and self._has_prepared:
             return StoreUnavailable(f"{found}. Behind a PgBouncer add ?prepared_statements=off to the store's address")

@@ -766,7 +766,7 @@ async def test_hot_statements_go_by_index(store: Store, admin: AsyncEngine) -> N
     await _vacuum(admin)
     statements = PostgresDialect(SystemClock())
     demand = {"ns": "default", "queue": "queue-3", "jobs": [JOB], "versions": "{}", "limit": 20, "owner": "w"}
-    demand["since"] = [EPOCH] * 10
+    demand["since"] = [EPOCH.isoformat()] * 10
     where = {"ns": "default", "queue": "queue-3"}
     settled = '[{"id":"%s","attempt":1,"owner":"w","outcome":"succeeded","state":"succeeded","is_over":true}]'
     hot: dict[str, tuple[Any, dict[str, Any]]] = {

@@ -31,7 +31,7 @@ from actorjobs.lifecycle import TERMINAL
 FILE_NAME = "signups.jsonl"
 GROUP_ROWS = 500
 REFRESH_SECONDS = 0.2
-LONGEST_SECONDS = 300.0
+LONGEST_SECONDS = 900.0
 DATABASE = "actorjobs-demo.db"
 
 
