@@ -243,7 +243,7 @@ async def test_the_policy_is_asked_for_each_run(make_runtime: MakeRuntime) -> No
         ({"state": "succeeded"}, "cannot be done to succeeded runs"),
         ({"state": "done"}, "a state is one of"),
         ({"job": 7}, "job is a string"),
-        ({"jobs": "x"}, "not chosen by 'jobs'"),
+        ({"task": "x"}, "not chosen by 'task'"),
         ({"job": "x", "rate": 0}, "rate"),
         ({"job": "x", "rate": float("nan")}, "rate"),
         ({"job": "x", "rate": True}, "rate"),

@@ -93,16 +93,20 @@ class Wishing(StoreSetting):
         look = await store.queues.look(OWNER, queues)
         assert (look.due, look.limited, look.sweeps) == ({}, set(), set())
         later, due, *_ = await accepted(
-            store, envelope(queue="later", delay=60), envelope(), envelope(delay=5, priority=9), envelope(queue="other")
+            store,
+            envelope(queue="later", delay=3600),
+            envelope(),
+            envelope(delay=1800, priority=9),
+            envelope(queue="other"),
         )
         look = await store.queues.look(OWNER, queues)
-        assert {queue: round(seconds) for queue, seconds in look.due.items()} == {QUEUE: 0, "later": 60}
+        assert {queue: round(seconds / 600) for queue, seconds in look.due.items()} == {QUEUE: 0, "later": 6}
         [claim] = await take(store)
         assert claim.run_id == due
         await store.runs.cancel(later, None, None)
         await accepted(store, envelope(queue="other", expires_in=0))
         look = await store.queues.look(OWNER, queues)
-        assert ([*look.due], look.sweeps) == ([QUEUE], {"expiry"})
+        assert ([*look.due], look.sweeps) == ([QUEUE], {"expiry", "reconcile"})
 
     async def test_others_are_noticed(self, store: Store, twin: Store) -> None:
         noticed = asyncio.Event()
