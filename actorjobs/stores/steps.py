@@ -283,15 +283,13 @@ def tell_ends(core: StoreCore, connection: Connection, ended: Collection[str] | 
 
 def wake_sent(core: StoreCore, connection: Connection, asleep: Sequence[Settlement]) -> set[str]:
     """Let those of these runs go on that messages have come for while they fell asleep. Their ids."""
-    woken = set[str]()
-    for one in asleep:
-        run_id = one.claim.run_id
-        mine = steps.c.run_id == run_id, steps.c.name.in_(one.awaits), steps.c.result.is_not(None)
-        if connection.execute(select(steps.c.name).where(*mine)).first() is not None:
-            due = {"state": RunState.QUEUED.value, "available_at": core.now(connection)}
-            is_asleep = runs.c.id == run_id, runs.c.state == RunState.SCHEDULED.value
-            if connection.execute(update(runs).where(*is_asleep).values(**due)).rowcount:
-                woken.add(run_id)
+    awaits, woken = {one.claim.run_id: one.awaits for one in asleep}, set[str]()
+    came = select(steps.c.run_id, steps.c.name).where(steps.c.run_id.in_(padded([*awaits])), steps.c.attempt == SENT)
+    for run_id in {run_id for run_id, name in connection.execute(came) if name in awaits[run_id]}:
+        due = {"state": RunState.QUEUED.value, "available_at": core.now(connection)}
+        is_asleep = runs.c.id == run_id, runs.c.state == RunState.SCHEDULED.value
+        if connection.execute(update(runs).where(*is_asleep).values(**due)).rowcount:
+            woken.add(run_id)
     return woken
 
 
