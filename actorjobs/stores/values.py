@@ -140,6 +140,8 @@ class ErrorGroup:
     first_at: datetime
     last_at: datetime
     example: str
+    remedy: str = "replay"
+    """What to do with the dead letters: "retry" if the example has steps, which a replay would do again."""
 
     @property
     def place(self) -> str | None:

@@ -293,8 +293,8 @@ def _failures(visit: Visit, names: Names, causes: Sequence[ErrorGroup], minutes:
             what=f"{what} failed",
             why=why,
             place=visit.url(f"/errors/{one.id}"),
-            button=f"Replay {plural(one.dead_lettered, 'run')}",
-            action=visit.url("/act", verb="replay", scope="all", q=f"{term('error', one.id)} state:dead_lettered"),
+            button=f"{one.remedy.title()} {plural(one.dead_lettered, 'run')}",
+            action=visit.url("/act", verb=one.remedy, scope="all", q=f"{term('error', one.id)} state:dead_lettered"),
         )
 
 
