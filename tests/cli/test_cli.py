@@ -22,6 +22,7 @@ import pytest
 from actorjobs import __version__
 from actorjobs.stores.schema import HEAD
 from tests.cli.conftest import Here, Shell
+from tests.rabbit.ports import free_port
 
 
 def wait_for(check: Callable[[], object], seconds: float = 300) -> None:
@@ -36,12 +37,6 @@ def lives(pid: str) -> bool:
         return Path("/proc", pid, "stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     except OSError:
         return False
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 def test_dispatch_work_and_look(shell: Shell, here: Here) -> None:
@@ -389,12 +384,9 @@ def test_processes_are_kept_and_end_together(shell: Shell) -> None:
 
 @pytest.mark.long
 def test_a_process_whose_port_is_taken_comes_once_it_is_free(shell: Shell) -> None:
-    with socket.socket() as taken:
-        taken.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        taken.bind(("0.0.0.0", 0))
-        taken.listen()
-        port = taken.getsockname()[1]
-        parent = shell.start("worker", "--processes", "2", "--health-port", str(port - 1))
+    port = free_port()
+    with socket.create_server(("0.0.0.0", port + 1)):
+        parent = shell.start("worker", "--processes", "2", "--health-port", str(port))
         assert parent.stdout is not None
         said = iter(parent.stdout.readline, "")
         assert any("worker process 2 died (status 2)" in line for line in said)

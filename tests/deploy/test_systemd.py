@@ -22,6 +22,7 @@ import pytest
 
 import actorjobs as aj
 from tests.deploy.notified_app import block, inherited
+from tests.rabbit.ports import free_port
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 UNIT = DEPLOY / "actorjobs-worker.service"
@@ -93,9 +94,7 @@ async def service(
     folder: Path, told: Told, *more: str, watchdog_of: int | None = None
 ) -> AsyncGenerator[asyncio.subprocess.Process]:
     """The unit's ExecStart with systemd's variables, on a free port."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        told.port = probe.getsockname()[1]
+    told.port = free_port()
     words = shlex.split(unit()["Service"]["ExecStart"])
     assert words[0] == INSTALLED
     address = told.line.getsockname()

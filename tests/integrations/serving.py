@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import socket
 import sys
 import time
 from collections.abc import AsyncGenerator, Mapping
@@ -14,6 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+
+from tests.rabbit.ports import free_port
 
 PATIENCE_SECONDS = 300.0
 
@@ -51,9 +52,7 @@ class Served:
 @asynccontextmanager
 async def serving(command: list[str], folder: Path, variables: Mapping[str, str]) -> AsyncGenerator[Served]:
     """`python COMMAND` in `folder`, listening on a free port that it is told as PORT."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
+    port: int = free_port()
     process = await started(command, folder, {**variables, "PORT": str(port)})
     async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=PATIENCE_SECONDS) as http:
         served = Served(process, http)

@@ -16,7 +16,7 @@ from sqlalchemy.engine import URL, make_url
 
 import actorjobs as aj
 from actorjobs.stores import postgres
-from tests.telemetry.prometheus import free_port
+from tests.rabbit.ports import free_port
 
 
 @aj.job("pgbouncer:double")

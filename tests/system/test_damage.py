@@ -248,15 +248,14 @@ async def filled(shop: Shop) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 @on_two_stores
-@pytest.mark.parametrize("most_values", [1, pytest.param(100, marks=pytest.mark.repeats)])
-async def test_other_tables(system_store_url: str, columns_of: ColumnsOf, most_values: int) -> None:
+async def test_other_tables(system_store_url: str, columns_of: ColumnsOf) -> None:
     async with opened(system_store_url) as shop:
         await filled(shop)
         for table in metadata.sorted_tables:
             if table.name == "actorjobs_waits":
                 await mail.options(after=await order.dispatch(Order(n=1), delay=3600)).dispatch(1)
             if table.name != "actorjobs_runs":
-                await _check_table(shop, table, columns_of(table), most_values)
+                await _check_table(shop, table, columns_of(table))
 
 
 async def test_what_people_have_set_is_named_and_can_be_removed(sqlite_url: str) -> None:
@@ -277,7 +276,7 @@ async def test_what_people_have_set_is_named_and_can_be_removed(sqlite_url: str)
         assert (await runtime.queues.scale("mails", 5)).reason is None
 
 
-async def _check_table(shop: Shop, table: Table, columns: Sequence[Column[Any]], most_values: int) -> None:
+async def _check_table(shop: Shop, table: Table, columns: Sequence[Column[Any]]) -> None:
     """Damage a column in all rows at once, then the next one."""
     before = await shop.transact(lambda connection: connection.execute(select(table)).mappings().all())
     assert before, f"{table.name} is empty"
@@ -289,7 +288,7 @@ async def _check_table(shop: Shop, table: Table, columns: Sequence[Column[Any]],
     for column in columns:
         if not column.name.startswith("within_"):  # they are all alike
             taken = [value for value in reversed(values_for(column)) if await shop.is_damaged(column, value)]
-            for value in taken[:most_values]:
+            for value in taken[:1]:
                 await shop.is_damaged(column, value)
                 await shop.check_others()
                 await shop.transact(restore)

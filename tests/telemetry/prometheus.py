@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import socket
 import subprocess
 import time
 import urllib.parse
@@ -15,6 +14,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from tests.rabbit.ports import free_port
 
 UNPACKED = Path(__file__).parents[2] / ".services" / "prometheus" / "usr" / "bin"
 NO_PROMETHEUS = "no prometheus to test with: run scripts/prometheus, then this again"
@@ -33,13 +34,6 @@ def find_programs() -> Programs | None:
     path = os.pathsep.join([os.environ.get("PATH", ""), str(UNPACKED)])
     prometheus, promtool = (shutil.which(name, path=path) for name in ("prometheus", "promtool"))
     return None if prometheus is None or promtool is None else Programs(prometheus, promtool)
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def fetch(url: str) -> str:

@@ -24,8 +24,9 @@ from actorjobs.telemetry import metrics_prometheus
 from actorjobs.telemetry.metrics import METRICS, RETRIES
 from actorjobs.telemetry.metrics_meters import meters_of
 from tests.brokers.topologies import forget
+from tests.rabbit.ports import free_port
 from tests.telemetry import promql
-from tests.telemetry.prometheus import Programs, Prometheus, fetch, free_port, running
+from tests.telemetry.prometheus import Programs, Prometheus, fetch, running
 from tests.telemetry.test_metrics_dashboards import NAMES, RULES, expressions, in_force
 
 ROOT = Path(__file__).parents[2]
