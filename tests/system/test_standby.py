@@ -30,7 +30,7 @@ async def test_what_keeps_dead_rows_without_a_session(postgres_programs: Path, m
         await store.migrate()
 
         async def names(what: str) -> bool:
-            return any(what in f"{one.found} {one.advice}" for one in await doctor.examine(store))
+            return any(what in f"{one.found} {one.advice}" for one in await doctor.examine(store, {}))
 
         session = await asyncpg.connect(primary.url)
         await session.execute("BEGIN; CREATE TABLE mine (id int); PREPARE TRANSACTION 'transfer'")
