@@ -17,7 +17,7 @@ from actorjobs.integrations.celery import Celery, forward
 from tests.integrations.celery.conftest import Shop
 from tests.integrations.celery.jobs import JOBS
 from tests.integrations.celery.test_bridge import bridged, ended
-from tests.patience import PATIENCE_SECONDS, until
+from tests.patience import PATIENCE_SECONDS, becomes, until
 
 MESSAGES = 500
 
@@ -69,12 +69,19 @@ async def test_delayed_messages_arrive_although_no_celery_worker_was_ever_there(
 async def test_a_retry_of_a_celery_worker_goes_on_as_a_run(shop: Shop, sqlite_url: str, tmp_path: Path) -> None:
     worker = shop.start_worker()
     sent = await shop.produce(f"sent['id'] = fetch.delay('{tmp_path}/missing')")
-    await until(lambda: (tmp_path / "missing").exists())  # it has failed, and is published again with a countdown
+    await until(lambda: "fetch again" in shop.log)
     worker.send_signal(signal.SIGTERM)
     assert worker.wait(PATIENCE_SECONDS) == 0
     async with bridged(shop, sqlite_url) as runtime:
-        run = (await ended(runtime, 1))[sent["id"]]
-    assert run.meta["celery"]["retries"] == 1
+
+        async def retries() -> list[aj.Run]:
+            # A Celery worker that stops may not acknowledge the first message any more: then that becomes a run too.
+            return [run for run in (await runtime.runs.list()).runs if run.meta["celery"]["retries"]]
+
+        await becomes(retries)
+        (run,) = await retries()
+    assert (run.meta["celery"]["id"], run.meta["celery"]["retries"]) == (sent["id"], 1)
+    assert run.attempted_at is None  # it keeps its countdown of an hour
 
 
 @pytest.mark.long

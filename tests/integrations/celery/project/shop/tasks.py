@@ -54,8 +54,9 @@ def fetch(self, url: str) -> str:
         if not Path(url).exists():
             raise FileNotFoundError(url)
     except FileNotFoundError as error:
-        Path(url).touch()
-        raise self.retry(exc=error, countdown=3) from error
+        retry = self.retry(exc=error, countdown=3600, throw=False)
+        written("fetch again")
+        raise retry from error
     return written(f"fetch {self.request.retries}")
 
 
