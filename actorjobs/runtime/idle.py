@@ -73,5 +73,6 @@ class IdleCheck:
         return any(not pool.is_idle for pool in self._worker.pools)
 
     def _patience(self) -> float:
-        in_threads = (not one.is_on_loop or one.ctx.has_step_in_thread for one in self._executor.running.values())
+        running = self._executor.running.values()
+        in_threads = (not one.is_on_loop or (one.ctx.steps and one.ctx.steps.in_threads) for one in running)
         return BUSY_SECONDS if any(in_threads) else STALLED_SECONDS

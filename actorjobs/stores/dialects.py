@@ -29,6 +29,8 @@ class Dialect(ABC):
     """How SQLAlchemy may name it in an engine's address."""
     migrates_itself = False
     """Whether opening a store brings its schema up to date."""
+    has_notifications = False
+    """Whether the database can tell other processes of a commit. If not, they poll."""
     words: Words
     """Its words in the statements that claim runs with limits."""
     most_inserted: int | None = None

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Container
 from contextlib import AbstractContextManager
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.engine import URL
@@ -56,6 +56,8 @@ class PooledDatabase:
     """The codes of errors for what the database's user may not do."""
     _is_closed: Callable[[Any], bool] = methodcaller("is_closed")
     """Whether the driver knows that the server has closed this connection."""
+    _when_late: tuple[float, Callable[[], None]] | None = None
+    """What to call when a transaction has taken so many seconds."""
 
     def __init__(
         self,
@@ -102,10 +104,11 @@ class PooledDatabase:
 
         if self.at_work:
             self._shared_at = time.monotonic()
-        elif self._has_spare_connections():
+        elif time.monotonic() - self._shared_at > QUIET_SECONDS and cast("Any", self._engine.pool).checkedin() > 1:
             await greenlet_spawn(self._engine.dispose)
         for attempt in range(1, RETRIES + 1):
             self.at_work += 1
+            late = self._when_late and asyncio.get_running_loop().call_later(*self._when_late)
             try:
                 async with asyncio.timeout(self._timeout_seconds):
                     return await greenlet_spawn(perform)
@@ -116,12 +119,10 @@ class PooledDatabase:
                     raise self._translated(error) from error
             finally:
                 self.at_work -= 1
+                if late:
+                    late.cancel()
             await asyncio.sleep(random.uniform(0.001, 0.01 * 2**attempt))
         raise AssertionError("unreachable")
-
-    def _has_spare_connections(self) -> bool:
-        pool: Any = self._engine.pool
-        return time.monotonic() - self._shared_at > QUIET_SECONDS and pool.checkedin() > 1
 
     def _translated(self, error: Exception) -> Exception:
         """The error as callers know it. An error that comes from neither the database nor the way to it is a bug of

@@ -166,7 +166,8 @@ class PostgresDatabase(PooledDatabase):
             event.listen(self._listening, "do_connect", self._connect)
         self._notifying: asyncio.Task[None] | None = None
         self._news: set[str] = set()
-        self._has_choice = isinstance(options.get("host"), list)
+        if isinstance(options.get("host"), list):
+            self._when_late = HOST_TIMEOUT_SECONDS, self._check_servers
         self._connections = WeakSet[Any]()
         self._checking: asyncio.Task[None] | None = None
         event.listen(engine, "connect", self._remember)
@@ -198,17 +199,6 @@ class PostgresDatabase(PooledDatabase):
         elif only == "one write" and self._has_prepared:
             connected = self._reading.connect
         return await self._answered(connected, work)
-
-    async def _answered(
-        self, connected: Callable[[], AbstractContextManager[Any]], work: Callable[[Connection], T]
-    ) -> T:
-        if not self._has_choice:
-            return await super()._answered(connected, work)
-        suspicion = asyncio.get_running_loop().call_later(HOST_TIMEOUT_SECONDS, self._check_servers)
-        try:
-            return await super()._answered(connected, work)
-        finally:
-            suspicion.cancel()
 
     def _remember(self, connection: Any, _record: Any) -> None:
         self._connections.add(connection.driver_connection)

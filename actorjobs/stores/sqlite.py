@@ -125,17 +125,10 @@ class SqliteDatabase:
         return self._async_engine
 
     async def write(self, work: Callable[[Connection], T], *, only: Only | None = None) -> T:
-        return await self._answered(self._writer, self._writer_engine, work)
+        return await self._in_thread(self._writer, partial(self._transact, self._writer_engine, work))
 
     async def read(self, work: Callable[[Connection], T]) -> T:
-        return await self._answered(self._readers, self._reader_engine, work)
-
-    async def _answered(self, executor: ThreadPoolExecutor, engine: Engine, work: Callable[[Connection], T]) -> T:
-        self.at_work += 1
-        try:
-            return await self._in_thread(executor, lambda: self._transact(engine, work))
-        finally:
-            self.at_work -= 1
+        return await self._in_thread(self._readers, partial(self._transact, self._reader_engine, work))
 
     def _transact(self, engine: Engine, work: Callable[[Connection], T]) -> T:
         try:
@@ -159,11 +152,14 @@ class SqliteDatabase:
             work = asyncio.get_running_loop().run_in_executor(executor, _between_forks, call)
         except RuntimeError:
             raise StoreUnavailable(f"the store at {masked(self.url)} is closed") from None
+        self.at_work += 1
         try:
             return await asyncio.shield(work)
         except asyncio.CancelledError:
             await _end_of(work)
             raise
+        finally:
+            self.at_work -= 1
 
     def listen(self, on_news: Callable[[str | None], None]) -> AbstractAsyncContextManager[Problem]:
         return in_background(partial(self._poll, on_news))
