@@ -27,6 +27,7 @@ from tests.stores.databases import (  # noqa: E402
     drop_database,
     emptied,
     migrated_file,
+    share_compiled_statements,
 )
 from tests.telemetry.prometheus import NO_PROMETHEUS, Programs, find_programs  # noqa: E402
 
@@ -74,6 +75,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         needy = {item for item in items if what in _needs(item)}
         _leave_out(config, items, needy)
         left_out[why] = len(needy)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def compiled_once() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        share_compiled_statements(patch)
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -23,6 +24,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         from actorjobs.cli.app import app
 
+        if arguments is None:  # our own process: at its exit Python would search all these modules for garbage
+            gc.freeze()
         with checked_stdout():
             app(args=None if arguments is None else list(arguments), prog_name="actorjobs")
     except OutputFailed as failed:

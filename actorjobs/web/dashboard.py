@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qs, urlsplit, urlunsplit
@@ -255,6 +255,7 @@ def _joined(root: str, path: str) -> str:
     return root + path
 
 
+@cache
 def _templates() -> Environment:
     """Everything that pages show is text, never markup."""
     loader = FileSystemLoader(FOLDER / "templates")

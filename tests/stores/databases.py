@@ -11,10 +11,11 @@ from typing import Any
 
 import asyncpg
 import pytest
-from sqlalchemy import Connection, create_engine, text, update
+from sqlalchemy import Connection, Dialect, Engine, create_engine, text, update
 from sqlalchemy.engine import make_url
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
+from sqlalchemy.util import LRUCache
 
 from actorjobs.clock import Clock, SystemClock
 from actorjobs.errors import StoreUnavailable
@@ -22,6 +23,30 @@ from actorjobs.stores import Store, open_store
 from actorjobs.stores.migrate import upgrade
 from actorjobs.stores.schema import metadata, runs, schedules
 from tests.stores.suite import OpenStore, OpenTransaction
+
+
+class _CompiledStatements(LRUCache[Any, Any]):
+    """SQLAlchemy's keys have the engine's own dialect. These have its kind and the version of its server."""
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return super().get(self._shared(key), default)
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        super().__setitem__(self._shared(key), value)
+
+    def _shared(self, key: Any) -> Any:
+        return tuple((type(one), one.server_version_info) if isinstance(one, Dialect) else one for one in key)
+
+
+def share_compiled_statements(patch: pytest.MonkeyPatch) -> None:
+    """Most tests open new engines. To compile the same statements for each took a fifth of their time."""
+    compiled, init = _CompiledStatements(3000), Engine.__init__
+
+    def init_sharing(self: Engine, *args: Any, **kwargs: Any) -> None:
+        init(self, *args, **kwargs)
+        self.update_execution_options(compiled_cache=compiled)
+
+    patch.setattr(Engine, "__init__", init_sharing)
 
 
 def migrated_file(path: Path) -> Path:
