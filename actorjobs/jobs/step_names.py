@@ -30,7 +30,7 @@ def wait_key(name: str) -> str:
 
 def check_step_name(name: str) -> str:
     """`name` if a step or a message can have it; `InvalidOption` otherwise."""
-    if not 0 < len(name) <= LONGEST_NAME or not set(name).isdisjoint("(/#"):
+    if not 0 < len(name) <= LONGEST_NAME or "(" in name or "/" in name or "#" in name:
         raise InvalidOption(f"the name of a step or a message has 1 to {LONGEST_NAME} characters, and none of ( / #")
     return name
 

@@ -74,5 +74,5 @@ class IdleCheck:
 
     def _patience(self) -> float:
         running = self._executor.running.values()
-        in_threads = (not one.is_on_loop or (one.ctx.steps and one.ctx.steps.in_threads) for one in running)
+        in_threads = (not one.is_on_loop or (one.ctx.step_state and one.ctx.step_state.in_threads) for one in running)
         return BUSY_SECONDS if any(in_threads) else STALLED_SECONDS

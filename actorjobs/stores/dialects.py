@@ -9,7 +9,19 @@ from datetime import datetime
 from typing import Any
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, Table, func, literal, literal_column
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    String,
+    Table,
+    bindparam,
+    func,
+    insert,
+    literal,
+    literal_column,
+    select,
+    update,
+)
 from sqlalchemy.engine import URL
 
 from actorjobs.claims import ClaimedBatch, ClaimRequest, Settlement
@@ -18,8 +30,9 @@ from actorjobs.model import RunState
 from actorjobs.stores.columns import EPOCH, MICROSECOND, MYSQL, UtcDateTime
 from actorjobs.stores.lane_sql import Words
 from actorjobs.stores.new_rows import New
-from actorjobs.stores.rows import StepRow
+from actorjobs.stores.rows import MessageRow, NoteRow, StepRow
 from actorjobs.stores.scan_cursor import scan_cursors
+from actorjobs.stores.schema import SENT, padded, runs, steps
 
 
 class Dialect(ABC):
@@ -66,6 +79,41 @@ class Dialect(ABC):
     def save_steps(self, connection: Connection, rows: Sequence[StepRow]) -> set[tuple[str, str]]:
         """Write steps of running attempts, each over that of an earlier attempt. The ids and names of those that were
         written: the others have lost their run, or a message was there first."""
+
+    def save_notes(self, connection: Connection, rows: Sequence[NoteRow]) -> set[tuple[str, int, str]]:
+        """Write progress and checkpoints. The run, the number and the owner of each attempt whose fence holds."""
+        fences = select(runs.c.id, runs.c.attempt, runs.c.claimed_by).where(runs.c.state == RunState.RUNNING.value)
+        fences = fences.where(self.among(runs.c.id, [row["run_id"] for row in rows]))
+        held = {(a, b, c) for a, b, c in connection.execute(fences.order_by(runs.c.id).with_for_update())}
+        ours = [row for row in rows if (row["run_id"], row["attempt"], row["owner"]) in held]
+        of_run, text = bindparam("of_run", type_=String), bindparam("text", type_=String)
+        for name in ("progress", "checkpoint"):
+            if new := [{"of_run": row["run_id"], "text": row[name]} for row in ours if row[name] is not None]:
+                values = {name: text, "progress_at": self.now_in_sql()}
+                connection.execute(update(runs).where(runs.c.id == of_run).values(values), new)
+        return held
+
+    def save_messages(self, connection: Connection, new: Sequence[MessageRow], awaited: Sequence[MessageRow]) -> None:
+        """Write messages for runs whose rows are locked. The waits of those that are `awaited` have rows already."""
+        if new:
+            connection.execute(insert(steps).values(attempt=SENT), new)
+        if awaited:
+            its = steps.c.run_id == bindparam("of_run", type_=String), steps.c.name == bindparam("of", type_=String)
+            rows = [
+                {
+                    "of_run": row["run_id"],
+                    "of": row["name"],
+                    "result": row["result"],
+                    "key": row["key"],
+                    "at": row["at"],
+                }
+                for row in awaited
+            ]
+            connection.execute(update(steps).where(*its).values(attempt=SENT), rows)
+
+    def among(self, column: ColumnElement[str], ids: Sequence[str]) -> ColumnElement[bool]:
+        """Whether the column has one of many ids."""
+        return column.in_(padded(ids))
 
     def now(self, connection: Connection) -> datetime:
         """The time that runs go by: the database's, if it has a clock."""

@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
-from typing import Any
 
-from sqlalchemy import Connection, String, bindparam, delete, exists, insert, or_, select, update
+from sqlalchemy import Connection, delete, exists, insert, or_, select, update
 from sqlalchemy.exc import IntegrityError
 
 from actorjobs.claims import Fence, Settlement
@@ -42,7 +41,7 @@ from actorjobs.stores.columns import EPOCH, MICROSECOND
 from actorjobs.stores.core import Duty, StoreCore, holds, reads
 from actorjobs.stores.dependencies import AT_ONCE
 from actorjobs.stores.new_rows import may_be_id
-from actorjobs.stores.rows import Row, StepRow, readable
+from actorjobs.stores.rows import MessageRow, Row, StepRow, readable
 from actorjobs.stores.schema import SENT, padded, runs, steps, waits
 
 TELLS = "its end"
@@ -78,7 +77,7 @@ class Steps(Duty):
 
         def work(connection: Connection) -> set[tuple[str, str]]:
             if waits_:
-                _lock(connection, sorted({row["run_id"] for row in waits_}))
+                _lock(self._core, connection, {row["run_id"] for row in waits_})
             for fence, step in items:
                 if step.error == GIVEN_UP and is_wait(step.name):
                     _make_way(connection, fence, step.name)
@@ -119,7 +118,7 @@ class Steps(Duty):
     def of(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Mapping[str, StepRecord]]:
         """The steps of each of these runs by name, in the order in which they were recorded."""
         found: dict[str, dict[str, StepRecord]] = defaultdict(dict)
-        query = select(steps.c.run_id, *_COLUMNS).where(steps.c.run_id.in_(padded(run_ids)))
+        query = select(steps.c.run_id, *_COLUMNS).where(self._core.dialect.among(steps.c.run_id, run_ids))
         for row in connection.execute(query.order_by(steps.c.at, steps.c.name)).mappings():
             sound, _ = readable(steps, row)
             found[row["run_id"]][row["name"]] = StepRecord(**{column.name: sound[column.name] for column in _COLUMNS})
@@ -159,30 +158,23 @@ class _Inbox:
         if step["at"] < AFTER_OTHERS:  # else it is damaged
             self.latest = max(step["at"], self.latest)
 
-    def put(self, message: Message, now: datetime) -> dict[str, Any]:
+    def put(self, message: Message, now: datetime) -> MessageRow:
         """The row of one more message."""
         name = next(name for name in numbered(wait_key(message.name)) if name not in self.taken)
         self.latest = max(now, self.latest + MICROSECOND)  # so that the times show the order
         self.taken.add(name)
         self.keys.add(message.key or "")
-        return {
-            "of_run": message.run_id,
-            "of_name": name,
-            "attempt": SENT,
-            "result": message.value,
-            "key": message.key,
-            "at": self.latest,
-        }
+        return MessageRow(run_id=message.run_id, name=name, result=message.value, key=message.key, at=self.latest)
 
 
 def send(core: StoreCore, connection: Connection, messages: Sequence[Message]) -> list[str | ActorJobsError | None]:
     """See `Steps.send`."""
-    known = _lock(connection, sorted({one.run_id for one in messages}), core.namespace)
+    known, among = _lock(core, connection, {one.run_id for one in messages}), core.dialect.among
     inboxes, now = {run_id: _Inbox(run) for run_id, run in known.items()}, core.now(connection)
-    theirs = select(steps).where(steps.c.run_id.in_(padded([*known])), steps.c.name.startswith(WAIT, autoescape=True))
+    theirs = select(steps).where(among(steps.c.run_id, [*known]), steps.c.name.startswith(WAIT, autoescape=True))
     for row in connection.execute(core.dialect.of_now(theirs)).mappings() if known else ():
         inboxes[row["run_id"]].add(readable(steps, row)[0])
-    new, awaited = list[dict[str, Any]](), list[dict[str, Any]]()
+    new, awaited = list[MessageRow](), list[MessageRow]()
     answers, woken = list[str | ActorJobsError | None](), set[str]()
     for one in messages:
         inbox = inboxes.get(one.run_id)
@@ -197,19 +189,15 @@ def send(core: StoreCore, connection: Connection, messages: Sequence[Message]) -
             answers.append(RunStateConflict(f"run {one.run_id} is {state}: nobody will read the message"))
         else:
             added = inbox.put(one, now)
-            is_awaited = added["of_name"] in inbox.open
+            is_awaited = added["name"] in inbox.open
             (awaited if is_awaited else new).append(added)
             is_due = is_awaited and state is RunState.SCHEDULED
             answers.append(run["queue"] if is_due else None)
             if is_due:
                 woken.add(one.run_id)
-    of_run, of_name = (bindparam(name, type_=String) for name in ("of_run", "of_name"))
-    if new:
-        connection.execute(insert(steps).values(run_id=of_run, name=of_name), new)
-    if awaited:
-        connection.execute(update(steps).where(steps.c.run_id == of_run, steps.c.name == of_name), awaited)
+    core.dialect.save_messages(connection, new, awaited)
     if woken:
-        due = update(runs).where(runs.c.id.in_(padded([*woken])))
+        due = update(runs).where(among(runs.c.id, [*woken]))
         connection.execute(due.values(available_at=now, lane="", seq=runs.c.seq + 1))
     return answers
 
@@ -284,7 +272,8 @@ def tell_ends(core: StoreCore, connection: Connection, ended: Collection[str] | 
 def wake_sent(core: StoreCore, connection: Connection, asleep: Sequence[Settlement]) -> set[str]:
     """Let those of these runs go on that messages have come for while they fell asleep. Their ids."""
     awaits, woken = {one.claim.run_id: one.awaits for one in asleep}, set[str]()
-    came = select(steps.c.run_id, steps.c.name).where(steps.c.run_id.in_(padded([*awaits])), steps.c.attempt == SENT)
+    theirs = core.dialect.among(steps.c.run_id, [*awaits])
+    came = select(steps.c.run_id, steps.c.name).where(theirs, steps.c.attempt == SENT)
     for run_id in {run_id for run_id, name in connection.execute(came) if name in awaits[run_id]}:
         due = {"state": RunState.QUEUED.value, "available_at": core.now(connection)}
         is_asleep = runs.c.id == run_id, runs.c.state == RunState.SCHEDULED.value
@@ -306,11 +295,10 @@ def _make_way(connection: Connection, fence: Fence, name: str) -> None:
         connection.execute(update(steps).where(mine, steps.c.name == old).values(name=new))
 
 
-def _lock(connection: Connection, run_ids: Sequence[str], namespace: str | None = None) -> dict[str, Row]:
+def _lock(core: StoreCore, connection: Connection, run_ids: Collection[str]) -> dict[str, Row]:
     """The rows of these runs, locked in the order of their ids."""
-    query = select(runs.c.id, runs.c.state, runs.c.queue).where(runs.c.id.in_(padded([*filter(may_be_id, run_ids)])))
-    if namespace is not None:
-        query = query.where(runs.c.namespace == namespace)
+    mine = runs.c.namespace == core.namespace, core.dialect.among(runs.c.id, sorted(filter(may_be_id, run_ids)))
+    query = select(runs.c.id, runs.c.state, runs.c.queue).where(*mine)
     rows = connection.execute(query.order_by(runs.c.id).with_for_update()).mappings()
     return {row["id"]: row for row in rows}
 
