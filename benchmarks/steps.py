@@ -2,12 +2,15 @@
 
     python -m benchmarks.steps [--runs 3000] [--repeat 3] [--asleep 100000] [--install]
 
-Alternating trials, each in a process and a database of its own, 100 runs at once. `plain` has no steps, `beside` is the
-same in a store where many other runs sleep (`--asleep`). `steps` has five empty ones, `checkpoints` five calls of
-`ctx.checkpoint`, `progress` five of `ctx.progress`. `messages` sends one to each run that sleeps. `answer` has the
-milliseconds from `send` to the end of the run, one after the other. DBOS does five empty steps with threads and a pool
-of 10 connections, which was its best setting; Temporal's development server five empty activities. `--install` installs
-both into `.bench/`. Medians.
+Alternating trials, each in a process and a database of its own, 100 runs at once. A worker empties a full queue:
+`plain` has no steps, `steps` five empty ones, `checkpoints` five calls of `ctx.checkpoint`, `progress` five of
+`ctx.progress`. `messages` sends one to each run that sleeps. `answer` has the milliseconds from `send` to the end of
+the run, one after the other. `beside` is `plain` in a store where many other runs sleep (`--asleep`), as a part of
+`plain` in an empty one: both take many short turns.
+
+In `whole` 100 callers each dispatch a run with five steps and wait for its result. So do the others: DBOS with threads
+and a pool of 10 connections, which was its best setting; Temporal's development server with five empty activities.
+`--install` installs both into `.bench/`. Medians.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ import statistics
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from typing import Any
 
 from sqlalchemy import text
@@ -33,8 +37,9 @@ from benchmarks.installing import NotInstallable, install, interpreter_of, is_in
 from benchmarks.servers import drop_database, server_store
 from benchmarks.systems import POSTGRESQL
 
-STEPS, TOGETHER, ANSWERS = 5, 100, 200
-KINDS = ("plain", "beside", "steps", "checkpoints", "progress", "messages", "answer", "dbos", "temporal")
+STEPS, TOGETHER, ANSWERS, TURNS = 5, 100, 200, 30
+KINDS = ("plain", "beside", "steps", "checkpoints", "progress", "messages", "answer", "whole", "dbos", "temporal")
+UNITS = {"answer": "ms", "beside": "x plain"}
 PEERS = ("dbos", "temporal")
 FEW = 300
 """Runs that Temporal's development server performs: it takes long."""
@@ -99,14 +104,55 @@ async def _put_to_sleep(store: str, count: int) -> None:
                 new_id = "'00000000-0000-7000-8000-' || lpad(to_hex(n), 12, '0')"
                 copies = f"SELECT {new_id}, {others} FROM {table.name}, generate_series(1, {count}) n"
                 await connection.execute(text(f"INSERT INTO {table.name} ({own}, {others}) {copies}"))
+        async with runtime.store.engine.connect() as connection:  # what the server would else do during the trial
+            await connection.execution_options(isolation_level="AUTOCOMMIT")
+            for statement in (f"VACUUM ANALYZE {runs.name}, {steps_table.name}", "CHECKPOINT"):
+                await connection.execute(text(statement))
+
+
+async def _whole(store: str, count: int) -> float:
+    """Runs a second, from their dispatch to their result."""
+
+    async def call(numbers: Iterator[int]) -> None:
+        for number in numbers:
+            assert await (await steps.dispatch(number)).result() == number + STEPS
+
+    async with aj.Runtime(store=store, jobs=[steps], queues={"default": TOGETHER}):
+        await call(iter([0]))
+        began, numbers = time.perf_counter(), iter(range(count))
+        await asyncio.gather(*(call(numbers) for _ in range(TOGETHER)))
+        return count / (time.perf_counter() - began)
+
+
+async def _beside(store: str, count: int, asleep: int) -> float:
+    """The speed beside sleeping runs, as a part of that without them."""
+
+    async def turn(runtime: aj.Runtime) -> float:
+        began = time.perf_counter()
+        handles = await runtime.dispatch_many(plain.envelopes([{"number": n} for n in range(count)]))
+        await handles[-1].result()
+        while not runtime.is_at_rest:
+            await asyncio.sleep(0.001)
+        return time.perf_counter() - began
+
+    await _put_to_sleep(store, asleep)
+    empty = str(await server_store(POSTGRESQL))
+    without, beside = (aj.Runtime(store=url, jobs=[plain], queues={"default": TOGETHER}) for url in (empty, store))
+    try:
+        async with without, beside:
+            return statistics.median([await turn(without) / await turn(beside) for _ in range(TURNS)])
+    finally:
+        await drop_database(empty)
 
 
 async def measured(kind: str, store: str, count: int, asleep: int) -> float:
-    """Runs or messages a second, or milliseconds."""
+    """Runs or messages a second, milliseconds, or a ratio."""
     spare_the_collector()
+    if kind == "whole":
+        return await _whole(store, count)
     if kind == "beside":
-        await _put_to_sleep(store, asleep)
-    jobs = {"plain": plain, "beside": plain, "steps": steps, "checkpoints": checkpoints, "progress": progress}
+        return await _beside(store, count, asleep)
+    jobs = {"plain": plain, "steps": steps, "checkpoints": checkpoints, "progress": progress}
     job: Any = jobs.get(kind, messages)
     count = ANSWERS if kind == "answer" else count
     async with aj.Runtime(store=store, jobs=[job]).client() as runtime:
@@ -163,10 +209,10 @@ def main(asked: argparse.Namespace) -> None:
     for _ in range(asked.repeat):
         for kind in kinds:
             figures[kind].append(trial(kind, asked.runs, asked.asleep))
-            print(f"{kind:12} {figures[kind][-1]:9,.1f}", flush=True)
+            print(f"{kind:12} {figures[kind][-1]:9,.2f}", flush=True)
     print("\nmedians")
     for kind, values in figures.items():
-        print(f"{kind:12} {statistics.median(values):9,.1f} {'ms' if kind == 'answer' else '/s'}")
+        print(f"{kind:12} {statistics.median(values):9,.2f} {UNITS.get(kind, '/s')}")
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -14,6 +14,7 @@ from sqlalchemy import (
     Integer,
     Select,
     and_,
+    bindparam,
     case,
     func,
     literal_column,
@@ -28,11 +29,10 @@ from actorjobs.stores.core import Duty, StoreCore, clean, reads
 from actorjobs.stores.limits import setting_of
 from actorjobs.stores.looks import look_sql
 from actorjobs.stores.rows import Row, readable
-from actorjobs.stores.scan_cursor import scan_cursor
+from actorjobs.stores.scan_cursor import PRIORITIES, scan_cursor
 from actorjobs.stores.schema import LISTED_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, queues, runs
-from actorjobs.stores.values import Backlog, Look, Queued, QueueInfo
+from actorjobs.stores.values import SOON_SECONDS, Backlog, Look, Queued, QueueInfo
 
-SOON_SECONDS = 2.0
 WHOLE_SHARE = 0.02
 """Of a thousand idle workers each looks."""
 
@@ -137,6 +137,33 @@ class Queues(Duty):
 
         names = sorted({*map(str, declared), *waiting, *running, *dead})
         return Backlog(queues={name: of(name) for name in names})
+
+    @reads
+    def ready(self, connection: Connection) -> Mapping[str, int]:
+        """How many runs are due, for each queue that has some. It seeks past those that are due later, of which there
+        may be millions."""
+        core = self._core
+
+        def waiting(*columns: Any) -> Select[Any]:
+            query = select(*columns).where(runs.c.namespace == core.namespace, as_indexed(WAITING_SQL))
+            found: Select[Any] = core.dialect.by_index(query, runs, "actorjobs_runs_due")
+            return found
+
+        names, last = set[str](), ""
+        following = waiting(runs.c.queue).where(runs.c.queue > bindparam("last")).order_by(runs.c.queue).limit(1)
+        while (last := str(connection.execute(following, {"last": last}).scalar() or "")) and last not in names:
+            names.add(last)  # a damaged name may come again, and hide those behind it
+        names.update(map(str, connection.scalars(select(queues.c.name).where(queues.c.namespace == core.namespace))))
+        due = waiting(runs.c.queue, func.count()).group_by(runs.c.queue)
+        due = due.where(runs.c.queue.in_(sorted(names)), runs.c.available_at <= core.now(connection))
+        plain, in_lanes = (
+            due.where(runs.c.lane == "", runs.c.priority.in_(range(PRIORITIES))),
+            due.where(runs.c.lane > ""),
+        )
+        counts = Counter[str]()
+        for queue, count in connection.execute(union_all(plain, in_lanes)):
+            counts[str(queue)] += count
+        return counts
 
     def _by_queue(
         self, connection: Connection, *conditions: str, figures: Sequence[ColumnElement[Any]] = ()

@@ -236,6 +236,10 @@ class Ticked:
     problems: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
+SOON_SECONDS = 2.0
+"""A run or a tick that is due later than this is found in time by the next look."""
+
+
 @dataclass(slots=True, kw_only=True)
 class Look:
     """What a worker reads every second, in one statement, so that a lost notification does no harm.

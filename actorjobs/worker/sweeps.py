@@ -191,8 +191,7 @@ class BacklogRecord:
         store = self._core.store
         if not self._lease.is_leader:
             return BACKLOG_SECONDS
-        backlog = await store.queues.backlog()
-        now = await store.statistics.note_waiting({name: queue.ready for name, queue in backlog.queues.items()})
+        now = await store.statistics.note_waiting(await store.queues.ready())
         return BACKLOG_SECONDS + 1.0 - now.second  # just after the minute begins, so that none is left out
 
 

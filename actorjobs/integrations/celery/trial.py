@@ -89,9 +89,7 @@ class TrialBridge:
         over, closes = asyncio.ensure_future(runs.wait(run_id)), asyncio.ensure_future(self._closes.wait())
         await asyncio.wait({over, closes}, return_when=asyncio.FIRST_COMPLETED)
         closes.cancel()
-        if over.done():
-            return True
-        if (await runs.get(run_id)).state is RunState.RUNNING:
+        if not over.done() and (await runs.get(run_id)).state is RunState.RUNNING:
             await asyncio.wait({over}, timeout=STOP_SECONDS)
         if over.done():
             return True

@@ -40,6 +40,17 @@ class Counting(StoreSetting):
             QUEUE: Queued(ready=2, oldest_age=20.0, scheduled=1),
         }
 
+    @pytest.mark.core
+    async def test_due_runs_are_counted_in_every_queue_priority_and_lane(self, store: Store, foreign: Store) -> None:
+        await store.queues.declare(["idle", QUEUE])
+        await accepted(foreign, envelope())
+        for state in RunState:
+            await brought_to(store, state, queue=f"of-{state}")
+        runs = [envelope(priority=0), envelope(priority=9), envelope(), envelope(delay=3600)]
+        await accepted(store, *runs)
+        await self.limit(store, runs[2].id, "customer=7")
+        assert await store.queues.ready() == {"of-queued": 1, QUEUE: 3}
+
     async def test_what_is_due_is_ready_and_its_age_counts_from_then(self, store: Store, travel: Travel) -> None:
         await accepted(store, envelope(delay=30))
         retrying = await brought_to(store, RunState.RETRYING)  # due in a minute
