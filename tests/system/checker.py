@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import actorjobs as aj
+from actorjobs.lifecycle import LOSSES_UNTIL_POISON
 
 TERMINAL = {aj.RunState.SUCCEEDED, aj.RunState.DEAD_LETTERED, aj.RunState.CANCELED, aj.RunState.EXPIRED}
 CLOCK_SLACK_SECONDS = 0.05
@@ -71,7 +72,16 @@ def violations(
         seen = effects.get(run_id, {})
         found += _of_run(runs[run_id], attempts[run_id], seen, about)
     found += [f"{run_id}: performed, but nobody asked for it" for run_id in effects if run_id not in told]
+    # Chance may hit an innocent run five times. But by then it is a poison candidate, of which a process has only one.
+    blamed = Counter(
+        one.worker for run in runs.values() if run.reason == "poison" for one in _lost(attempts[run.id])[-3:]
+    )
+    found += [f"the death of {worker} was blamed on {count} runs" for worker, count in blamed.items() if count > 1]
     return found
+
+
+def _lost(attempts: Sequence[aj.Attempt]) -> list[aj.Attempt]:
+    return [one for one in attempts if one.outcome is aj.Outcome.LOST]
 
 
 def _of_run(run: aj.Run, attempts: Sequence[aj.Attempt], seen: dict[int, Effects], about: Told) -> Iterable[str]:
@@ -110,11 +120,11 @@ def _of_outcomes(run: aj.Run, attempts: Sequence[aj.Attempt], seen: dict[int, Ef
         yield f"{run.id}: {run.state} with succeeded attempts {won}"
     if won and (run.result != f"{run.id}/{won[0]}" or not seen.get(won[0], Effects()).ended):
         yield f"{run.id}: result {run.result!r} is not what attempt {won[0]} returned"
-    if run.reason == "poison" and about.kind != "killer":
-        yield f"{run.id}: dead-lettered as poison, but its handler never crashed"
+    if run.reason == "poison" and len(_lost(attempts)) < LOSSES_UNTIL_POISON:
+        yield f"{run.id}: dead-lettered as poison after {[a.outcome for a in attempts]}"
     if about.kind == "killer" and (run.state, run.reason) != (aj.RunState.DEAD_LETTERED, "poison"):
         yield f"{run.id}: a killer ended as {run.state} ({run.reason})"
-    if about.kind == "plain" and run.state is not aj.RunState.SUCCEEDED:
+    if about.kind == "plain" and run.state is not aj.RunState.SUCCEEDED and run.reason != "poison":
         yield f"{run.id}: {run.state} ({run.reason}), should have succeeded: {[a.outcome for a in attempts]}"
     if about.canceled_waiting and seen:
         yield f"{run.id}: canceled while it waited, yet it started"

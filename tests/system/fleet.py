@@ -3,16 +3,65 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 import os
-import signal
-import sys
 import time
 from pathlib import Path
+
+from actorjobs.cli import main
+from tests.patience import until
+
+FORKS = multiprocessing.get_context("forkserver")
+"""To import the libraries takes a second, and many times as long on a busy machine: most workers would be killed before
+they have begun. So they are forked from a process that has done that."""
+FORKS.set_forkserver_preload(
+    [
+        __name__,
+        "actorjobs.cli.app",
+        *(f"actorjobs.stores.{name}" for name in ("sqlite", "postgres", "mysql")),
+        "asyncpg",
+    ]
+)
 
 
 def seed_of_test() -> int:
     """Another one each time, unless the environment says which."""
     return int(os.environ.get("ACTORJOBS_CRASH_SEED", time.time_ns() % 1_000_000))
+
+
+def _work(app: str, environment: dict[str, str], log: Path) -> None:
+    os.environ.clear()
+    os.environ.update(environment)
+    with log.open("ab") as file:
+        for stream in (1, 2):
+            os.dup2(file.fileno(), stream)
+    main(["worker", app])
+
+
+class Worker:
+    """`actorjobs worker APP` in a process of its own."""
+
+    def __init__(self, app: str, environment: dict[str, str], log: Path) -> None:
+        log.touch()
+        self.log = log
+        self._process = FORKS.Process(target=_work, args=(app, environment, log), daemon=True)
+        self._process.start()
+        assert self._process.pid is not None
+        self.pid = self._process.pid
+
+    @property
+    def returncode(self) -> int | None:
+        return self._process.exitcode
+
+    def kill(self) -> None:
+        self._process.kill()
+
+    def terminate(self) -> None:
+        self._process.terminate()
+
+    async def wait(self) -> int | None:
+        await until(lambda: self.returncode is not None)
+        return self.returncode
 
 
 class Fleet:
@@ -22,21 +71,16 @@ class Fleet:
         self._app = app
         self._environment = os.environ | environment
         self._logs = logs
-        self._log_of: dict[int, Path] = {}
-        self.processes: list[asyncio.subprocess.Process] = []
+        self.processes: list[Worker] = []
 
     async def start(self) -> None:
-        log = (self._logs / f"worker-{time.monotonic_ns()}.log").open("wb")
-        command = (sys.executable, "-m", "actorjobs", "worker", self._app)
-        process = await asyncio.create_subprocess_exec(*command, env=self._environment, stdout=log, stderr=log)
-        log.close()
-        self.processes.append(process)
-        self._log_of[process.pid] = Path(log.name)
+        log = self._logs / f"worker-{time.monotonic_ns()}.log"
+        self.processes.append(await asyncio.to_thread(Worker, self._app, self._environment, log))
 
     @property
-    def at_work(self) -> list[asyncio.subprocess.Process]:
+    def at_work(self) -> list[Worker]:
         """Those that have started to perform runs."""
-        return [one for one in self.processes if b"performing runs" in self._log_of[one.pid].read_bytes()]
+        return [one for one in self.processes if b"performing runs" in one.log.read_bytes()]
 
     async def replace_dead(self) -> int:
         dead = [process for process in self.processes if process.returncode is not None]
@@ -45,8 +89,7 @@ class Fleet:
             await self.start()
         return len(dead)
 
-    async def stop(self) -> list[int]:
+    async def stop(self) -> list[int | None]:
         for process in self.processes:
-            if process.returncode is None:
-                process.send_signal(signal.SIGTERM)
-        return [await asyncio.wait_for(process.wait(), 60) for process in self.processes]
+            process.terminate()
+        return [await process.wait() for process in self.processes]

@@ -1,4 +1,4 @@
-"""Four worker processes, killed at random moments under load: nothing is lost, doubled or blamed on the innocent."""
+"""Four worker processes, killed at random moments under load: nothing is lost or doubled, and poison is found."""
 
 from __future__ import annotations
 

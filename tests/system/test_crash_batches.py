@@ -68,6 +68,7 @@ async def test_every_callback_comes_once_when_workers_are_killed(system_store_ur
     seed = seed_of_test()
     dice = random.Random(seed)
     environment = {"ACTORJOBS_STORE_URL": system_store_url, "CRASH_EFFECTS": str(tmp_path)}
+    environment["ACTORJOBS_COUNT_LOSSES"] = "false"  # a run that is hit five times in a row is not to blame
     fleet = Fleet("tests.system.crash_app:runtime", environment, tmp_path)
     runtime = aj.Runtime(store=system_store_url, jobs=[crash_app.part, crash_app.callback])
     async with runtime.client():

@@ -20,7 +20,7 @@ from tests.system.checker import Effects, read_effects, summary
 from tests.system.fleet import Fleet, seed_of_test
 from tests.system.test_crash import KILL_EVERY_SECONDS, SECONDS, WORKERS, until_all_over
 
-CUSTOMERS, ORDERS = 60, 10
+CUSTOMERS = 30
 KILLS = round(SECONDS / KILL_EVERY_SECONDS)
 SENT = (("1", "2"), ("1", "1", "2"), ("1", "2", "1"), ("1", "2", "2"))
 """What is sent to a run. Each message has its text as its key, so that the run gets it once."""
@@ -51,9 +51,12 @@ async def place_order(runtime: aj.Runtime, dice: random.Random) -> str:
     return run.id
 
 
-async def customer(runtime: aj.Runtime, dice: random.Random) -> Sequence[str]:
-    """Place one order after the other. Returns the ids of their runs."""
-    return [await place_order(runtime, dice) for _ in range(ORDERS)]
+async def customer(runtime: aj.Runtime, dice: random.Random, kills: asyncio.Task[None]) -> Sequence[str]:
+    """Place one order after the other, as long as workers are killed. Returns the ids of their runs."""
+    placed = list[str]()
+    while not kills.done():
+        placed.append(await place_order(runtime, dice))
+    return placed
 
 
 async def kill(fleet: Fleet, effects: Path, dice: random.Random) -> None:
@@ -113,9 +116,7 @@ async def test_steps_are_kept_when_workers_are_killed(system_store_url: str, tmp
                 await fleet.start()
             async with asyncio.TaskGroup() as tasks:
                 kills = tasks.create_task(kill(fleet, effects, dice))
-                customers = [tasks.create_task(customer(runtime, dice)) for _ in range(CUSTOMERS)]
-                await asyncio.wait(customers)
-                kills.cancel()  # a fast machine may be ready before the last one
+                customers = [tasks.create_task(customer(runtime, dice, kills)) for _ in range(CUSTOMERS)]
             await until_all_over(runtime, fleet)
         finally:
             await fleet.stop()

@@ -126,6 +126,7 @@ class Shop:
         assert not (await self.runtime.runs.cancel_many(aj.RunFilter(job="damage:order"), limit=1000)).failed
         async with aj.Runtime(store=self.url, jobs=[order, mail, nightly], schedules=SCHEDULES).client():
             await self.runtime.runs.delete_many(aj.RunFilter(job="damage:mail"))
+        await self.runtime.runs.delete(made[0].id)
 
 
 @asynccontextmanager

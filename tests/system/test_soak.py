@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import signal
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -40,7 +39,7 @@ async def restart(fleet: Fleet, dice: random.Random, until: float) -> int:
     while (left := until - time.monotonic()) > 0:
         await asyncio.sleep(min(left, RESTART_EVERY_SECONDS * dice.uniform(0.5, 1.5)))
         process = dice.choice(fleet.processes)
-        process.send_signal(dice.choice((signal.SIGTERM, signal.SIGKILL)))
+        dice.choice((process.terminate, process.kill))()
         await process.wait()
         count += await fleet.replace_dead()
     return count

@@ -52,8 +52,10 @@ class Shop:
 
     def set_visibility(self, seconds: float) -> None:
         """On Redis: when processes that start from now on take back what others have not acknowledged. The prefix keeps
-        them away from the messages of other tests."""
-        options = {"visibility_timeout": seconds, "global_keyprefix": self.queue, "unacked_restore_throttle": 1}
+        them away from the messages of other tests. A process that is killed may hold kombu's lock for that, by default
+        for five minutes."""
+        options = {"visibility_timeout": seconds, "global_keyprefix": self.queue}
+        options |= {"unacked_restore_throttle": 1, "unacked_restore_interval": 1, "unacked_mutex_expire": 5}
         self.environment["SHOP_OPTIONS"] = json.dumps(options)
 
     async def produce(self, code: str) -> dict[str, str]:
