@@ -21,11 +21,9 @@ from tempfile import TemporaryFile
 from types import ModuleType
 from typing import Any
 
-import kubernetes_validate
 import yaml
 
 from tests.docs.blocks import Block, blocks_of
-from tests.docs.command_line import check_script
 
 COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n", re.MULTILINE)
 
@@ -115,7 +113,15 @@ def check_yaml(text: str) -> None:
     """Manifests of Kubernetes must have the right fields, too."""
     for document in yaml.safe_load_all(text):
         if isinstance(document, dict) and {"apiVersion", "kind"} <= document.keys():
+            import kubernetes_validate  # few pages need it, and it takes long
+
             kubernetes_validate.validate(document, kubernetes_validate.latest_version(), strict=True)
+
+
+def check_bash(text: str) -> None:
+    from tests.docs.command_line import check_script  # the same
+
+    check_script(text)
 
 
 def not_checked(text: str) -> None:
@@ -123,7 +129,7 @@ def not_checked(text: str) -> None:
 
 
 CHECKS: dict[str, Callable[[str], Any]] = {
-    "bash": check_script,
+    "bash": check_bash,
     "yaml": check_yaml,
     "toml": tomllib.loads,
     "ini": lambda text: configparser.ConfigParser(interpolation=None).read_string(text),

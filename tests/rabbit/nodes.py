@@ -266,6 +266,7 @@ class Node(Private):
     def _environment(self) -> dict[str, str]:
         """Nothing of the system's: neither its settings nor its plugins."""
         network = f"-kernel inet_dist_use_interface {{127,0,0,1}} -kernel net_ticktime {TICK_SECONDS}"
+        network += " +sbwt none +sbwtdcpu none +sbwtdio none"  # else Erlang waits for work by spinning
         return self._host.environment | {
             "RABBITMQ_NODENAME": self.name,
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
