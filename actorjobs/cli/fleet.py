@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from actorjobs.cli.forking import Parent, import_drivers, why_not_to_fork
-from actorjobs.cli.systemd import Notifier
+from actorjobs.cli.systemd import SystemdNotifier
 from actorjobs.cli.worker import exit_status, spare_the_collector, write_buffers
 from actorjobs.config import Settings
 from actorjobs.errors import InvalidOption
@@ -118,7 +118,7 @@ class _Fleet:
         self._start = start
         self._is_burst = is_burst
         self._max_memory = max_memory
-        self._notifier = Notifier()
+        self._notifier = SystemdNotifier()
 
     def run(self) -> int:
         # Children leave this function by an exception. So there must be nothing here that cleans up behind itself.

@@ -11,7 +11,7 @@ from actorjobs.cli.connection import JsonOption
 from actorjobs.cli.output import print_json
 from actorjobs.cli.scaffold.files import write_new
 from actorjobs.cli.scaffold.names import JobNames, read_names
-from actorjobs.cli.scaffold.places import Places, find_places
+from actorjobs.cli.scaffold.paths import Places, find_places
 from actorjobs.cli.scaffold.templates import module_text, schedule_text, test_text
 from actorjobs.cron import Cron
 from actorjobs.errors import InvalidOption

@@ -12,7 +12,7 @@ from typing import Self
 logger = logging.getLogger("actorjobs.worker")
 
 
-class Notifier:
+class SystemdNotifier:
     """Sends states to the socket in NOTIFY_SOCKET, and heartbeats at twice the rate that the watchdog needs.
 
     It does nothing if systemd has not started this process. The variables of systemd are removed from the environment:

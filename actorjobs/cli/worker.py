@@ -18,7 +18,7 @@ from typing import Any, NoReturn, TypeVar
 
 from actorjobs.background import is_set_within
 from actorjobs.cli.health import health_server
-from actorjobs.cli.systemd import Notifier
+from actorjobs.cli.systemd import SystemdNotifier
 from actorjobs.errors import InvalidOption
 from actorjobs.runtime import PoolsFailing, Runtime
 from actorjobs.stores import masked
@@ -156,7 +156,7 @@ class _Process:
         self._telemetry = telemetry
         self._signals = 0
         self._is_performing = self._is_draining = False
-        self._notifier = Notifier()
+        self._notifier = SystemdNotifier()
 
     async def run(self) -> int:
         self._stop = asyncio.Event()

@@ -18,7 +18,7 @@ from actorjobs.stores.values import Act
 
 KEPT: Final = timedelta(days=365)
 SILENT: Final = timedelta(seconds=15)
-"""Its process writes every second. After this silence it has ended."""
+"""A process that changes many runs writes its progress every second. If it is silent for so long, it has ended."""
 MOST_FAILED: Final = 20
 """How many runs that could not be changed are kept, each with the beginning of the reason."""
 LONGEST_REASON: Final = 300

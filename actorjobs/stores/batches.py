@@ -40,7 +40,8 @@ from actorjobs.stores.values import BatchFlow
 
 CALLBACKS = ("then", "catch", "finally")
 CALLED = "[]"
-"""What is left of `then` and `catch` when they have come. So nobody who fills the batch again can note them again."""
+"""Replaces the stored callbacks of `then` or `catch` once their runs are made. So code that fills the batch again
+cannot set them a second time."""
 
 
 def callbacks_of(batch_id: str) -> list[str]:
@@ -53,7 +54,7 @@ FAILED = sorted(TERMINAL - {RunState.SUCCEEDED})
 
 RUN_ID_LENGTH = 36
 
-Step: TypeAlias = BatchState | Literal["then", "catch", "finally"]
+NextStep: TypeAlias = BatchState | Literal["then", "catch", "finally"]
 """What a batch does next: it ends in this state, or calls these callbacks."""
 
 
@@ -98,8 +99,8 @@ class Batches(Duty):
 
     @writes
     def call(self, connection: Connection, batch_id: str, callbacks: Mapping[str, Sequence[Envelope]]) -> None:
-        """Note which runs are made when the batch gets there, in the place of those noted before. Nothing changes once
-        these have come, or the batch is sealed."""
+        """Store the callbacks of the batch (`then`, `catch`, `finally`). They replace those stored before, unless the
+        batch is sealed or has called these already."""
         for row in rows_of([one for envelopes in callbacks.values() for one in envelopes]):
             if isinstance(row, Exception):
                 raise row
@@ -196,7 +197,7 @@ class Batches(Duty):
 
     @reads
     def of_replayed(self, connection: Connection, run_id: str) -> str | None:
-        """The batch of a run that was replayed, or of the one that this run has replayed itself."""
+        """The batch of this run. If it is in none and is a replay, the batch of the run that it repeats."""
         asked: str | None = run_id
         while asked is not None:
             row = connection.execute(select(runs.c.batch, runs.c.replay_of).where(runs.c.id == asked)).first()
@@ -212,8 +213,8 @@ class Batches(Duty):
 
     @reads
     def interrupted(self, connection: Connection, run_id: str, at: datetime) -> datetime | None:
-        """When the first of those batches was made that the handler of this run had not left at this time. None if it
-        had left all."""
+        """The creation time of the oldest batch that the handler of this run was still filling at the time `at`. None
+        if it was filling none."""
         its = batches.c.namespace == self._core.namespace, batches.c.key.between(f"{run_id}:", f"{run_id}:~")
         had_not_left = batches.c.created_at <= at, or_(batches.c.sealed_at.is_(None), batches.c.sealed_at > at)
         query = select(batches.c.created_at).where(*its, *had_not_left, batches.c.canceled_at.is_(None))
@@ -342,11 +343,11 @@ _FACTS = select(
 )
 
 
-def next_steps(connection: Connection, ids: Collection[str], now: datetime) -> dict[str, Step]:
+def next_steps(connection: Connection, ids: Collection[str], now: datetime) -> dict[str, NextStep]:
     """What these batches do next, if anything. A batch is over when it is sealed and none of its runs can go on by
     itself. Then it calls `then`, if all have succeeded, and after that `finally`. `catch` comes with the first
     failure."""
-    steps: dict[str, Step] = {}
+    steps: dict[str, NextStep] = {}
     for row in connection.execute(_FACTS, {"ids": padded([*ids]), "now": now}).mappings() if ids else ():
         is_over, has_failed = row["is_full"] and not row["is_busy"], bool(row["has_failed"])
         if is_over and row["has_waiting"]:
@@ -401,9 +402,9 @@ _MAY_GO_ON = (
 )
 
 
-def overdue_batches(connection: Connection, namespace: str, limit: int, now: datetime) -> dict[str, Step]:
+def overdue_batches(connection: Connection, namespace: str, limit: int, now: datetime) -> dict[str, NextStep]:
     """The next steps of up to `limit` batches that should have taken them."""
-    steps, after = dict[str, Step](), ""
+    steps, after = dict[str, NextStep](), ""
     while len(steps) < limit:
         ids = connection.execute(_MAY_GO_ON, {"namespace": namespace, "after": after}).scalars().all()
         if not ids:
@@ -419,7 +420,7 @@ def lock_batches(connection: Connection, ids: Collection[str]) -> None:
         connection.execute(select(batches.c.id).where(batches.c.id.in_(ids)).order_by(batches.c.id).with_for_update())
 
 
-def take_steps(core: StoreCore, connection: Connection, steps: Mapping[str, Step]) -> list[Envelope]:
+def take_steps(core: StoreCore, connection: Connection, steps: Mapping[str, NextStep]) -> list[Envelope]:
     """End these batches, or call their callbacks. Returns the runs that this makes."""
     called: list[Envelope] = []
     for batch_id, step in steps.items():
@@ -481,14 +482,15 @@ def go_on(connection: Connection, ids: Collection[str]) -> None:
 
 
 def hand_over(core: StoreCore, connection: Connection, old_id: str, new_id: str) -> None:
-    """Let a run that takes the place of one that has failed find the batches that this has filled."""
+    """Give the batches that the failed run `old_id` has made to the run `new_id`, so that its handler finds them."""
     mine = batches.c.namespace == core.namespace, batches.c.key.between(f"{old_id}:", f"{old_id}:~")
     rest = func.substr(batches.c.key, RUN_ID_LENGTH + 1, type_=String)
     connection.execute(update(batches).where(*mine).values(key=literal(new_id) + rest))
 
 
 def _fill_again(connection: Connection, batch_id: str) -> None:
-    """Open a batch that has ended because its handler was given up in its block: that goes on after all."""
+    """Open the batch again if it has ended only because its handler stopped while filling it. Now a handler goes on
+    filling it."""
     is_left = batches.c.sealed_at.is_(None), batches.c.canceled_at.is_(None), batches.c.ended_at.is_not(None)
     if connection.execute(select(batches.c.id).where(batches.c.id == batch_id, *is_left)).first() is not None:
         go_on(connection, [batch_id])
@@ -496,7 +498,7 @@ def _fill_again(connection: Connection, batch_id: str) -> None:
 
 
 def left_around(connection: Connection, ids: Sequence[str]) -> set[str]:
-    """The batches of these runs and batches whose blocks have been left."""
+    """The sealed batches that directly contain one of these runs or batches."""
     inside = select(runs.c.batch).where(runs.c.id.in_(padded(ids)))
     around = union_all(inside, select(batches.c.parent).where(batches.c.id.in_(padded(ids))))
     query = select(batches.c.id).where(batches.c.id.in_(around), batches.c.sealed_at.is_not(None))
@@ -504,7 +506,8 @@ def left_around(connection: Connection, ids: Sequence[str]) -> set[str]:
 
 
 def make_anew(connection: Connection, ids: Sequence[str]) -> None:
-    """A handler does again what has made these batches. It makes new ones, which have their places."""
+    """Give these batches another key and no parent. So the handler makes new batches when it repeats the steps that
+    made these."""
     key = func.substr(batches.c.key, 1, RUN_ID_LENGTH, type_=String) + literal(":") + batches.c.id
     connection.execute(update(batches).where(batches.c.id.in_(padded(ids))).values(key=key, parent=None))
 

@@ -16,9 +16,9 @@ from actorjobs.model import AFTER_OTHERS, RunState, Transition
 from actorjobs.stores.batches import reopen_batches
 from actorjobs.stores.core import clean, note_event
 from actorjobs.stores.new_rows import digest_at
-from actorjobs.stores.places import bring_back, reopened, wait_again
 from actorjobs.stores.rows import Row, from_json
 from actorjobs.stores.schema import ENDED_DIGEST, runs, waits
+from actorjobs.stores.successors import bring_back, reopened, wait_again
 from actorjobs.stores.uniqueness import takes_place
 
 

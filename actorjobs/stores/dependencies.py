@@ -35,8 +35,8 @@ _WAITERS = (
 
 
 def is_needed_by(maker_id: ColumnElement[str]) -> ColumnElement[bool]:
-    """Whether the run with this id, which has made something, is half done: it has steps, and goes on later. Then it
-    asks for what it has made, and would make it again."""
+    """Whether the run `maker_id` has steps and is not over. Then the runs and batches that it has made must be kept:
+    its next attempt looks for them, and would make them again if they were gone."""
     maker = runs.alias("maker")
     half_done = select(steps.c.run_id).join(maker, maker.c.id == steps.c.run_id).where(maker.c.finished_at.is_(None))
     # As a single row: PostgreSQL may read all steps for an EXISTS.

@@ -34,7 +34,8 @@ from actorjobs.stores.schema import LISTED_SQL, RUNNING_SQL, WAITING_SQL, as_ind
 from actorjobs.stores.values import SOON_SECONDS, Backlog, Look, Queued, QueueInfo
 
 WHOLE_SHARE = 0.02
-"""Of a thousand idle workers each looks."""
+"""A worker spends at most this part of its time on looks that read the whole index. It is small, because a thousand
+idle workers may all do this."""
 
 
 class Queues(Duty):

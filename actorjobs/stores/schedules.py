@@ -82,7 +82,7 @@ class Schedules(Duty):
 
     async def declare(self, declaration: Declaration, *, is_again: bool = False) -> Mapping[str, int]:
         """The same for all schedules that an application has in its code. If this is an older release, and workers of
-        the newer one live, nothing changes. `is_again`: those that were deleted since then stay so."""
+        the newer one live, nothing changes. With `is_again`, schedules that somebody has deleted stay deleted."""
         dropped, given = dict[str, int](), [*declaration.schedules.values()]
         if is_again:
             theirs = await self._core.database.read(partial(self._of_others, declaration.release))

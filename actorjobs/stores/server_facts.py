@@ -15,7 +15,7 @@ from actorjobs.stores.database import Database
 from actorjobs.stores.pooled import POOL_SIZE
 
 MANY_TRANSACTIONS: Final = 10_000
-"""What is open while fewer others begin keeps few dead rows."""
+"""An open transaction is reported only after so many others have begun. Until then it keeps few dead rows."""
 VERY_MANY_TRANSACTIONS: Final = 1_000_000
 """The same for a replication slot. PostgreSQL does not say since when it keeps them: at a thousand a second this is a
 quarter of an hour."""

@@ -45,9 +45,9 @@ from actorjobs.stores.rows import MessageRow, Row, StepRow, readable
 from actorjobs.stores.schema import SENT, padded, runs, steps, waits
 
 TELLS = "its end"
-"""Stands in the table of waits, as what a run takes, if it sleeps until another one is over."""
+"""In the column `takes` of the table of waits, this marks a handler that sleeps until another run is over."""
 HOLDS_BACK = or_(waits.c.takes.is_(None), waits.c.takes != TELLS)
-"""The condition for the other waits: before them, the run does not start."""
+"""The condition for all other waits: those that keep a run from starting."""
 
 _COLUMNS = tuple(steps.c[name] for name in ("name", "result", "error", "due_at", "at"))
 
@@ -93,7 +93,8 @@ class Steps(Duty):
         return [(row["run_id"], row["name"]) in saved for row in rows]
 
     def _await_runs(self, connection: Connection, pairs: Sequence[tuple[str, str]]) -> None:
-        """Have the end of the first run of each pair told to the second one."""
+        """Each pair has a run and a waiter. Record that the waiter gets a message when the run is over. If it is over
+        already, send the message now."""
         new = [{"after_id": after, "waiter_id": waiter, "takes": TELLS} for after, waiter in pairs]
         connection.execute(self._core.dialect.insert_or_ignore(waits), new)
         tell_ends(self._core, connection, [after for after, _ in pairs])
@@ -203,9 +204,12 @@ def send(core: StoreCore, connection: Connection, messages: Sequence[Message]) -
 
 
 def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, new_id: str) -> None:
-    """Let a run begin with this step of an older one, or of its own: it has the records of those before, and the
-    messages of all. A step without a record comes last. If the step lies in the block of a batch that had been left,
-    it begins with that block."""
+    """Let the run `new_id` begin at this step of the run `old_id`. Both may be the same run.
+
+    It gets the records of the earlier steps, and all messages that were sent to the old run. If the step has no record,
+    all recorded steps count as earlier. If the step, or a later one, has added to a batch that is sealed by now, the
+    run begins at the step that made this batch.
+    """
     query = select(steps).where(steps.c.run_id == old_id).order_by(steps.c.at, steps.c.name)
     rows = [dict(readable(steps, row)[0]) for row in connection.execute(query).mappings()]
     names = [row["name"] for row in rows]
@@ -224,7 +228,7 @@ def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, ne
         make_anew(connection, made)
     if old_id == new_id:
         connection.execute(delete(steps).where(steps.c.run_id == old_id, steps.c.name.in_({*names} - kept)))
-        # Their dispatches make new runs: see `Steps.accept`.
+        # Their dispatches make new runs: see `AttemptSteps.accept`.
         own = runs.c.id.in_(padded(made)), runs.c.parent == old_id
         if made:
             connection.execute(update(runs).where(*own).values(idempotency_key=None, key_expires_at=None))
@@ -251,8 +255,8 @@ def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) ->
 
 
 def tell_ends(core: StoreCore, connection: Connection, ended: Collection[str] | None = None) -> Counter[str]:
-    """Tell the runs that sleep until one of these runs is over, or any. The number of those that are due now, by
-    queue."""
+    """Send a message to each handler that sleeps until one of the `ended` runs is over. Without `ended`, do this for
+    any runs that are over. Returns how many runs have become due, by queue."""
     other = runs.alias("other_runs")
     columns = waits.c.after_id, waits.c.waiter_id, other.c.state, other.c.result, other.c.reason, other.c.replayed_as
     query = select(*columns).outerjoin(other, other.c.id == waits.c.after_id).limit(AT_ONCE)
@@ -270,7 +274,7 @@ def tell_ends(core: StoreCore, connection: Connection, ended: Collection[str] | 
 
 
 def wake_sent(core: StoreCore, connection: Connection, asleep: Sequence[Settlement]) -> set[str]:
-    """Let those of these runs go on that messages have come for while they fell asleep. Their ids."""
+    """Wake each of these runs whose message came while it was falling asleep. Returns their ids."""
     awaits, woken = {one.claim.run_id: one.awaits for one in asleep}, set[str]()
     theirs = core.dialect.among(steps.c.run_id, [*awaits])
     came = select(steps.c.run_id, steps.c.name).where(theirs, steps.c.attempt == SENT)

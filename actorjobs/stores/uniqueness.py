@@ -16,9 +16,9 @@ from actorjobs.lifecycle import WAITING, advance
 from actorjobs.model import Envelope, RunState, Transition, trace_id_of
 from actorjobs.stores.core import StoreCore, change_run, note_event
 from actorjobs.stores.new_rows import New, dated, digest_at, row_of
-from actorjobs.stores.places import PLACE, SUPERSEDED, move_place
 from actorjobs.stores.rows import Row, envelope_of
 from actorjobs.stores.schema import SENT, attempts, runs, steps, waits
+from actorjobs.stores.successors import PLACE, SUPERSEDED, move_place
 
 KEPT = ("id", "tenant", "job", "batch", "idempotency_key", "key_expires_at", "fingerprint", "unique_digest")
 """What a run keeps when another dispatch replaces the one that made it. The number of its attempts goes on too, because

@@ -23,10 +23,10 @@ from actorjobs.stores import changes
 from actorjobs.stores.batches import batches_around, go_on, lock_batches, next_steps, overdue_batches, take_steps
 from actorjobs.stores.core import Duty, StoreCore, reads, writes
 from actorjobs.stores.dependencies import AT_ONCE, IS_HELD, after_runs, batches_behind, stopped
-from actorjobs.stores.places import bring_back, stand_in
 from actorjobs.stores.rows import Row, mark_of
 from actorjobs.stores.schema import batches, padded, runs, waits
 from actorjobs.stores.steps import tell_ends
+from actorjobs.stores.successors import bring_back, stand_in
 from actorjobs.stores.uniqueness import start_unique
 from actorjobs.stores.values import Mark, Released, Wait
 
@@ -243,8 +243,8 @@ def _start(
 def _start_unique(
     core: StoreCore, connection: Connection, run_ids: list[str], payloads: Mapping[str, str | None], now: datetime
 ) -> list[Mark]:
-    """Let those of these runs take their places that are unique. Takes out of `run_ids`, and returns, those that are
-    canceled, because another run has their place."""
+    """Let each unique run among these take its unique place. A run that cannot, for example because another run has the
+    place, is canceled and removed from `run_ids`. Returns the canceled runs."""
     unique = select(runs).where(runs.c.id.in_(run_ids), runs.c.uniqueness_config.is_not(None), *IS_HELD)
     rows = connection.execute(unique.order_by(runs.c.id).with_for_update()).mappings().all() if run_ids else ()
     canceled: list[Mark] = []

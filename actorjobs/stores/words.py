@@ -82,7 +82,7 @@ def in_json(text: str) -> str:
 
 
 def field_texts(field: Term) -> Sequence[str]:
-    """What the JSON of a payload has that has this field. (A quote within a string has a backslash before it.)"""
+    """What to search for in the JSON text of payloads to find this field. (A quote in a string follows a backslash.)"""
     name = f'"{in_json(field.name)}":'
     as_text = f'{name}"{in_json(field.value)}"'
     if _BARE.fullmatch(field.value) is None:

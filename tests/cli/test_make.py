@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from actorjobs.cli.scaffold.names import read_names
-from actorjobs.cli.scaffold.places import default_folder
+from actorjobs.cli.scaffold.paths import default_folder
 from tests.cli.conftest import Here, Shell
 
 REGISTERED = """

@@ -1,4 +1,4 @@
-"""What new runs say about others, in `after=` and `batch=`. It is checked before they are accepted, and noted then."""
+"""Checks the `after=` and `batch=` of new runs before they are accepted, and then records what waits for what."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from actorjobs.stores.batches import not_open
 from actorjobs.stores.core import StoreCore
 from actorjobs.stores.dependencies import leading_to
 from actorjobs.stores.new_rows import digest_at
-from actorjobs.stores.places import add_to_batch, holder_of
 from actorjobs.stores.rows import Row
 from actorjobs.stores.schema import batches, padded, runs, waits
+from actorjobs.stores.successors import add_to_batch, holder_of
 from actorjobs.stores.uniqueness import kin, twin_of
 
 
@@ -28,7 +28,8 @@ def is_tied(envelope: Envelope) -> bool:
 
 
 def held_back(envelope: Envelope) -> Envelope:
-    """The envelope, which is never due by itself if its run waits for others. It takes its unique place only then."""
+    """If the run waits for others: a copy of the envelope that never becomes due by itself, and is not unique yet. The
+    run takes its unique place when its wait ends. Other envelopes stay as they are."""
     held = {"run_at": AFTER_OTHERS, "delay": None, "unique": None}
     return envelope.model_copy(update=held) if envelope.after else envelope
 

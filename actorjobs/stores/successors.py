@@ -1,7 +1,8 @@
-"""Places: whoever waits for a run, and the batch that it is in, mean its place.
+"""Lets a new run take the place of an old one: it joins the old run's batch, and what waited for the old run waits for
+the new one.
 
-If a run fails for good and is replayed, or dispatched again with its idempotency key, the new run takes this place. So
-does the newer one of two unique runs.
+This happens when a run fails for good and is replayed, or is dispatched again with its idempotency key. It also happens
+when a unique run does the work of an equal one.
 """
 
 from __future__ import annotations
@@ -43,8 +44,8 @@ def holder_of(core: StoreCore, connection: Connection, run_id: str, *, of_same: 
 
 
 def take_over(core: StoreCore, connection: Connection, successors: Sequence[tuple[str, str]]) -> None:
-    """Note which new runs do the work of which that have ended, as pairs of old and new ids. If that work had failed,
-    the new run gets the place."""
+    """Record that new runs repeat runs that have ended. `successors` has pairs of the old id and the new id. If the old
+    run did not succeed, the new run also takes its place."""
     if not successors:
         return
     old_ids = padded([old_id for old_id, _ in successors])
@@ -113,8 +114,8 @@ def move_place(core: StoreCore, connection: Connection, old: Row, new: Row) -> N
 
 
 def stand_in(core: StoreCore, connection: Connection, old: Row, new: Row) -> None:
-    """Let a run that may have been there before do the work of another, too. Whoever waits for that now waits for this
-    one."""
+    """Let the run `new`, which may have existed before, do the work of `old` too. The batch of `old`, and the runs that
+    waited for `old`, now wait for `new`."""
     change_run(connection, old, replayed_as=new["id"], error_group=None, batch=None)
     if old["batch"] is not None:
         add_to_batch(core, connection, old["batch"], new["id"])
