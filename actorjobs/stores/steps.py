@@ -34,14 +34,14 @@ from actorjobs.jobs.step_names import (
 )
 from actorjobs.jobs.step_values import made_by
 from actorjobs.lifecycle import TERMINAL
-from actorjobs.model import AFTER_OTHERS, RunState, StepRecord
+from actorjobs.model import AFTER_OTHERS, Run, RunState, StepRecord
 from actorjobs.stores.batches import left_around, make_anew
 from actorjobs.stores.caller import CallerTransactions
 from actorjobs.stores.columns import EPOCH, MICROSECOND
 from actorjobs.stores.core import Duty, StoreCore, holds, reads
 from actorjobs.stores.dependencies import AT_ONCE
 from actorjobs.stores.new_rows import may_be_id
-from actorjobs.stores.rows import MessageRow, Row, StepRow, readable
+from actorjobs.stores.rows import MessageRow, Row, StepRow, readable, run_of
 from actorjobs.stores.schema import SENT, padded, runs, steps, waits
 
 TELLS = "its end"
@@ -137,6 +137,14 @@ class Steps(Duty):
     def send_here(self, message: Message, tx: Transaction) -> str | None:
         """The same in a synchronous transaction, in the caller's thread."""
         return self._callers.run_here(tx, lambda connection: self._send_one(connection, message))
+
+    async def run_in(self, run_id: str, tx: Transaction) -> Run:
+        """The run as the caller's transaction sees it, without its errors. `RunNotFound`."""
+        return run_of(await self._callers.run(tx, lambda connection: self._core.row(connection, run_id)))
+
+    def run_here(self, run_id: str, tx: Transaction) -> Run:
+        """The same in a synchronous transaction, in the caller's thread."""
+        return run_of(self._callers.run_here(tx, lambda connection: self._core.row(connection, run_id)))
 
     def _send_one(self, connection: Connection, message: Message) -> str | None:
         [answer] = send(self._core, connection, [message])

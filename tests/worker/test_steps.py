@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from pydantic import BaseModel, Field, ValidationError
@@ -564,6 +565,50 @@ async def test_messages_from_other_threads(sqlite_url: str) -> None:
             runs.send_sync(run.id, "m")
         await harness.advance(3000)
         assert (await run.run()).result == ["1", "2", None]
+
+
+async def test_a_key_or_a_name_that_is_no_text_is_refused(sqlite_url: str) -> None:
+    job = aj.job("steps:waits")(waits)
+    async with performing(sqlite_url, job) as harness:
+        run, runs = await job.dispatch(), harness.runtime.runs
+        wrong: list[Any] = [7, uuid4(), b"x", "", "\ud800", "x" * 300]
+        for value in wrong:
+            with pytest.raises(aj.InvalidOption, match="key must"):
+                await runs.send(run.id, "m", Approval(by="ada"), key=value)
+            with pytest.raises(aj.InvalidOption, match="the name of a message must"):
+                await runs.send(run.id, value, Approval(by="ada"))
+
+
+async def test_a_declared_message_reaches_a_run_of_the_same_transaction(every_url: str) -> None:
+    job = aj.job("steps:waits", messages={"m": Approval})(waits)
+    async with performing(every_url, job) as harness:
+        runs = harness.runtime.runs
+        async with harness.runtime.store.engine.begin() as tx:
+            run = await job.options(tx=tx).dispatch()
+            with pytest.raises(aj.PayloadInvalid):
+                await runs.send(run.id, "m", {"from": "ada"}, tx=tx)
+            with pytest.raises(aj.RunNotFound):
+                await runs.send(str(uuid4()), "m", Approval(by="ada"), tx=tx)
+            await runs.send(run.id, "m", Approval(by="ada"), tx=tx)
+        await harness.advance(days=1)
+        assert (await run.run()).result == ["ada", None, None]
+
+
+async def test_so_it_does_from_another_thread(sqlite_url: str) -> None:
+    job = aj.job("steps:waits", messages={"m": Approval})(waits)
+    async with performing(sqlite_url, job) as harness:
+        engine = create_engine(sqlite_url)
+
+        def send() -> aj.RunHandle[Any]:
+            with engine.begin() as tx:
+                run = job.options(tx=tx).dispatch_sync()
+                harness.runtime.runs.send_sync(run.id, "m", Approval(by="ada"), tx=tx)
+            return run
+
+        run = await asyncio.to_thread(send)
+        engine.dispose()
+        await harness.advance(days=1)
+        assert (await run.run()).result == ["ada", None, None]
 
 
 async def test_which_message_came_first_never_changes(every_url: str) -> None:
