@@ -162,7 +162,7 @@ class Queues(Duty):
             due.where(runs.c.lane > ""),
         )
         counts = Counter[str]()
-        for queue, count in connection.execute(union_all(plain, in_lanes)):
+        for queue, count in map(tuple[Any, ...], connection.execute(union_all(plain, in_lanes))):
             counts[str(queue)] += count
         return counts
 

@@ -106,6 +106,7 @@ async def test_every_duty_returns_after_an_error(sqlite_url: str, monkeypatch: p
     await every_duty_returns(sqlite_url, monkeypatch)
 
 
+@pytest.mark.repeats  # the errors do not come from the database
 @pytest.mark.long
 async def test_every_duty_returns_on_each_server(any_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     await every_duty_returns(any_url, monkeypatch)

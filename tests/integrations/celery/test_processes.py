@@ -19,10 +19,11 @@ from tests.integrations.celery.jobs import JOBS
 from tests.integrations.celery.test_bridge import bridged, ended
 from tests.patience import PATIENCE_SECONDS, becomes, until
 
+pytestmark = pytest.mark.long
+
 MESSAGES = 500
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("is_quorum", [False, True], ids=["classic", "quorum"])
 async def test_a_bridge_that_is_killed_loses_nothing_and_doubles_nothing(shop: Shop, sqlite_url: str) -> None:
     await shop.produce(f"for number in range({MESSAGES}): add.delay(number)")
@@ -47,7 +48,6 @@ async def test_a_bridge_that_is_killed_loses_nothing_and_doubles_nothing(shop: S
     assert await shop.count(shop.queue) == 0
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("is_quorum", [True])
 async def test_delayed_messages_arrive_although_no_celery_worker_was_ever_there(shop: Shop, sqlite_url: str) -> None:
     shop.shared = ["celery_delayed_delivery", *(f"celery_delayed_{level}" for level in range(28))]
@@ -84,7 +84,6 @@ async def test_a_retry_of_a_celery_worker_goes_on_as_a_run(shop: Shop, sqlite_ur
     assert run.attempted_at is None  # it keeps its countdown of an hour
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 @pytest.mark.parametrize("worker", ["celery", "actorjobs"])
 async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sqlite_url: str, tmp_path: Path) -> None:

@@ -11,10 +11,11 @@ import pytest
 from tests.integrations.celery.conftest import Shop
 from tests.patience import PATIENCE_SECONDS, until
 
+pytestmark = pytest.mark.long
+
 COUNT = 100
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGKILL])
 async def test_nothing_is_lost_when_it_ends(shop: Shop, broker: str, tmp_path: Path, stop: signal.Signals) -> None:
@@ -60,7 +61,6 @@ async def test_what_it_cannot_do_is_said(shop: Shop, tmp_path: Path, task: str, 
     assert words in output.read_text(encoding="utf-8")
 
 
-@pytest.mark.long
 async def test_a_retry_goes_to_celerys_workers(shop: Shop) -> None:
     await shop.produce("from shop.habits import ring; ring.delay(1)")
     trial = shop.start("actorjobs", "try", "celery", "shop", "--task=shop.habits.ring", "--port=0")
