@@ -63,6 +63,11 @@ class LockHeld(StoreUnavailable):
     """Another transaction has held a key or a row for longer than we wait."""
 
 
+class RowLocked(Exception):
+    """The answer for a write with `skips_locked=True` whose run may be locked by another transaction. Nothing was
+    written for it: repeat it without that option."""
+
+
 class FewAtOnce:
     """Transactions of which only some run at once. The others wait for their turn. They fail if the database has
     answered none for `PATIENCE_SECONDS`."""

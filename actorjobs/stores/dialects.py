@@ -72,19 +72,26 @@ class Dialect(ABC):
         """When the next run of the queue is due, without claiming any."""
 
     @abstractmethod
-    def settle(self, connection: Connection, settlements: Sequence[Settlement]) -> list[RunState | None]:
-        """Write attempts and runs, fenced. The new states; None where the fence did not hold."""
+    def settle(
+        self, connection: Connection, settlements: Sequence[Settlement], *, skips_locked: bool = False
+    ) -> list[RunState | None]:
+        """Write attempts and runs, fenced. The new states; None where the fence did not hold or a row was skipped."""
 
     @abstractmethod
     def save_steps(self, connection: Connection, rows: Sequence[StepRow]) -> set[tuple[str, str]]:
         """Write steps of running attempts, each over that of an earlier attempt. The ids and names of those that were
         written: the others have lost their run, or a message was there first."""
 
-    def save_notes(self, connection: Connection, rows: Sequence[NoteRow]) -> set[tuple[str, int, str]]:
+    def save_notes(
+        self, connection: Connection, rows: Sequence[NoteRow], *, skips_locked: bool
+    ) -> set[tuple[str, int, str]]:
         """Write progress and checkpoints. The run, the number and the owner of each attempt whose fence holds."""
         fences = select(runs.c.id, runs.c.attempt, runs.c.claimed_by).where(runs.c.state == RunState.RUNNING.value)
         fences = fences.where(self.among(runs.c.id, [row["run_id"] for row in rows]))
-        held = {(a, b, c) for a, b, c in connection.execute(fences.order_by(runs.c.id).with_for_update())}
+        held = {
+            (a, b, c)
+            for a, b, c in connection.execute(fences.order_by(runs.c.id).with_for_update(skip_locked=skips_locked))
+        }
         ours = [row for row in rows if (row["run_id"], row["attempt"], row["owner"]) in held]
         of_run, text = bindparam("of_run", type_=String), bindparam("text", type_=String)
         for name in ("progress", "checkpoint"):

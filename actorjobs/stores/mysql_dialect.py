@@ -130,13 +130,16 @@ class MysqlDialect(Dialect):
     def later(self, connection: Connection, namespace: str, queue: str) -> ClaimedBatch:
         return _later(connection, (namespace, queue), to_naive(self.now(connection)))
 
-    def settle(self, connection: Connection, settlements: Sequence[Settlement]) -> list[RunState | None]:
+    def settle(
+        self, connection: Connection, settlements: Sequence[Settlement], *, skips_locked: bool = False
+    ) -> list[RunState | None]:
         now = to_naive(self._clock.now()) if self._clock.is_virtual else None
         rows = [settled_row(settlement) for settlement in settlements]
         in_order = sorted(rows, key=lambda row: row["run_id"])
         for part in _parts(in_order, lambda row: len(row["result"] or "") + len(row["error"] or "")):
             ids = sorted({row["run_id"] for row in part})
-            found = connection.exec_driver_sql(sql.HELD.format(ids=_marks(ids)), tuple(ids))
+            query = sql.HELD.format(ids=_marks(ids)) + ("SKIP LOCKED" if skips_locked else "")
+            found = connection.exec_driver_sql(query, tuple(ids))
             held = {(run.id, run.attempt, run.claimed_by): run for run in found}
             ends = [row for row in part if _ends(row, held.get((row["run_id"], row["attempt"], row["owner"])), now)]
             if ends:

@@ -15,7 +15,7 @@ from sqlalchemy.exc import IntegrityError
 
 from actorjobs.claims import Fence, Settlement
 from actorjobs.codec import decode, encode
-from actorjobs.errors import ActorJobsError, RunStateConflict
+from actorjobs.errors import ActorJobsError, RunNotFound, RunStateConflict
 from actorjobs.frozen import frozen
 from actorjobs.jobs.current import Transaction
 from actorjobs.jobs.step_names import (
@@ -39,6 +39,7 @@ from actorjobs.stores.batches import left_around, make_anew
 from actorjobs.stores.caller import CallerTransactions
 from actorjobs.stores.columns import EPOCH, MICROSECOND
 from actorjobs.stores.core import Duty, StoreCore, holds, reads
+from actorjobs.stores.database import RowLocked
 from actorjobs.stores.dependencies import AT_ONCE
 from actorjobs.stores.new_rows import may_be_id
 from actorjobs.stores.rows import MessageRow, Row, StepRow, readable, run_of
@@ -69,28 +70,33 @@ class Steps(Duty):
         super().__init__(core)
         self._callers = callers
 
-    async def save(self, items: Sequence[tuple[Fence, StepRecord]]) -> Sequence[bool]:
+    async def save(
+        self, items: Sequence[tuple[Fence, StepRecord]], *, skips_locked: bool = False
+    ) -> Sequence[bool | RowLocked]:
         """Record steps of running attempts. False where another attempt owns the run, or a message was there first."""
-        rows = [_row_of(fence, step) for fence, step in items]
-        waits_ = [row for row in rows if is_wait(row["name"])]
+        waiting = {fence.run_id for fence, step in items if is_wait(step.name)}
+
+        def work(connection: Connection) -> list[bool | RowLocked]:
+            locked = _lock(self._core, connection, waiting, skips_locked) if waiting else {}
+            skipped = waiting.difference(locked) if skips_locked else set[str]()
+            saved = self._save(connection, [one for one in items if one[0].run_id not in skipped])
+            return [RowLocked() if one.run_id in skipped else (one.run_id, step.name) in saved for one, step in items]
+
+        return await self._core.database.write(work, only=None if waiting else "one statement")
+
+    def _save(self, connection: Connection, items: Sequence[tuple[Fence, StepRecord]]) -> set[tuple[str, str]]:
         asked = [one for one in items if one[1].name.startswith(RUN_WAIT) and one[1].error is None]
-
-        def work(connection: Connection) -> set[tuple[str, str]]:
-            if waits_:
-                _lock(self._core, connection, {row["run_id"] for row in waits_})
-            for fence, step in items:
-                if step.error == GIVEN_UP and is_wait(step.name):
-                    _make_way(connection, fence, step.name)
-            for fence, step in asked:  # who asks again, wants to know how that run is now
-                told = steps.c.run_id == fence.run_id, steps.c.name == step.name, exists().where(*holds(fence))
-                connection.execute(update(steps).where(*told).values(attempt=0))
-            saved = self._core.dialect.save_steps(connection, rows)
-            if asked:
-                self._await_runs(connection, [(run_waited_for(step.name), fence.run_id) for fence, step in asked])
-            return saved
-
-        saved = await self._core.database.write(work, only=None if waits_ else "one statement")
-        return [(row["run_id"], row["name"]) in saved for row in rows]
+        for fence, step in items:
+            if step.error == GIVEN_UP and is_wait(step.name):
+                _make_way(connection, fence, step.name)
+        for fence, step in asked:  # who asks again, wants to know how that run is now
+            told = steps.c.run_id == fence.run_id, steps.c.name == step.name, exists().where(*holds(fence))
+            connection.execute(update(steps).where(*told).values(attempt=0))
+        rows = [_row_of(fence, step) for fence, step in items]
+        saved = self._core.dialect.save_steps(connection, rows) if rows else set[tuple[str, str]]()
+        if asked:
+            self._await_runs(connection, [(run_waited_for(step.name), fence.run_id) for fence, step in asked])
+        return saved
 
     def _await_runs(self, connection: Connection, pairs: Sequence[tuple[str, str]]) -> None:
         """Each pair has a run and a waiter. Record that the waiter gets a message when the run is over. If it is over
@@ -125,10 +131,13 @@ class Steps(Duty):
             found[row["run_id"]][row["name"]] = StepRecord(**{column.name: sound[column.name] for column in _COLUMNS})
         return [found[run_id] for run_id in run_ids]
 
-    async def send(self, messages: Sequence[Message]) -> Sequence[str | ActorJobsError | None]:
+    async def send(
+        self, messages: Sequence[Message], *, skips_locked: bool = False
+    ) -> Sequence[str | Exception | None]:
         """Keep these messages, and wake the runs that wait for them. The answer is the queue of a run that is due now;
         or `RunNotFound`, or `RunStateConflict` for a run that is over."""
-        return await self._core.database.write(lambda connection: send(self._core, connection, messages))
+        answers = await self._core.database.write(lambda one: send(self._core, one, messages, skips_locked))
+        return [RowLocked() if skips_locked and isinstance(one, RunNotFound) else one for one in answers]
 
     async def send_in(self, message: Message, tx: Transaction) -> str | None:
         """The same in the caller's transaction. Returns the queue of a run that is due then."""
@@ -176,9 +185,11 @@ class _Inbox:
         return MessageRow(run_id=message.run_id, name=name, result=message.value, key=message.key, at=self.latest)
 
 
-def send(core: StoreCore, connection: Connection, messages: Sequence[Message]) -> list[str | ActorJobsError | None]:
-    """See `Steps.send`."""
-    known, among = _lock(core, connection, {one.run_id for one in messages}), core.dialect.among
+def send(
+    core: StoreCore, connection: Connection, messages: Sequence[Message], skips_locked: bool = False
+) -> list[str | ActorJobsError | None]:
+    """See `Steps.send`. A run that is skipped is not found."""
+    known, among = _lock(core, connection, {one.run_id for one in messages}, skips_locked), core.dialect.among
     inboxes, now = {run_id: _Inbox(run) for run_id, run in known.items()}, core.now(connection)
     theirs = select(steps).where(among(steps.c.run_id, [*known]), steps.c.name.startswith(WAIT, autoescape=True))
     for row in connection.execute(core.dialect.of_now(theirs)).mappings() if known else ():
@@ -307,11 +318,11 @@ def _make_way(connection: Connection, fence: Fence, name: str) -> None:
         connection.execute(update(steps).where(mine, steps.c.name == old).values(name=new))
 
 
-def _lock(core: StoreCore, connection: Connection, run_ids: Collection[str]) -> dict[str, Row]:
+def _lock(core: StoreCore, connection: Connection, run_ids: Collection[str], skips_locked: bool) -> dict[str, Row]:
     """The rows of these runs, locked in the order of their ids."""
     mine = runs.c.namespace == core.namespace, core.dialect.among(runs.c.id, sorted(filter(may_be_id, run_ids)))
     query = select(runs.c.id, runs.c.state, runs.c.queue).where(*mine)
-    rows = connection.execute(query.order_by(runs.c.id).with_for_update()).mappings()
+    rows = connection.execute(query.order_by(runs.c.id).with_for_update(skip_locked=skips_locked)).mappings()
     return {row["id"]: row for row in rows}
 
 

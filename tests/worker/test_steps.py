@@ -19,8 +19,9 @@ from sqlalchemy.orm import Session
 
 import actorjobs as aj
 from actorjobs.jobs.current import find_dispatcher
+from actorjobs.stores import mysql, postgres
 from actorjobs.testing.harness import JobHarness
-from tests.patience import PATIENCE_SECONDS
+from tests.patience import PATIENCE_SECONDS, until
 
 DAY = timedelta(days=1)
 TWICE = aj.Retry(attempts=3, backoff=aj.Fixed(10))
@@ -594,7 +595,45 @@ async def test_a_declared_message_reaches_a_run_of_the_same_transaction(every_ur
         assert (await run.run()).result == ["ada", None, None]
 
 
-async def test_so_it_does_from_another_thread(sqlite_url: str) -> None:
+@pytest.mark.parametrize("does", ["end", "checkpoint", "wait"])
+async def test_an_open_transaction_with_a_message_holds_up_only_its_run(
+    any_url: str, does: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # On a slow machine the transaction stays open for longer than writes wait for a lock.
+    monkeypatch.setattr(mysql, "_SESSION", f"{mysql._SESSION}, innodb_lock_wait_timeout = 1000")
+    monkeypatch.setattr(mysql, "TRANSACTION_TIMEOUT_SECONDS", 1000)
+    monkeypatch.setattr(postgres, "STATEMENT_TIMEOUT_SECONDS", 1000)
+    begun, may_go_on = set[str](), {name: asyncio.Event() for name in ("locked", "other")}
+    writing = asyncio.Event()
+
+    @aj.job("steps:held")
+    async def job(ctx: aj.JobContext, name: str) -> list[int | None]:
+        begun.add(name)
+        await may_go_on[name].wait()
+        writing.set()
+        if does == "checkpoint":
+            await ctx.checkpoint(page=1)
+        return [await ctx.wait_for("m", int) for _ in range(3 if does == "wait" else 0)]
+
+    async with aj.Runtime(store=any_url, jobs=[job]) as runtime:
+        locked, other = await job.dispatch("locked"), await job.dispatch("other")
+        await until(lambda: len(begun) == 2)
+        async with asyncio.timeout(PATIENCE_SECONDS), runtime.store.engine.begin() as tx:
+            await runtime.runs.send(locked.id, "m", 1, tx=tx)
+            sends = [asyncio.create_task(runtime.runs.send(locked.id, "m", number)) for number in (2, 3)]
+            may_go_on["locked"].set()
+            await writing.wait()
+            for number in (4, 5, 6):
+                await runtime.runs.send(other.id, "m", number)
+            may_go_on["other"].set()
+            assert await other.result() == ([4, 5, 6] if does == "wait" else [])
+            assert (await locked.run()).state == "running"
+        await asyncio.gather(*sends, return_exceptions=does != "wait")  # else the run may be over first
+        assert await locked.result(PATIENCE_SECONDS) == ([1, 2, 3] if does == "wait" else [])
+        assert {one.outcome for one in await runtime.runs.attempts(locked.id)} <= {"snoozed", "succeeded"}
+
+
+async def test_a_declared_message_reaches_it_from_another_thread(sqlite_url: str) -> None:
     job = aj.job("steps:waits", messages={"m": Approval})(waits)
     async with performing(sqlite_url, job) as harness:
         engine = create_engine(sqlite_url)
