@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context, copy_context
-from functools import partial
 from random import Random
 from typing import Any, TypeVar
 from weakref import WeakSet
@@ -306,6 +305,7 @@ class Periodic:
         self._background = Background(name=name, work=self._repeat)
         self._log = ProblemLog(logger, failed=f"{name} failed", recovered=f"{name} succeeded again")
         self._failures_in_a_row = 0
+        self._is_due = asyncio.Event()
         self.is_calling = False
         """True while a call of `fn` is under way."""
         self.calls = self.failures = 0
@@ -325,11 +325,20 @@ class Periodic:
         """Cancel the present call and wait for its end."""
         await self._background.stop()
 
+    def hurry(self) -> None:
+        """End the present pause, or leave out the next one if a call is under way."""
+        self._is_due.set()
+
     async def _repeat(self) -> None:
         while True:
+            self._is_due.clear()
             again = await self._call()
             pause = 0.0 if again is True else min(self._pause(), again or math.inf)
-            await self._background.idle(partial(self._clock.sleep, pause))
+            timer = self._clock.call_later(pause, self._is_due.set)
+            try:
+                await self._background.idle(self._is_due.wait)
+            finally:
+                timer.cancel()
 
     def _pause(self) -> float:
         if self._failures_in_a_row:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Sequence
 
 from actorjobs.brokers.notifier import Notifier
@@ -47,8 +48,8 @@ class Guest:
             answers = self._database.write_here(lambda connection: self._acceptance.accept_in(envelopes, connection))
         except StoreUnavailable as error:
             raise telling(error) from error
-        for queue in {one.queue for one in envelopes}:
-            self.store.notify(queue)
+        for queue, count in Counter(one.queue for one in envelopes).items():
+            self.store.notify(queue, count)
         return answers
 
     def read(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:

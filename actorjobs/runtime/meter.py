@@ -185,23 +185,13 @@ class BacklogMeter:
         now = time.monotonic()
         if now < self._rests_until:
             return
-        if not await self._is_elected():
+        if (owner := self._owner()) is None or owner != await self._store.workers.first_to_measure():
             self._backlog = None
             return
         self._backlog = await self._store.queues.backlog()
         took = time.monotonic() - now
         self._rests_until = now + REST_FACTOR * took
         self._fresh_until = self._rests_until + STALE_SECONDS
-
-    async def _is_elected(self) -> bool:
-        owner = self._owner()
-        for worker in await self._store.workers.list():  # the oldest lease first
-            if worker.id == owner:
-                return True
-            # A worker that has just started and not said yet what it serves may be the one.
-            if not worker.is_dead and (worker.serves is None or worker.serves.measures):
-                return False
-        return False
 
     def reading(self) -> Reading:
         """The latest numbers; empty where another worker reports them."""

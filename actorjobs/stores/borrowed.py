@@ -20,8 +20,8 @@ from sqlalchemy.exc import DatabaseError, DataError, DBAPIError, IntegrityError
 from sqlalchemy.pool import NullPool
 
 from actorjobs.errors import ActorJobsError, InvalidOption
-from actorjobs.stores.database import TRY_AGAIN, Only, Problem, error_code, unavailable, value_refused
-from actorjobs.stores.postgres_dialect import NOTIFY
+from actorjobs.stores.database import TRY_AGAIN, Only, OnNews, Problem, error_code, unavailable, value_refused
+from actorjobs.stores.postgres_dialect import NOTIFY, notified
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -71,6 +71,7 @@ class BorrowedDatabase:
         registry.impls[f"{backend}.borrowed"] = lambda: dialect
         self.url = URL.create(f"{backend}+borrowed", database=name)
         self.at_work = 0  # here nothing goes on while a transaction is open
+        self.has_autocommit = False
         options = {"use_native_hstore": False} if backend == "postgresql" else {}
         self._engine = create_engine(self.url, creator=connection, poolclass=NullPool, **options)
         self._atomic = atomic
@@ -93,10 +94,10 @@ class BorrowedDatabase:
         """`write` for code that is not async."""
         return self._answered(self.begin, work)
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None) -> T:
+    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, has_turn: bool = False) -> T:
         return self.write_here(work)
 
-    async def read(self, work: Callable[[Connection], T]) -> T:
+    async def read(self, work: Callable[[Connection], T], *, has_turn: bool = False) -> T:
         return self._answered(self._engine.connect, work)
 
     def _answered(
@@ -121,20 +122,19 @@ class BorrowedDatabase:
                 raise
         raise AssertionError("unreachable")
 
-    def listen(self, on_news: Callable[[str | None], None]) -> AbstractAsyncContextManager[Problem]:
+    def listen(self, on_news: OnNews) -> AbstractAsyncContextManager[Problem]:
         raise InvalidOption("this store belongs to an application without an event loop: nothing can listen here")
 
-    def notify(self, topic: str) -> None:
+    def notify(self, topic: str, count: float) -> None:
         """After the commit, because PostgreSQL commits transactions with a notification one at a time. If there were
         several in the transaction, one is sent."""
         if self.url.get_backend_name() == "postgresql":
-            self._after_commit(partial(self._tell, topic, time.monotonic()))
+            self._after_commit(partial(self._tell, topic, count, time.monotonic()))
 
-    def _tell(self, topic: str, asked_at: float) -> None:
+    def _tell(self, topic: str, count: float, asked_at: float) -> None:
         if self._told.__dict__.get(topic, -math.inf) < asked_at:
-            values = {"channel": "actorjobs", "topics": [topic]}
             with suppress(ActorJobsError):  # workers find the run by polling
-                self.write_here(lambda connection: connection.execute(NOTIFY, values))
+                self.write_here(lambda connection: connection.execute(NOTIFY, notified({topic: count})))
                 self._told.__dict__[topic] = time.monotonic()
 
     def has_rolled_back(self, error: DBAPIError) -> bool:
@@ -142,6 +142,8 @@ class BorrowedDatabase:
 
     def is_about_value(self, error: DBAPIError) -> bool:
         return isinstance(error, IntegrityError | DataError)
+
+    async def close_spare(self) -> None: ...
 
     async def close(self) -> None: ...
 

@@ -31,10 +31,13 @@ T = TypeVar("T")
 Problem = Callable[[], str | None]
 """Says what is wrong, in a line; None when nothing is."""
 Works = Callable[[], None]
+OnNews = Callable[[str | None], None]
+"""Gets the text of a notification: a topic, and perhaps the ids of the workers that it is for, with spaces between.
+None if anything may have happened."""
 
 Only: TypeAlias = Literal["text", "one statement", "one write"]
 """What a transaction is made of, where a database is faster if it knows: nothing but `text()`; a single statement;
-or reads that lock nothing and then one statement that writes."""
+or one statement that writes, beside reads that lock nothing."""
 
 _SEVERAL_HOSTS = re.compile(r"(?P<before>postgres[^:]*://([^@/]*@)?)(?P<hosts>[^@/?]*,[^@/?]*)(?P<after>.*)", re.DOTALL)
 BACKENDS = ("sqlite", "postgresql", *MYSQL)
@@ -84,15 +87,13 @@ class FewAtOnce:
     async def read(self, work: Callable[[Connection], T]) -> T:
         return await self._in_turn(self._database.read, work)
 
-    async def _in_turn(
-        self, transact: Callable[[Callable[[Connection], T]], Awaitable[T]], work: Callable[[Connection], T]
-    ) -> T:
+    async def _in_turn(self, transact: Callable[..., Awaitable[T]], work: Callable[[Connection], T]) -> T:
         asked_at = time.monotonic()
         async with self._turns:
             if time.monotonic() - max(asked_at, self._answered_at) > PATIENCE_SECONDS:
                 raise StoreUnavailable(self._failure or f"the store has answered nothing for {PATIENCE_SECONDS:g} s")
             try:
-                answer = await transact(work)
+                answer = await transact(work, has_turn=True)
             except StoreUnavailable as error:
                 self._failure = str(error)
                 raise
@@ -106,18 +107,21 @@ class Database(Protocol):
     url: URL
     at_work: int
     """The transactions that are under way."""
+    has_autocommit: bool
+    """Whether a server commits "one write" by itself. Then no lock is held while the event loop is blocked."""
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None) -> T:
+    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, has_turn: bool = False) -> T:
         """Run `work` in a transaction and commit. Deadlocks are retried.
 
-        With `only`, `work` may execute nothing else, and it gets the rows of a text statement as a list.
+        With `only`, `work` may execute nothing else, and it gets the rows of a text statement as a list. Transactions
+        take turns on a few connections, except those that have waited for a turn elsewhere (`has_turn`).
 
         `ValueRefused` when the database cannot keep a value, `StoreRefused` when its user lacks a right,
         `StoreUnavailable` for every other error: it may work the next time.
         """
         ...
 
-    async def read(self, work: Callable[[Connection], T]) -> T:
+    async def read(self, work: Callable[[Connection], T], *, has_turn: bool = False) -> T:
         """The same without a commit."""
         ...
 
@@ -126,12 +130,16 @@ class Database(Protocol):
         """See `Store.engine`."""
         ...
 
-    def listen(self, on_news: Callable[[str | None], None]) -> AbstractAsyncContextManager[Problem]:
-        """See `Store.listen`: `on_news(topic)` gets what was given to `notify`, or None if that is not known."""
+    def listen(self, on_news: OnNews) -> AbstractAsyncContextManager[Problem]:
+        """See `Store.listen`."""
         ...
 
-    def notify(self, topic: str) -> None:
+    def notify(self, topic: str, count: float) -> None:
         """See `Store.notify`."""
+        ...
+
+    async def close_spare(self) -> None:
+        """Close the connections that were not needed lately."""
         ...
 
     def has_rolled_back(self, error: DBAPIError) -> bool:

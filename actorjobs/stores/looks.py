@@ -15,12 +15,12 @@ def look_sql(words: Words, *, binds_time: bool) -> TextClause:
     """One row for each fact: its kind, a name, a text, a number and a time. That of "now" has the time of the database.
 
     It takes one seek in the index of due runs for each queue and priority, from `since` on. Only with `is_whole` it
-    tells which queues have runs in lanes.
+    tells which queues have runs in lanes. With `has_all` it looks at all queues, not only at `queues`.
     """
     now = ":now" if binds_time else words.now
     bands = " UNION ALL ".join(f"SELECT {priority} AS priority" for priority in range(10))
     runs = f"FROM actorjobs_runs {words.by_index.format('actorjobs_runs_due')} WHERE namespace = :ns AND queue = q.name"
-    mine = f"q.namespace = :ns AND {words.among.format(column='q.name', name='queues')}"
+    mine = f"q.namespace = :ns AND (:has_all = 1 OR {words.among.format(column='q.name', name='queues')})"
     due = " UNION ALL ".join(
         f"""
   SELECT q.name, (SELECT available_at {runs} AND {waiting} AND lane = '' AND priority = band.priority

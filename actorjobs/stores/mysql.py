@@ -1,36 +1,30 @@
 """MariaDB and MySQL through asyncmy.
 
-These servers do not notify clients of commits. While runs come, `listen` asks ten times a second for the newest one, by
-one seek to the end of the primary key. After a quiet time the first run is found when workers look at their queues,
-once a second.
+These servers do not notify clients of commits. Workers find new runs when they look at their queues, once a second.
 """
 
 from __future__ import annotations
 
-import asyncio
 import ssl
-import time
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable, Generator
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import Any, TypeVar
 
-from sqlalchemy import Connection, create_engine, event
+from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
 from actorjobs.errors import InvalidOption
-from actorjobs.stores.database import Problem, Works, error_code, in_background
+from actorjobs.stores.database import Only, OnNews, Problem, error_code
 from actorjobs.stores.mysql_dialect import LOCK_WAIT_SECONDS, STRICT
 from actorjobs.stores.pooled import PooledDatabase, end_when_silent, pool_options
 
+T = TypeVar("T")
+
 TRANSACTION_TIMEOUT_SECONDS = 30.0
 CONNECT_TIMEOUT_SECONDS = 10
-POLL_SECONDS = 0.1
-QUIET_POLL_SECONDS = 5.0
-ACTIVE_SECONDS = 10.0
-"""For so long after the last new run, more are expected."""
 _ABOUT_VALUES = frozenset({1118, 1406, 3140, 3141, 4025})
 """Too large a row, too long a value, no JSON, a broken constraint; most others have an exception class of their own."""
 
@@ -47,16 +41,12 @@ class MysqlDatabase(PooledDatabase):
     def __init__(self, url: URL) -> None:
         address, options, pool = _driver_settings(url)
         import_module("asyncmy")
-        engine = create_engine(
-            address,
-            # Transactions are rolled back where they end. A second rollback would only cost a round trip.
-            pool_reset_on_return=None,
-            isolation_level="READ COMMITTED",
-            connect_args=options,
-            **pool,
-        )
-        event.listen(engine, "connect", _on_connect)
-        super().__init__(url, engine, timeout_seconds=TRANSACTION_TIMEOUT_SECONDS)
+        # Transactions are rolled back where they end. A second rollback would only cost a round trip.
+        engine = _engine(address, options, pool | {"pool_reset_on_return": None})
+        for name in ("do_commit", "do_rollback"):  # `skip_autocommit_rollback` does this since SQLAlchemy 2.0.43
+            setattr(engine.dialect, name, partial(_end_transaction, getattr(engine.dialect, name)))
+        for_application = partial(_engine, address, options, pool)
+        super().__init__(url, engine, for_application=for_application, timeout_seconds=TRANSACTION_TIMEOUT_SECONDS)
 
     def is_about_value(self, error: DBAPIError) -> bool:
         return isinstance(error, DataError | IntegrityError) or error_code(error) in _ABOUT_VALUES
@@ -65,31 +55,42 @@ class MysqlDatabase(PooledDatabase):
         transport = driver_connection._transport
         return not driver_connection.connected or transport is None or transport.is_closing()
 
-    def listen(self, on_news: Callable[[str | None], None]) -> AbstractAsyncContextManager[Problem]:
-        return in_background(partial(self._poll, on_news))
+    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, has_turn: bool = False) -> T:
+        connected = partial(self._in_mode, is_autocommit=only == "one write")
+        return await self._answered(connected, work, has_turn=has_turn)
 
-    async def _poll(self, on_news: Callable[[str | None], None], works: Works) -> None:
-        seen, came_at = None, time.monotonic()
-        while True:
-            newest = await self.read(_newest)
-            if newest != seen:
-                seen, came_at = newest, time.monotonic()
-                on_news(None)
-            works()
-            is_active = time.monotonic() - came_at < ACTIVE_SECONDS
-            await asyncio.sleep(POLL_SECONDS if is_active else QUIET_POLL_SECONDS)
+    async def read(self, work: Callable[[Connection], T], *, has_turn: bool = False) -> T:
+        """In either mode each statement sees what is committed by then. An idle worker stays in that of its heartbeat,
+        which needs no rollback."""
+        return await self._answered(self._engine.connect, work, has_turn=has_turn)
 
-    def notify(self, topic: str) -> None:
-        """Other processes poll."""
+    @contextmanager
+    def _in_mode(self, *, is_autocommit: bool) -> Generator[Connection]:
+        with self._engine.begin() as connection:
+            if _is_autocommit(connection.connection) != is_autocommit:
+                connection.exec_driver_sql(f"SET autocommit = {int(is_autocommit)}")
+            yield connection
+
+    def listen(self, on_news: OnNews) -> AbstractAsyncContextManager[Problem]:
+        return nullcontext(lambda: None)
+
+    def notify(self, topic: str, count: float) -> None:
+        """Workers poll."""
 
 
-def _on_connect(connection: Any, _record: object) -> None:
-    end_when_silent(connection.driver_connection)
+def _engine(address: URL, options: dict[str, Any], pool: dict[str, Any]) -> Engine:
+    engine = create_engine(address, isolation_level="READ COMMITTED", connect_args=options, **pool)
+    event.listen(engine, "connect", lambda connection, _: end_when_silent(connection.driver_connection))
+    return engine
 
 
-def _newest(connection: Connection) -> str | None:
-    newest: str | None = connection.exec_driver_sql("SELECT max(id) FROM actorjobs_runs").scalar()
-    return newest
+def _is_autocommit(pooled: Any) -> bool:
+    return bool(pooled.driver_connection.get_autocommit())
+
+
+def _end_transaction(end: Callable[[Any], None], pooled: Any) -> None:
+    if not _is_autocommit(pooled):
+        end(pooled)
 
 
 def _driver_settings(url: URL) -> tuple[URL, dict[str, Any], dict[str, Any]]:

@@ -7,9 +7,10 @@ import random
 import socket
 import time
 from collections.abc import Callable, Container
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.engine import URL
@@ -18,18 +19,28 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.util import greenlet_spawn
 
 from actorjobs.errors import ActorJobsError, InvalidOption
-from actorjobs.stores.database import TRY_AGAIN, LockHeld, Only, error_code, refused, unavailable, value_refused
+from actorjobs.stores.database import TRY_AGAIN, LockHeld, error_code, refused, unavailable, value_refused
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 T = TypeVar("T")
+Connected: TypeAlias = Callable[[], AbstractContextManager[Any]]
 
 POOL_SIZE = 10
 POOL_TIMEOUT_SECONDS = 10.0
 RETRIES = 8
+SLOW_SECONDS = 1.0
+"""A transaction that takes longer gives up its turn, so that another connection is opened for the others."""
+SPARE_SECONDS = 8.0
+"""`close_spare` closes the connections that were not needed for so long."""
+FEW_OVERLAPS, MANY_OVERLAPS, BRIEF_SECONDS = 10, 40, 0.05
+"""If transactions overlap only a few times in that time, one connection is kept. Until they have overlapped many times,
+they wait briefly for an open connection."""
 QUIET_SECONDS = 60.0
-"""If one connection has been enough for so long, the others are closed."""
+"""If nobody has called it for so long, the next transaction does."""
+LISTENS = "listens"
+"""In the `info` of a connection that gets notifications."""
 DISTRUST_SECONDS = 1.0
 """All connections are replaced at most this often while errors continue."""
 
@@ -58,27 +69,33 @@ class PooledDatabase:
     """Whether the driver knows that the server has closed this connection."""
     _when_late: tuple[float, Callable[[], None]] | None = None
     """What to call when a transaction has taken so many seconds."""
+    has_autocommit = True
 
     def __init__(
         self,
         url: URL,
         engine: Engine,
         *,
+        for_application: Callable[[], Engine],
         timeout_seconds: float | None = None,
-        for_application: Callable[[], Engine] | None = None,
     ) -> None:
         """`for_application` makes another engine for the application's own queries."""
         self.url = url
         self.at_work = 0
         self._engine = engine
-        self._for_application = for_application or (lambda: engine)
+        self._pool: Any = engine.pool
+        self._for_application = for_application
         self._async_engine: AsyncEngine | None = None
         self._timeout_seconds = timeout_seconds
         self._distrusted_at = 0.0
-        self._shared_at = time.monotonic()
-        """When two transactions were under way at once for the last time."""
+        self._turns = asyncio.Semaphore(usual_connections(url))
+        self._records = WeakSet[Any]()
+        """The places of the pool that have had a connection."""
+        self._most, self._overlaps, self._counted_since = 1, 0, time.monotonic()
+        """Since then: the most connections that were in use at once, and how often more than one were."""
+        self._has_ended = asyncio.Event()
         event.listen(engine, "do_connect", self._connect)
-        event.listen(engine, "connect", _note_time)
+        event.listen(engine, "connect", self._note_connection)
         event.listen(engine, "checkout", self._check)
 
     @property
@@ -89,27 +106,28 @@ class PooledDatabase:
             self._async_engine = AsyncEngine(self._for_application())
         return self._async_engine
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None) -> T:
-        return await self._answered(self._engine.begin, work)
-
-    async def read(self, work: Callable[[Connection], T]) -> T:
-        return await self._answered(self._engine.connect, work)
-
-    async def _answered(
-        self, connected: Callable[[], AbstractContextManager[Connection]], work: Callable[[Connection], T]
-    ) -> T:
+    async def _answered(self, connected: Connected, work: Callable[[Connection], T], *, has_turn: bool) -> T:
         def perform() -> T:
             with connected() as connection:
                 return work(connection)
 
-        if self.at_work:
-            self._shared_at = time.monotonic()
-        elif time.monotonic() - self._shared_at > QUIET_SECONDS and cast("Any", self._engine.pool).checkedin() > 1:
-            await greenlet_spawn(self._engine.dispose)
+        if time.monotonic() - self._counted_since > QUIET_SECONDS:
+            await self.close_spare()
+        loop = asyncio.get_running_loop()
         for attempt in range(1, RETRIES + 1):
             self.at_work += 1
-            late = self._when_late and asyncio.get_running_loop().call_later(*self._when_late)
+            turn = ExitStack()
+            timers = [loop.call_later(*self._when_late)] if self._when_late else []
             try:
+                if not has_turn:
+                    await self._turns.acquire()
+                    turn.callback(self._turns.release)
+                    timers.append(loop.call_later(SLOW_SECONDS, turn.close))
+                if self._pool.checkedout():
+                    self._overlaps += 1
+                    if self._overlaps <= MANY_OVERLAPS:
+                        await self._wait_briefly()
+                    self._most = max(self._most, self._pool.checkedout() + 1)
                 async with asyncio.timeout(self._timeout_seconds):
                     return await greenlet_spawn(perform)
             except ActorJobsError:
@@ -119,10 +137,46 @@ class PooledDatabase:
                     raise self._translated(error) from error
             finally:
                 self.at_work -= 1
-                if late:
-                    late.cancel()
+                self._has_ended.set()
+                turn.close()
+                for timer in timers:
+                    timer.cancel()
             await asyncio.sleep(random.uniform(0.001, 0.01 * 2**attempt))
         raise AssertionError("unreachable")
+
+    @property
+    def _open(self) -> int:
+        return sum(record.dbapi_connection is not None for record in self._records)
+
+    async def _wait_briefly(self) -> None:
+        """Wait for an open connection: a new one would take longer, and the server much more time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(BRIEF_SECONDS):
+                while self._pool.checkedout() >= max(self._open, 1):
+                    self._has_ended.clear()
+                    await self._has_ended.wait()
+
+    async def close_spare(self) -> None:
+        if time.monotonic() - self._counted_since >= SPARE_SECONDS:
+            needed = self._most if self._overlaps > FEW_OVERLAPS else 1
+            self._most, self._overlaps, self._counted_since = 1, 0, time.monotonic()
+            if self._open > needed and not self._pool.checkedout():
+                with suppress(ActorJobsError, SQLAlchemyError):  # the server is away, and has no connection of ours
+                    await greenlet_spawn(self._keep_only, needed)
+
+    def _keep_only(self, needed: int) -> None:
+        # The pool gives out open connections first, and of those the one that came back last.
+        with ExitStack() as taken:
+            connections = [taken.enter_context(closing(self._pool.connect())) for _ in range(self._open)]
+            connections.sort(key=lambda one: LISTENS in one.info)
+            for spare in connections[:-needed]:
+                spare.invalidate()
+            for kept in connections[-needed:]:
+                kept.close()
+
+    def _note_connection(self, _connection: Any, record: Any) -> None:
+        record.info["connected_at"] = time.monotonic()
+        self._records.add(record)
 
     def _translated(self, error: Exception) -> Exception:
         """The error as callers know it. An error that comes from neither the database nor the way to it is a bug of
@@ -169,6 +223,13 @@ class PooledDatabase:
         if self._async_engine is not None:
             await self._async_engine.dispose()
         await greenlet_spawn(self._engine.dispose)
+        self._pool = self._engine.pool
+
+
+def usual_connections(url: URL) -> int:
+    """How many connections a process takes turns on: a third of `pool_size`, but three if the pool has them."""
+    size = int(str(url.query.get("pool_size", POOL_SIZE)))
+    return max(size // 3, min(size, 3))
 
 
 def pool_options(query: dict[str, Any]) -> dict[str, int | float]:
@@ -185,10 +246,6 @@ def pool_options(query: dict[str, Any]) -> dict[str, int | float]:
         "pool_timeout": POOL_TIMEOUT_SECONDS,
         "pool_use_lifo": True,
     }
-
-
-def _note_time(_connection: Any, record: Any) -> None:
-    record.info["connected_at"] = time.monotonic()
 
 
 def end_when_silent(driver_connection: Any) -> None:

@@ -7,13 +7,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
+import time
 from collections.abc import Callable, Generator, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from operator import methodcaller
 from typing import Any, NamedTuple, TypeVar
-from uuid import uuid4
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, TextClause, create_engine, event, text
@@ -25,9 +27,9 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from actorjobs.background import is_set_within, start_task
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
 from actorjobs.stores.columns import EARLIEST, LATEST, MICROSECOND
-from actorjobs.stores.database import Only, Problem, Works, error_code, in_background
-from actorjobs.stores.pooled import PooledDatabase, pool_options
-from actorjobs.stores.postgres_dialect import NOTIFY
+from actorjobs.stores.database import Only, OnNews, Problem, Works, error_code, in_background
+from actorjobs.stores.pooled import LISTENS, Connected, PooledDatabase, pool_options
+from actorjobs.stores.postgres_dialect import CHANNEL, NOTIFY, notified
 from actorjobs.stores.postgres_hosts import HOST_TIMEOUT_SECONDS, connect, end_frozen
 
 T = TypeVar("T")
@@ -39,6 +41,8 @@ ECHO_SECONDS = 5.0
 ECHO_TRIES = 5
 LISTEN_CHECK_SECONDS = 20.0
 """How often a connection that hears nothing is checked."""
+_ECHO = "-/"
+"""A topic in no namespace."""
 _LOST_STATEMENT = frozenset({"26000", "42P05"})
 _ABOUT_VALUES = ("22", "23", "54")
 """The classes of SQLSTATEs that are about the values of a statement: data, constraints, limits."""
@@ -120,12 +124,17 @@ def _time_read(micros: tuple[int]) -> datetime:
         return LATEST if micros[0] > 0 else EARLIEST
 
 
+def _if_direct(connection: Any, values: str) -> str:
+    """A query that has no row behind a proxy like PgBouncer, which shows another process id."""
+    return f"SELECT {values} WHERE pg_backend_pid() = {connection.get_server_pid()}"
+
+
 async def _connected(**options: Any) -> Any:
     """A connection whose plans go by index, and that can read every time that PostgreSQL can keep.
 
     A plan is kept for as long as the connection has no new statistics. Made on an empty table it would read the whole
-    table, and go on doing so when a hundred thousand runs have come. A proxy like PgBouncer shows another process id:
-    there the settings would change the sessions of other programs.
+    table, and go on doing so when a hundred thousand runs have come. Behind a proxy the settings
+    would change the sessions of other programs.
     """
     connection = await connect(**options)
     try:
@@ -134,8 +143,7 @@ async def _connected(**options: Any) -> Any:
             "timestamptz", schema="pg_catalog", format="tuple", encoder=_time_written, decoder=_time_read
         )
         await connection.execute(
-            "SELECT set_config('enable_seqscan', 'off', false), set_config('jit', 'off', false) "
-            f"WHERE pg_backend_pid() = {connection.get_server_pid()}"
+            _if_direct(connection, "set_config('enable_seqscan', 'off', false), set_config('jit', 'off', false)")
         )
     except BaseException:
         connection.terminate()
@@ -156,7 +164,7 @@ class PostgresDatabase(PooledDatabase):
         options_of_ours = options | {"async_creator_fn": _connected}
         engine = create_engine(address, isolation_level=level, connect_args=options_of_ours, **pool)
         super().__init__(url, engine, for_application=lambda: create_engine(address, connect_args=options, **pool))
-        self._has_prepared = "statement_cache_size" not in options
+        self._has_prepared = self.has_autocommit = "statement_cache_size" not in options
         committing = engine.execution_options(isolation_level="AUTOCOMMIT")
         self._direct = _Direct(committing)
         self._reading = committing if self._has_prepared else engine
@@ -165,7 +173,7 @@ class PostgresDatabase(PooledDatabase):
             self._listening = create_engine(address, poolclass=NullPool, connect_args=options | listen)
             event.listen(self._listening, "do_connect", self._connect)
         self._notifying: asyncio.Task[None] | None = None
-        self._news: set[str] = set()
+        self._news: dict[str, float] = {}
         if isinstance(options.get("host"), list):
             self._when_late = HOST_TIMEOUT_SECONDS, self._check_servers
         self._connections = WeakSet[Any]()
@@ -185,12 +193,12 @@ class PostgresDatabase(PooledDatabase):
         # Without a state it is the driver that cannot send the value.
         return state.startswith(_ABOUT_VALUES) if isinstance(state, str) else isinstance(error.orig, ValueError)
 
-    async def read(self, work: Callable[[Connection], T]) -> T:
+    async def read(self, work: Callable[[Connection], T], *, has_turn: bool = False) -> T:
         """Each statement sees what is committed by then, also in a transaction: so none is begun."""
-        return await self._answered(self._reading.connect, work)
+        return await self._answered(self._reading.connect, work, has_turn=has_turn)
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None) -> T:
-        connected: Callable[[], AbstractContextManager[Any]] = self._engine.begin
+    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, has_turn: bool = False) -> T:
+        connected: Connected = self._engine.begin
         if only == "one statement" and self._has_prepared:  # else a proxy may take two servers for its two halves
             # One round trip instead of three: no BEGIN before the statement, no COMMIT after it.
             connected = partial(nullcontext, self._direct)
@@ -198,7 +206,7 @@ class PostgresDatabase(PooledDatabase):
             connected = self._direct.begin
         elif only == "one write" and self._has_prepared:
             connected = self._reading.connect
-        return await self._answered(connected, work)
+        return await self._answered(connected, work, has_turn=has_turn)
 
     def _remember(self, connection: Any, _record: Any) -> None:
         self._connections.add(connection.driver_connection)
@@ -207,51 +215,59 @@ class PostgresDatabase(PooledDatabase):
         if self._checking is None or self._checking.done():
             self._checking = start_task(end_frozen([*self._connections]), name="actorjobs-check-servers")
 
-    def listen(self, on_news: Callable[[str | None], None]) -> AbstractAsyncContextManager[Problem]:
+    def listen(self, on_news: OnNews) -> AbstractAsyncContextManager[Problem]:
         return in_background(partial(self._listen, on_news))
 
-    async def _listen(self, on_news: Callable[[str | None], None], works: Works) -> None:
+    async def _listen(self, on_news: OnNews, works: Works) -> None:
         """Keep one connection listening. While there is none, workers find new runs by polling."""
         while True:
             await self._listen_once(on_news, works)
+            on_news(None)
             await asyncio.sleep(random.uniform(0.5, 2.0))
 
-    async def _listen_once(self, on_news: Callable[[str | None], None], works: Works) -> None:
+    async def _listen_once(self, on_news: OnNews, works: Works) -> None:
+        """A connection of the pool that leads to the server itself goes back there: it listens between transactions."""
         ended, heard = asyncio.Event(), asyncio.Event()
-        echo = f"actorjobs_{uuid4().hex}"
 
-        def on_end(*_: Any) -> None:
-            ended.set()
-
-        def on_notify(_connection: Any, _pid: int, channel: str, topic: str) -> None:
+        def on_notify(_connection: Any, _pid: int, _channel: str, text: str) -> None:
             heard.set()
-            if channel != echo:
-                on_news(topic or None)
+            if text != _ECHO and not ended.is_set():
+                on_news(text)
 
-        pooled = await greenlet_spawn(self._listening.pool.connect)
+        pooled: Any = None
         try:
-            raw: Any = pooled.driver_connection
-            raw.add_termination_listener(on_end)
-            for channel in ("actorjobs", echo):
-                await raw.add_listener(channel, on_notify)
+            async with self._turns:
+                pooled = await greenlet_spawn(self._listening.pool.connect)
+                raw = pooled.driver_connection
+                raw.add_termination_listener(lambda _: ended.set())
+                await raw.add_listener(CHANNEL, on_notify)
+                if self._listening is self._engine and await raw.execute(_if_direct(raw, "")) == "SELECT 1":
+                    pooled.info[LISTENS] = True
+                    shared, pooled = pooled, None
+                    await greenlet_spawn(shared.close)
             on_news(None)
-            await self._check_echo(echo, heard, ended)
+            if pooled is not None:
+                await self._check_echo(heard, ended)
             while not ended.is_set():
                 works()
-                # A firewall may drop the idle connection without telling either end.
+                # A proxy may drop the idle connection without telling either end. All workers hear the echo of one.
                 heard.clear()
-                await is_set_within(ended, LISTEN_CHECK_SECONDS)
+                await is_set_within(ended, LISTEN_CHECK_SECONDS * random.uniform(1.0, 1.5))
                 if not heard.is_set():
-                    await self._check_echo(echo, heard, ended)
+                    await self._check_echo(heard, ended)
+        except StoreUnavailable:
+            if pooled is None:  # it may be in use, so the pool has to replace it
+                self._distrusted_at = time.monotonic()
+            raise
         finally:
-            await greenlet_spawn(pooled.invalidate)
+            ended.set()
+            if pooled is not None:
+                await greenlet_spawn(pooled.invalidate)
 
-    async def _check_echo(self, echo: str, heard: asyncio.Event, ended: asyncio.Event) -> None:
-        """`StoreUnavailable` if our own notifications do not arrive. One may be lost while the server restarts. Nobody
-        else listens to the channel `echo`."""
+    async def _check_echo(self, heard: asyncio.Event, ended: asyncio.Event) -> None:
+        """`StoreUnavailable` if our own notifications do not arrive. One may be lost while the server restarts."""
         for _ in range(ECHO_TRIES):
-            with suppress(ActorJobsError):
-                await self._send(echo, [""])
+            self.notify(_ECHO, math.inf)
             if await is_set_within(heard, ECHO_SECONDS / ECHO_TRIES) or ended.is_set():
                 return
         raise StoreUnavailable(
@@ -259,22 +275,18 @@ class PostgresDatabase(PooledDatabase):
             "?listen=HOST:PORT of the server itself to the store's address"
         )
 
-    def notify(self, topic: str) -> None:
+    def notify(self, topic: str, count: float) -> None:
         """Notify workers that listen, at most every two milliseconds."""
-        self._news.add(topic)
+        self._news[topic] = self._news.get(topic, 0) + count
         if self._notifying is None or self._notifying.done():
             self._notifying = start_task(self._notify(), name="actorjobs-notify")
 
     async def _notify(self) -> None:
         while self._news:
-            topics, self._news = sorted(self._news), set[str]()
+            values, self._news = notified(self._news), {}
             with suppress(ActorJobsError):
-                await self._send("actorjobs", topics)
+                await self.write(methodcaller("execute", NOTIFY, values), only="one statement")
             await asyncio.sleep(0.002)
-
-    async def _send(self, channel: str, topics: Sequence[str]) -> None:
-        values = {"channel": channel, "topics": topics}
-        await self.write(lambda connection: connection.execute(NOTIFY, values), only="one statement")
 
     async def close(self) -> None:
         if self._checking is not None:

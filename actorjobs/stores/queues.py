@@ -75,11 +75,11 @@ class Queues(Duty):
         return await self._core.database.write(work)
 
     @reads
-    def look(self, connection: Connection, owner: str, names: Sequence[str]) -> Look:
-        """What a worker has to know again and again, of these queues among others."""
+    def look(self, connection: Connection, owner: str, names: Sequence[str] | None) -> Look:
+        """What a worker has to know again and again, of these queues among others. None stands for all queues."""
         dialect, clock, search = self._core.dialect, self._core.clock, self._cursor.begin()
-        values = {"ns": self._core.namespace, "owner": owner, "queues": dialect.words.pack(names)}
-        values |= {"since": search.since[0], "is_whole": int(search.is_whole)}
+        values = {"ns": self._core.namespace, "owner": owner, "queues": dialect.words.pack(names or ())}
+        values |= {"since": search.since[0], "is_whole": int(search.is_whole), "has_all": int(names is None)}
         statement = look_sql(dialect.words, binds_time=dialect.binds_time)
         rows = connection.execute(statement, {**values, "now": clock.now()} if dialect.binds_time else values)
         facts: list[tuple[Any, ...]] = [*map(tuple, rows)]

@@ -12,7 +12,7 @@ from sqlalchemy.engine import URL
 from actorjobs.errors import StoreRefused
 from actorjobs.stores.columns import MYSQL
 from actorjobs.stores.database import Database
-from actorjobs.stores.pooled import POOL_SIZE
+from actorjobs.stores.pooled import usual_connections
 
 MANY_TRANSACTIONS: Final = 10_000
 """An open transaction is reported only after so many others have begun. Until then it keeps few dead rows."""
@@ -43,12 +43,12 @@ class ServerFacts:
     old_transactions: Sequence[OldTransaction]
 
 
-def most_connections(url: URL) -> int:
-    """How many connections to the server itself a worker process opens at most: its pool and one for its heartbeat.
-    With `listen` the address is that of a PgBouncer, and only the connection that listens goes to the server."""
+def busy_connections(url: URL) -> int:
+    """How many connections to the server itself a busy worker process has. With `listen` the address is that of a
+    PgBouncer, and only the connection that listens goes to the server."""
     if url.get_backend_name() == "sqlite":
         return 0
-    return 1 if "listen" in url.query else int(str(url.query.get("pool_size", POOL_SIZE))) + 1
+    return 1 if "listen" in url.query else usual_connections(url)
 
 
 async def read_server_facts(database: Database) -> ServerFacts | None:

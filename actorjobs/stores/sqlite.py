@@ -30,6 +30,7 @@ from actorjobs.errors import InvalidOption, StoreUnavailable
 from actorjobs.stores.database import (
     FileLocked,
     Only,
+    OnNews,
     Problem,
     Works,
     in_background,
@@ -101,6 +102,7 @@ class SqliteDatabase:
         """Without `is_durable` a commit does not wait for the disk: for tests with a virtual clock."""
         self.url = _checked(url)
         self.at_work = 0
+        self.has_autocommit = False
         self._in_memory = is_in_memory(self.url)
         self._lock_timeout = lock_timeout
         self._writer_engine = _engine(self.url, lock_timeout, is_durable=is_durable)
@@ -124,10 +126,10 @@ class SqliteDatabase:
             self._async_engine = create_async_engine(self.url.set(drivername="sqlite+aiosqlite"))
         return self._async_engine
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None) -> T:
+    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, has_turn: bool = False) -> T:
         return await self._in_thread(self._writer, partial(self._transact, self._writer_engine, work))
 
-    async def read(self, work: Callable[[Connection], T]) -> T:
+    async def read(self, work: Callable[[Connection], T], *, has_turn: bool = False) -> T:
         return await self._in_thread(self._readers, partial(self._transact, self._reader_engine, work))
 
     def _transact(self, engine: Engine, work: Callable[[Connection], T]) -> T:
@@ -161,10 +163,10 @@ class SqliteDatabase:
         finally:
             self.at_work -= 1
 
-    def listen(self, on_news: Callable[[str | None], None]) -> AbstractAsyncContextManager[Problem]:
+    def listen(self, on_news: OnNews) -> AbstractAsyncContextManager[Problem]:
         return in_background(partial(self._poll, on_news))
 
-    async def _poll(self, on_news: Callable[[str | None], None], works: Works) -> None:
+    async def _poll(self, on_news: OnNews, works: Works) -> None:
         def version() -> int:
             with self._writer_engine.connect() as connection:
                 raw: Any = connection.connection.driver_connection
@@ -180,8 +182,10 @@ class SqliteDatabase:
             seen = found
             await asyncio.sleep(POLL_SECONDS)
 
-    def notify(self, topic: str) -> None:
+    def notify(self, topic: str, count: float) -> None:
         """Other processes poll the version of the file."""
+
+    async def close_spare(self) -> None: ...
 
     def has_rolled_back(self, error: DBAPIError) -> bool:
         return False

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from actorjobs.jobs import Rule
 from actorjobs.model import Accepted, Envelope, ErrorInfo, Run, RunState
@@ -244,7 +244,7 @@ SOON_SECONDS = 2.0
 class Look:
     """What a worker reads every second, in one statement, so that a lost notification does no harm.
 
-    `due` has those of its queues in which runs wait, and in how many seconds the first of them is due; runs that wait
+    `due` has the queues in which runs wait, and in how many seconds the first of them is due; runs that wait
     in lanes are left out, and their queues are in `limited`. `queues` and `limits` are what operators have set.
     `cancel` has the runs of this worker to cancel, with the reason given. `sweeps` names those that have something to
     do: "expiry", "waits", "schedules", "reconcile". `is_dead`: others have declared this worker dead.
@@ -257,6 +257,22 @@ class Look:
     cancel: dict[str, str | None]
     sweeps: set[str]
     is_dead: bool
+
+
+class News(NamedTuple):
+    """A notification. `queue` is None if anything may have happened. It is for the `workers` with these ids, of which
+    the last one is named in case that another does not answer. If none is named, it is for all."""
+
+    queue: str | None
+    workers: Sequence[str]
+
+
+class Beat(NamedTuple):
+    """The answer to a heartbeat: the database's time, and how many living workers have started before this one. It
+    counts up to `WATCHERS`, and leaves out those whose event loop stands still."""
+
+    at: datetime
+    elders: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,22 +5,27 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 
-from sqlalchemy import Connection, and_, case, delete, false, insert, literal, or_, select, update
+from sqlalchemy import Connection, and_, delete, false, insert, null, or_, select, update
 
-from actorjobs.stores.columns import MICROSECOND, UtcDateTime
+from actorjobs.stores.columns import MICROSECOND
 from actorjobs.stores.core import Duty, reads, writes
+from actorjobs.stores.lane_sql import statement
 from actorjobs.stores.rows import Row, readable, serves_of, serves_text
-from actorjobs.stores.schema import workers
-from actorjobs.stores.values import Serves, WorkerInfo
+from actorjobs.stores.schema import ANSWERS_SQL, FRESH_SECONDS, workers
+from actorjobs.stores.values import Beat, Serves, WorkerInfo
 
 _LOCKED = "locked name"
-FRESH = timedelta(seconds=10)
-"""A heartbeat is sent every five seconds."""
-MOST_LAG_SECONDS = 2.0
 WATCHERS = 3
 """So many workers of a fleet look after what needs to be done once for all. If one dies, the others are there."""
 LOCK_COUNTS_FOR = timedelta(minutes=1)
 """A proxy may keep the connection of a dead host open."""
+
+_ALIVE = "id = :owner AND died_at IS NULL"
+_ANSWER = f"""beat_at, (SELECT count(*) FROM (
+  SELECT 1 AS one FROM actorjobs_workers me JOIN actorjobs_workers w ON w.namespace = me.namespace
+    AND w.started_at <= me.started_at AND (w.started_at < me.started_at OR w.id < me.id)
+  WHERE me.id = :owner AND {ANSWERS_SQL} AND w.beat_at BETWEEN {{now}} - {{fresh}} AND {{now}} + {{fresh}}
+  LIMIT {WATCHERS}) elders)"""
 
 
 class Workers(Duty):
@@ -44,36 +49,30 @@ class Workers(Duty):
         )
         return now
 
-    async def beat(self, owner: str, *, loop_lag: float = 0.0) -> datetime | None:
-        """Renew the lease; the database's time, or None when the worker has been declared dead.
+    async def beat(self, owner: str, *, loop_lag: float = 0.0) -> Beat | None:
+        """Renew the lease. None when the worker has been declared dead.
 
-        Each beat writes another `beat_at`, even when the database's clock was set back. A change of `beat_at` is how
-        others see that the worker lives. While it cannot beat, its open connection shows that: see
-        `without_connection`."""
+        A change of `beat_at` is how others see that the worker lives. While it cannot beat, its open connection shows
+        that: see `without_connection`. So spare connections are closed just before a beat."""
+        await self._core.database.close_spare()
         return await self._core.database.write(lambda one: self._beat(one, owner, loop_lag), only="one write")
 
-    def _beat(self, connection: Connection, owner: str, loop_lag: float) -> datetime | None:
+    def _beat(self, connection: Connection, owner: str, loop_lag: float) -> Beat | None:
         self._lock_name(connection, owner)
-        now = self._core.now(connection)
-        beat_at = case(
-            (workers.c.beat_at == now, literal(now + MICROSECOND, UtcDateTime())), else_=literal(now, UtcDateTime())
-        )
-        alive = update(workers).where(workers.c.id == owner, workers.c.died_at.is_(None))
-        beat = alive.values(beat_at=beat_at, loop_lag=loop_lag)
-        return now if connection.execute(beat).rowcount == 1 else None
-
-    @reads
-    def elders(self, connection: Connection, owner: str, now: datetime) -> int:
-        """How many living workers have started before this one, at the database's time. It counts up to `WATCHERS`, and
-        leaves out those whose event loop stands still."""
-        started_at = select(workers.c.started_at).where(workers.c.id == owner).scalar_subquery()
-        is_older = or_(
-            workers.c.started_at < started_at, and_(workers.c.started_at == started_at, workers.c.id < owner)
-        )
-        is_living = and_(workers.c.died_at.is_(None), workers.c.beat_at.between(now - FRESH, now + FRESH))
-        answers, mine = workers.c.loop_lag < MOST_LAG_SECONDS, workers.c.namespace == self._core.namespace
-        query = select(workers.c.id).where(mine, is_living, answers, is_older)
-        return len(connection.execute(query.limit(WATCHERS)).all())
+        dialect, values = self._core.dialect, dict[str, object](owner=owner, loop_lag=loop_lag)
+        words, now, beat_at = dialect.words, dialect.words.now, dialect.words.now
+        if dialect.binds_time:  # this clock may stand still
+            values |= {"now": (at := self._core.clock.now()), "at": at + MICROSECOND}
+            now, beat_at = ":now", "CASE WHEN beat_at = :now THEN :at ELSE :now END"
+        beat = f"UPDATE actorjobs_workers SET beat_at = {beat_at}, loop_lag = :loop_lag WHERE {_ALIVE}"
+        answer = _ANSWER.format(now=now, fresh=words.seconds.format(FRESH_SECONDS))
+        if words.returns:
+            query = f"{beat} RETURNING {answer}"
+        else:
+            connection.execute(statement(words, beat), values)
+            query = f"SELECT {answer} FROM actorjobs_workers WHERE {_ALIVE}"
+        row = connection.execute(statement(words, query), values).first()
+        return None if row is None else Beat(at=words.to_datetime(row[0]), elders=row[1])
 
     def _lock_name(self, connection: Connection, owner: str) -> None:
         if connection.info.get(_LOCKED) != owner and self._core.dialect.lock_name(connection, owner):
@@ -102,7 +101,8 @@ class Workers(Duty):
     @writes
     def serve(self, connection: Connection, owner: str, serves: Serves) -> None:
         """Note what this worker serves, so that others can tell why a run does not start."""
-        connection.execute(update(workers).where(workers.c.id == owner).values(serves=serves_text(serves)))
+        values = {"serves": serves_text(serves), "queues": f" {' '.join(serves.queues)} "}
+        connection.execute(update(workers).where(workers.c.id == owner).values(values))
 
     @writes
     def declare_dead(self, connection: Connection, seen: Sequence[WorkerInfo]) -> Sequence[str]:
@@ -118,10 +118,23 @@ class Workers(Duty):
         return ids
 
     @reads
-    def list(self, connection: Connection, ids: Sequence[str] | None = None) -> Sequence[WorkerInfo]:
-        """All workers, dead ones too, in the order of their start. With `ids` only these."""
+    def first_to_measure(self, connection: Connection) -> str | None:
+        """The id of the oldest living worker that reports metrics, or has not said yet what it serves."""
+        measures = or_(workers.c.serves.is_(None), self._core.dialect.contains(workers.c.serves, '"measures":true'))
+        living = workers.c.namespace == self._core.namespace, workers.c.died_at.is_(None)
+        query = select(workers.c.id).where(*living, measures).order_by(workers.c.started_at, workers.c.id)
+        return connection.execute(query.limit(1)).scalar()
+
+    @reads
+    def list(
+        self, connection: Connection, ids: Sequence[str] | None = None, *, with_serves: bool = True
+    ) -> Sequence[WorkerInfo]:
+        """All workers, dead ones too, in the order of their start. With `ids` only these. What they serve has some
+        kilobytes for each."""
         mine = workers.c.namespace == self._core.namespace
-        query = select(workers).where(mine).order_by(workers.c.started_at, workers.c.id)
+        columns = [*(workers.c[name] for name in _SAME), workers.c.died_at]
+        query = select(*columns, workers.c.serves if with_serves else null().label("serves"))
+        query = query.where(mine).order_by(workers.c.started_at, workers.c.id)
         if ids is not None:
             query = query.where(workers.c.id.in_(ids))
         return [_worker_of(row) for row in connection.execute(query).mappings()]

@@ -1,7 +1,8 @@
-"""The heartbeat: a thread with its own event loop and its own connection that renews the lease.
+"""The heartbeat: a thread with its own event loop that renews the lease.
 
-So a job that blocks the main event loop keeps its lease. The thread also watches the main loop. It logs the run that
-blocks it, and after minutes it gives the process up, so that other workers can go on.
+It has the main event loop send each beat, on a connection that the worker has anyway. If that fails or takes a second,
+the thread opens a connection of its own. So a job that blocks the main loop keeps its lease. The thread also watches
+the main loop. It logs the run that blocks it, and after minutes it gives the process up, so that others can go on.
 """
 
 from __future__ import annotations
@@ -13,16 +14,18 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
 from types import FrameType
-from typing import Any
+from typing import Any, TypeVar
 
 from actorjobs.background import ProblemLog, is_set_within
 from actorjobs.clock import Clock
 from actorjobs.errors import ActorJobsError, StoreUnavailable
 from actorjobs.stores import Store
+from actorjobs.stores.values import Beat
 from actorjobs.worker.lease import BEAT_RETRY_SECONDS, BEAT_SECONDS, Lease, LockFile, new_owner_id, new_worker
 from actorjobs.worker.programs import end_programs
 
@@ -36,32 +39,36 @@ EXIT_STUCK = 70
 STACK_FRAMES = 8
 """The innermost frames: they show where the time goes."""
 START_TIMEOUT_SECONDS = 30.0
+MAIN_LOOP_SECONDS = 1.0
+"""How long the thread waits for a write that it has given to the main loop."""
+
+T = TypeVar("T")
 
 OpenStore = Callable[[], Awaitable[Store]]
-
-
+SendBeat = Callable[[str], Awaitable[Beat | None]]
 Blame = Callable[[Context | None, str | None], tuple[str, str] | None]
 """The id and the job of the run that these context variables, or the task of this name, belong to."""
 
 
-async def beat_once(store: Store, lease: Lease, on_lost: Callable[[str], None], *, loop_lag: float = 0.0) -> bool:
-    """Send one heartbeat. False when it failed. A process that was declared dead begins a new lease."""
+async def beat_once(store: Store, lease: Lease, on_lost: Callable[[str], None], send: SendBeat | None = None) -> bool:
+    """Send one heartbeat, with `send(owner)` if that is given. False when it failed. A process that was declared dead
+    begins a new lease."""
     owner = lease.owner
     if owner is None:
         await begin_lease(store, lease)
         return True
     sent_at = lease.now()
     try:
-        beat_at = await store.workers.beat(owner, loop_lag=loop_lag)
+        beat = await (send or store.workers.beat)(owner)
     except StoreUnavailable as error:
         asked_at = lease.now()
         if await _is_alone(store, lease):
             lease.renewed(asked_at)
         lease.problem = str(error)
         return False
-    if beat_at is not None:
+    if beat is not None:
         lease.renewed(sent_at)
-        lease.elders = await store.workers.elders(owner, beat_at)
+        lease.elders = beat.elders
         return True
     lease.end()
     on_lost(owner)
@@ -101,7 +108,12 @@ class Heartbeat:
         on_lost: Callable[[str], None],
         blame: Blame,
         exits_when_stuck: bool,
+        shared: Store | None = None,
     ) -> None:
+        """`shared` is the store of the main loop, if beats may go through it."""
+        self._shared = shared
+        self._given: Future[Any] | None = None
+        """The last write that was given to the main loop."""
         self._lease = lease
         self._open_store = open_store
         self._clock = clock
@@ -157,6 +169,8 @@ class Heartbeat:
             self._called_off.set()  # for a thread that has only just begun
             self._stop()
             await asyncio.to_thread(thread.join, 10.0)
+        if self._given is not None:
+            self._given.cancel()
 
     def _tick(self) -> None:
         self._loop_lag = max(self._loop_lag, self._still())
@@ -225,8 +239,12 @@ class Heartbeat:
 
     async def _beat_safely(self, store: Store) -> bool:
         lag, self._loop_lag = max(self._loop_lag, self._still()), 0.0
+
+        async def send(owner: str) -> Beat | None:
+            return await self._write(store, lambda one: one.workers.beat(owner, loop_lag=lag))
+
         try:
-            is_renewed = await beat_once(store, self._lease, self._lost, loop_lag=lag)
+            is_renewed = await beat_once(store, self._lease, self._lost, send)
         except Exception as error:
             self._log.note(error)
             return False
@@ -235,6 +253,19 @@ class Heartbeat:
         else:
             self._log.note(self._lease.problem or "the store does not answer")
         return is_renewed
+
+    async def _write(self, own: Store, write: Callable[[Store], Coroutine[Any, Any, T]]) -> T:
+        """Write by the main loop if that answers soon, else by the thread's `own` store. Both may happen."""
+        is_free = (self._given is None or self._given.done()) and not self._main_loop.is_closed()
+        if self._shared is not None and is_free:
+            self._given = asyncio.run_coroutine_threadsafe(write(self._shared), self._main_loop)
+            answer: asyncio.Future[T] = asyncio.wrap_future(self._given)
+            answer.add_done_callback(lambda done: done.cancelled() or done.exception())  # a late error is of no use
+            await asyncio.wait({answer}, timeout=MAIN_LOOP_SECONDS)
+            if answer.done() and not answer.cancelled() and answer.exception() is None:
+                await own.close()  # it connects again when it is used
+                return answer.result()
+        return await write(own)
 
     def _lost(self, owner: str) -> None:
         self._call_main(lambda: self._on_lost(owner))
@@ -259,7 +290,7 @@ class Heartbeat:
         self._lease.end()
         with suppress(Exception):
             if owner is not None and not self._is_stuck:
-                await store.workers.leave(owner)
+                await self._write(store, lambda one: one.workers.leave(owner))
 
     async def _look_at_loop(self, store: Store) -> None:
         """Warn when the main loop is blocked, again each time the duration has doubled, and finally give it up."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 import socket
 import tempfile
-from collections.abc import Container, Sequence
+from collections.abc import Container, Sequence, Set
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -34,6 +34,7 @@ DEAD_AFTER_SECONDS = 15.0
 CLAIM_WITHIN_SECONDS = 8.0
 CANCEL_AFTER_SECONDS = 10.0
 ABANDON_AFTER_SECONDS = 14.0
+SEARCH_SECONDS = 30.0
 MOST_FREE = 500
 PAUSE_SECONDS = 2.0
 """A process that did nothing for so long was suspended, for example because the computer slept."""
@@ -50,12 +51,14 @@ class Lease:
         self._looked_at, self._resumed_at = self._sent_at, self._sent_at - RESUME_SECONDS
         self._seen_since: dict[tuple[str, datetime | None], float] = {}
         self._lock: LockFile | None = None
+        self._living: Set[str] | None = None
+        self._expects_lost_until = self._search_at = self._sent_at
         self.owner: str | None = None
         """The id under which runs are claimed. None while this process has no lease."""
         self.problem: str | None = None
         """Why the latest heartbeat failed."""
         self.elders = 0
-        """How many older workers there are, as far as that matters: see `store.workers.elders`."""
+        """How many older workers there are, as far as that matters: see `Beat`."""
         self.gone = set[str]()
         """Owners of free lock files, of whose death the store knows by now, or who are not in this store."""
 
@@ -138,6 +141,19 @@ class Lease:
             and asked_at - self._seen_since[beat] >= DEAD_AFTER_SECONDS
             and has_died(worker) is not False
         ]
+
+    def may_have_lost(self, living: Set[str]) -> bool:
+        """Whether to search for lost runs now, which reads all running ones: for a while after the `living` workers
+        have changed, and otherwise now and then."""
+        now = self._clock.monotonic()
+        if living != self._living:
+            # A worker that was declared dead may claim runs until its next heartbeat.
+            self._living, self._search_at, self._expects_lost_until = living, now, now + CLAIM_WITHIN_SECONDS
+        return now >= self._search_at
+
+    def found_no_lost(self) -> None:
+        now = self._clock.monotonic()
+        self._search_at = now if now < self._expects_lost_until else now + SEARCH_SECONDS
 
     def __repr__(self) -> str:
         return f"Lease(owner={self.owner!r}, age={self.age:.1f})"

@@ -49,7 +49,7 @@ async def rescue(core: Core, lease: Lease, *, count_losses: bool = True) -> bool
     gone = () if lease.watches else free_locks(lease.gone)
     if not gone and not lease.watches:
         return False
-    workers = await store.workers.list(None if lease.watches else gone)
+    workers = await store.workers.list(None if lease.watches else gone, with_serves=False)
     if any(worker.id == lease.owner and worker.is_dead for worker in workers):
         return False  # it will hear of that, and begin again
     fallen = [worker for worker in workers if worker.id != lease.owner and has_died(worker)]
@@ -61,10 +61,14 @@ async def rescue(core: Core, lease: Lease, *, count_losses: bool = True) -> bool
     for worker in fallen:
         if worker.is_dead or worker.id in declared:
             forget_lock(worker)
+    living = {worker.id for worker in workers if not worker.is_dead}.difference(declared)
+    if lease.watches and not lease.may_have_lost(living):
+        return False
     lost = await store.attempts.lost(RESCUE_LIMIT)
     if not lost:
+        lease.found_no_lost()
         return False
-    blamed = {worker.id: worker.blamed for worker in await store.workers.list()}
+    blamed = {worker.id: worker.blamed for worker in await store.workers.list(with_serves=False)}
     settlements = rescue_settlements(lost, blamed) if count_losses else [lost_settlement(c, counts=False) for c in lost]
     spans: dict[str, AttemptSpan] = {}
     if core.tracer.is_on:

@@ -409,8 +409,9 @@ class DeliveryMachine(RuleBasedStateMachine):
         match how:
             case "crashes":
                 beat = await process.store.workers.beat(owner)
-                assert beat == self._clock.now()
-                self._ledger.silent[owner] = beat
+                assert beat is not None
+                assert beat.at == self._clock.now()
+                self._ledger.silent[owner] = beat.at
                 process.crash()
             case "leaves":
                 await process.store.workers.leave(owner)
@@ -454,7 +455,9 @@ class DeliveryMachine(RuleBasedStateMachine):
     async def _sweep(self, store: Store) -> None:
         now = self._clock.now()
         for owner in self._ledger.alive:
-            assert await store.workers.beat(owner) == now
+            beat = await store.workers.beat(owner)
+            assert beat is not None
+            assert beat.at == now
         silent = self._ledger.silent
         dead = sorted(o for o, at in silent.items() if (now - at).total_seconds() > DEAD_AFTER_SECONDS)
         assert await self._declare_dead(store, set(dead)) == dead

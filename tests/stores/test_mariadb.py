@@ -378,7 +378,7 @@ async def test_times_are_the_databases_not_the_machines(stores: Stores, mariadb_
     run = await store.runs.get(claim.run_id)
     async with admin.connect() as connection:
         now = await connection.run_sync(MysqlDialect(SystemClock()).now)
-    times = [joined, beat, claim.claimed_at, run.inserted_at, run.available_at, run.canceled_at]
+    times = [joined, beat and beat.at, claim.claimed_at, run.inserted_at, run.available_at, run.canceled_at]
     times += [entry.at for entry in await store.runs.history(run.id)]
     assert all(at is not None and abs(now - at) < timedelta(minutes=1) for at in times), times
 
@@ -750,23 +750,17 @@ async def _pour(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 async def test_a_server_that_goes_and_comes_back_is_found_again(stores: Stores, mariadb_url: str) -> None:
     bridge = Bridge(mariadb_url)
     store = await stores.opened(await bridge.open())
-    noticed = asyncio.Event()
-    async with store.listen(lambda _: noticed.set()):
-        await accepted(store, envelope())
-        await bridge.close()
-        for _ in range(3):
-            with pytest.raises(StoreUnavailable):
-                await store.dispatches.insert([envelope()])
-        await bridge.open()
-        async for _ in until():
-            with suppress(StoreUnavailable):
-                await accepted(store, envelope())
-                break
-        await asyncio.sleep(0.3)
-        noticed.clear()
-        await accepted(store, envelope())
-        await asyncio.wait_for(noticed.wait(), 60)
-    assert len(await take(store)) >= 3
+    await accepted(store, envelope())
+    await bridge.close()
+    for _ in range(3):
+        with pytest.raises(StoreUnavailable):
+            await store.dispatches.insert([envelope()])
+    await bridge.open()
+    async for _ in until():
+        with suppress(StoreUnavailable):
+            await accepted(store, envelope())
+            break
+    assert len(await take(store)) >= 2
     await store.close()
     await bridge.close()
 

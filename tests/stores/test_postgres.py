@@ -251,11 +251,12 @@ async def test_connections_that_are_not_needed_are_closed(
         async with admin.connect() as connection:
             return int((await connection.execute(text(spare))).scalar_one())
 
-    await asyncio.gather(*(store.now() for _ in range(5)))
+    await asyncio.gather(*(store.now() for _ in range(200)))
     assert await are_open() > 1
     monkeypatch.setattr(pooled, "QUIET_SECONDS", 0)
-    await store.now()
+    monkeypatch.setattr(pooled, "SPARE_SECONDS", 0)
     async for _ in until():  # the server takes a moment to end a session
+        await store.now()
         if await are_open() == 1:
             break
 
@@ -303,6 +304,7 @@ async def test_listening_may_have_an_address_of_its_own(stores: Stores, postgres
 
 async def test_notifications_that_do_not_arrive_are_noticed(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(postgres, "ECHO_SECONDS", 0.2)
+    monkeypatch.setattr(postgres, "LISTEN_CHECK_SECONDS", 0.1)
     monkeypatch.setattr(postgres, "NOTIFY", text("NOTIFY elsewhere"))
     async with store.listen(lambda _: None) as problem:
         async for _ in until():
@@ -445,7 +447,7 @@ async def test_times_are_the_databases_not_the_machines(stores: Stores, postgres
     run = await store.runs.get(claim.run_id)
     async with admin.connect() as connection:
         now = (await connection.execute(text("SELECT clock_timestamp()"))).scalar_one()
-    times = [joined, beat, claim.claimed_at, run.inserted_at, run.available_at, run.canceled_at]
+    times = [joined, beat and beat.at, claim.claimed_at, run.inserted_at, run.available_at, run.canceled_at]
     times += [entry.at for entry in await store.runs.history(run.id)]
     assert all(at is not None and abs(now - at) < timedelta(minutes=1) for at in times), times
 
@@ -892,7 +894,7 @@ async def test_news_name_their_queue(stores: Stores, store: Store, postgres_url:
     other, heard = await stores.opened(postgres_url), list[str | None]()
     foreign = await open_store(postgres_url, namespace="foreign", clock=SystemClock())
     await foreign.open()
-    async with store.listen(heard.append):
+    async with store.listen(lambda news: heard.append(news.queue)):
         async for _ in until():
             foreign.notify("mail")
             other.notify("mail")

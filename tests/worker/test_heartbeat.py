@@ -8,7 +8,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from threading import Thread
@@ -22,6 +22,7 @@ from actorjobs.lifecycle import LOSSES_UNTIL_POISON, LOSSES_UNTIL_POISON_CANDIDA
 from actorjobs.model import RunState
 from actorjobs.stores import Store, open_store
 from actorjobs.stores.values import WorkerInfo
+from actorjobs.stores.workers import Workers
 from actorjobs.worker import heartbeat, sweeps
 from actorjobs.worker.heartbeat import Heartbeat, OpenStore, beat_once, begin_lease
 from actorjobs.worker.lease import Lease, LockFile, boot_id, has_died, host_name, lock_folder
@@ -271,11 +272,13 @@ async def test_a_job_that_blocks_the_loop_is_named_and_keeps_its_lease(
     monkeypatch.setattr(heartbeat, "BEAT_SECONDS", 0.2)
     lags: list[float] = []
 
-    async def beat(store: Store, lease: Lease, on_lost: Callable[[str], None], *, loop_lag: float) -> bool:
-        lags.append(loop_lag)
-        return await beat_once(store, lease, on_lost, loop_lag=loop_lag)
+    send = Workers.beat
 
-    monkeypatch.setattr(heartbeat, "beat_once", beat)
+    async def beat(workers: Workers, owner: str, *, loop_lag: float) -> object:
+        lags.append(loop_lag)
+        return await send(workers, owner, loop_lag=loop_lag)
+
+    monkeypatch.setattr(Workers, "beat", beat)
 
     @aj.job("test:block")
     async def block(payload: Work) -> str:

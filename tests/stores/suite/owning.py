@@ -58,7 +58,7 @@ class Owning(StoreSetting):
     async def test_a_beat_renews_the_lease(self, store: Store, travel: Travel, clock: Clock) -> None:
         joined = await store.workers.join(worker())
         await travel(5)
-        assert await store.workers.beat(OWNER) == clock.now()
+        assert await store.workers.beat(OWNER) == (clock.now(), 0)
         [listed] = await store.workers.list()
         assert (listed.started_at, listed.beat_at, listed.loop_lag) == (joined, clock.now(), 0)
 
@@ -107,20 +107,20 @@ class Owning(StoreSetting):
     async def test_the_oldest_living_workers_know_that(self, store: Store, foreign: Store, travel: Travel) -> None:
         await foreign.workers.join(worker("theirs"))
         for owner in "edcba":
-            now = await store.workers.join(worker(owner))
+            await store.workers.join(worker(owner))
             await travel(1)
 
-        async def elders() -> list[int]:
-            return [await store.workers.elders(owner, now) for owner in "edcba"]
+        async def elders(owners: str) -> list[int | None]:
+            beats = [await store.workers.beat(owner) for owner in owners]
+            return [beat and beat.elders for beat in beats]
 
-        assert await elders() == [0, 1, 2, 3, 3]
+        assert await elders("edcba") == [0, 1, 2, 3, 3]
         await store.workers.beat("d", loop_lag=60)
-        assert await elders() == [0, 1, 1, 2, 3]
+        assert await elders("ecba") == [0, 1, 2, 3]
         await store.workers.declare_dead([one for one in await store.workers.list() if one.id == "e"])
-        assert await elders() == [0, 0, 0, 1, 2]
+        assert await elders("ecba") == [None, 0, 1, 2]
         await travel(30)
-        now = await store.workers.beat("a") or now
-        assert await elders() == [0, 0, 0, 0, 0]
+        assert await elders("abc") == [0, 0, 0]
 
     async def test_the_dead_do_not_beat_again(self, store: Store) -> None:
         await store.workers.join(worker())

@@ -8,6 +8,7 @@ import pytest
 
 from actorjobs.model import RunState
 from actorjobs.stores import Store
+from actorjobs.stores.columns import MYSQL
 from actorjobs.stores.values import QueueInfo, Serves
 from tests.stores.suite.setting import (
     JOB,
@@ -109,6 +110,8 @@ class Wishing(StoreSetting):
         assert ([*look.due], look.sweeps) == ([QUEUE], {"expiry", "reconcile"})
 
     async def test_others_are_noticed(self, store: Store, twin: Store) -> None:
+        if store.url.startswith(MYSQL):
+            pytest.skip("these servers tell nobody: workers look at their queues")
         noticed = asyncio.Event()
         async with store.listen(lambda _: noticed.set()):
             await asyncio.sleep(0.2)  # some are woken once to begin with
