@@ -267,14 +267,6 @@ class News(NamedTuple):
     workers: Sequence[str]
 
 
-class Beat(NamedTuple):
-    """The answer to a heartbeat: the database's time, and how many living workers have started before this one. It
-    counts up to `WATCHERS`, and leaves out those whose event loop stands still."""
-
-    at: datetime
-    elders: int
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunPage:
     """One page of runs; `cursor` asks for the next one. Only a cursor of None means the end: where few runs match, a

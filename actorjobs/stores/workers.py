@@ -12,7 +12,7 @@ from actorjobs.stores.core import Duty, reads, writes
 from actorjobs.stores.lane_sql import statement
 from actorjobs.stores.rows import Row, readable, serves_of, serves_text
 from actorjobs.stores.schema import ANSWERS_SQL, FRESH_SECONDS, workers
-from actorjobs.stores.values import Beat, Serves, WorkerInfo
+from actorjobs.stores.values import Serves, WorkerInfo
 
 _LOCKED = "locked name"
 WATCHERS = 3
@@ -21,7 +21,7 @@ LOCK_COUNTS_FOR = timedelta(minutes=1)
 """A proxy may keep the connection of a dead host open."""
 
 _ALIVE = "id = :owner AND died_at IS NULL"
-_ANSWER = f"""beat_at, (SELECT count(*) FROM (
+_ELDERS = f"""(SELECT count(*) FROM (
   SELECT 1 AS one FROM actorjobs_workers me JOIN actorjobs_workers w ON w.namespace = me.namespace
     AND w.started_at <= me.started_at AND (w.started_at < me.started_at OR w.id < me.id)
   WHERE me.id = :owner AND {ANSWERS_SQL} AND w.beat_at BETWEEN {{now}} - {{fresh}} AND {{now}} + {{fresh}}
@@ -49,15 +49,16 @@ class Workers(Duty):
         )
         return now
 
-    async def beat(self, owner: str, *, loop_lag: float = 0.0) -> Beat | None:
-        """Renew the lease. None when the worker has been declared dead.
+    async def beat(self, owner: str, *, loop_lag: float = 0.0) -> int | None:
+        """Renew the lease. Returns how many living workers have started before this one, or None when it has been
+        declared dead. It counts up to `WATCHERS`, and leaves out those whose event loop stands still.
 
         A change of `beat_at` is how others see that the worker lives. While it cannot beat, its open connection shows
         that: see `without_connection`. So spare connections are closed just before a beat."""
         await self._core.database.close_spare()
         return await self._core.database.write(lambda one: self._beat(one, owner, loop_lag), only="one write")
 
-    def _beat(self, connection: Connection, owner: str, loop_lag: float) -> Beat | None:
+    def _beat(self, connection: Connection, owner: str, loop_lag: float) -> int | None:
         self._lock_name(connection, owner)
         dialect, values = self._core.dialect, dict[str, object](owner=owner, loop_lag=loop_lag)
         words, now, beat_at = dialect.words, dialect.words.now, dialect.words.now
@@ -65,14 +66,13 @@ class Workers(Duty):
             values |= {"now": (at := self._core.clock.now()), "at": at + MICROSECOND}
             now, beat_at = ":now", "CASE WHEN beat_at = :now THEN :at ELSE :now END"
         beat = f"UPDATE actorjobs_workers SET beat_at = {beat_at}, loop_lag = :loop_lag WHERE {_ALIVE}"
-        answer = _ANSWER.format(now=now, fresh=words.seconds.format(FRESH_SECONDS))
+        elders = _ELDERS.format(now=now, fresh=words.seconds.format(FRESH_SECONDS))
         if words.returns:
-            query = f"{beat} RETURNING {answer}"
+            query = f"{beat} RETURNING {elders}"
         else:
             connection.execute(statement(words, beat), values)
-            query = f"SELECT {answer} FROM actorjobs_workers WHERE {_ALIVE}"
-        row = connection.execute(statement(words, query), values).first()
-        return None if row is None else Beat(at=words.to_datetime(row[0]), elders=row[1])
+            query = f"SELECT {elders} FROM actorjobs_workers WHERE {_ALIVE}"
+        return connection.execute(statement(words, query), values).scalar()
 
     def _lock_name(self, connection: Connection, owner: str) -> None:
         if connection.info.get(_LOCKED) != owner and self._core.dialect.lock_name(connection, owner):

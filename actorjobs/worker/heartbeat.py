@@ -25,7 +25,6 @@ from actorjobs.background import ProblemLog, is_set_within
 from actorjobs.clock import Clock
 from actorjobs.errors import ActorJobsError, StoreUnavailable
 from actorjobs.stores import Store
-from actorjobs.stores.values import Beat
 from actorjobs.worker.lease import BEAT_RETRY_SECONDS, BEAT_SECONDS, Lease, LockFile, new_owner_id, new_worker
 from actorjobs.worker.programs import end_programs
 
@@ -45,7 +44,7 @@ MAIN_LOOP_SECONDS = 1.0
 T = TypeVar("T")
 
 OpenStore = Callable[[], Awaitable[Store]]
-SendBeat = Callable[[str], Awaitable[Beat | None]]
+SendBeat = Callable[[str], Awaitable[int | None]]
 Blame = Callable[[Context | None, str | None], tuple[str, str] | None]
 """The id and the job of the run that these context variables, or the task of this name, belong to."""
 
@@ -59,16 +58,16 @@ async def beat_once(store: Store, lease: Lease, on_lost: Callable[[str], None], 
         return True
     sent_at = lease.now()
     try:
-        beat = await (send or store.workers.beat)(owner)
+        elders = await (send or store.workers.beat)(owner)
     except StoreUnavailable as error:
         asked_at = lease.now()
         if await _is_alone(store, lease):
             lease.renewed(asked_at)
         lease.problem = str(error)
         return False
-    if beat is not None:
+    if elders is not None:
         lease.renewed(sent_at)
-        lease.elders = beat.elders
+        lease.elders = elders
         return True
     lease.end()
     on_lost(owner)
@@ -240,7 +239,7 @@ class Heartbeat:
     async def _beat_safely(self, store: Store) -> bool:
         lag, self._loop_lag = max(self._loop_lag, self._still()), 0.0
 
-        async def send(owner: str) -> Beat | None:
+        async def send(owner: str) -> int | None:
             return await self._write(store, lambda one: one.workers.beat(owner, loop_lag=lag))
 
         try:

@@ -58,7 +58,7 @@ class Lease:
         self.problem: str | None = None
         """Why the latest heartbeat failed."""
         self.elders = 0
-        """How many older workers there are, as far as that matters: see `Beat`."""
+        """How many older workers there are, as far as that matters: see `store.workers.beat`."""
         self.gone = set[str]()
         """Owners of free lock files, of whose death the store knows by now, or who are not in this store."""
 

@@ -75,7 +75,9 @@ async def test_a_fleet_that_may_open_more_connections_than_the_server_takes(
 
         async def is_told() -> bool:
             [finding] = [one for one in await runtime.examine() if one.check == "connections"]
-            return finding.level == "warning" and finding.found.endswith("the living workers may open 1001")
+            return finding.level == "warning" and finding.found.endswith(
+                "the living workers need 333 when they are busy"
+            )
 
         await becomes(is_told)
 

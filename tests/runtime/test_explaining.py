@@ -69,7 +69,7 @@ async def test_a_run_that_tells_its_progress_does_not_hang(stores: Stores, sqlit
     assert claim.run_id == running
 
     async def may_hang() -> bool:
-        assert await store.workers.beat("w1")
+        assert await store.workers.beat("w1") is not None
         [late] = [one for one in await examine(store, {}) if "are due for" in one.found]
         return "may hang" in late.advice
 

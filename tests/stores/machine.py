@@ -408,10 +408,8 @@ class DeliveryMachine(RuleBasedStateMachine):
         self._ledger.alive.remove(owner)
         match how:
             case "crashes":
-                beat = await process.store.workers.beat(owner)
-                assert beat is not None
-                assert beat.at == self._clock.now()
-                self._ledger.silent[owner] = beat.at
+                assert await process.store.workers.beat(owner) is not None
+                self._ledger.silent[owner] = self._clock.now()
                 process.crash()
             case "leaves":
                 await process.store.workers.leave(owner)
@@ -455,9 +453,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     async def _sweep(self, store: Store) -> None:
         now = self._clock.now()
         for owner in self._ledger.alive:
-            beat = await store.workers.beat(owner)
-            assert beat is not None
-            assert beat.at == now
+            assert await store.workers.beat(owner) is not None
         silent = self._ledger.silent
         dead = sorted(o for o, at in silent.items() if (now - at).total_seconds() > DEAD_AFTER_SECONDS)
         assert await self._declare_dead(store, set(dead)) == dead

@@ -442,12 +442,13 @@ async def test_times_are_the_databases_not_the_machines(stores: Stores, postgres
     [state] = await store.attempts.settle([ending(claim, Outcome.FAILED)])
     assert state is RunState.RETRYING
     assert await expire(store, 10) == []
-    beat = await store.workers.beat("worker-1")
+    await store.workers.beat("worker-1")
+    [beaten] = await store.workers.list()
     await store.runs.cancel(claim.run_id, None, None)
     run = await store.runs.get(claim.run_id)
     async with admin.connect() as connection:
         now = (await connection.execute(text("SELECT clock_timestamp()"))).scalar_one()
-    times = [joined, beat and beat.at, claim.claimed_at, run.inserted_at, run.available_at, run.canceled_at]
+    times = [joined, beaten.beat_at, claim.claimed_at, run.inserted_at, run.available_at, run.canceled_at]
     times += [entry.at for entry in await store.runs.history(run.id)]
     assert all(at is not None and abs(now - at) < timedelta(minutes=1) for at in times), times
 

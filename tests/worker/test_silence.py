@@ -185,7 +185,7 @@ async def test_a_silent_process_of_this_host_lives_until_it_has_given_up_its_run
     fleet.members += here
     here[0].is_awake = False
     await fleet.pass_time(100)
-    assert await fleet.store.workers.beat(str(here[0].lease.owner))
+    assert await fleet.store.workers.beat(str(here[0].lease.owner)) is not None
     here[0].lease.give_up()
     await fleet.pass_time(20)
     assert await fleet.store.workers.beat(str(here[0].lease.owner)) is None

@@ -58,7 +58,7 @@ class Owning(StoreSetting):
     async def test_a_beat_renews_the_lease(self, store: Store, travel: Travel, clock: Clock) -> None:
         joined = await store.workers.join(worker())
         await travel(5)
-        assert await store.workers.beat(OWNER) == (clock.now(), 0)
+        assert await store.workers.beat(OWNER) == 0
         [listed] = await store.workers.list()
         assert (listed.started_at, listed.beat_at, listed.loop_lag) == (joined, clock.now(), 0)
 
@@ -111,8 +111,7 @@ class Owning(StoreSetting):
             await travel(1)
 
         async def elders(owners: str) -> list[int | None]:
-            beats = [await store.workers.beat(owner) for owner in owners]
-            return [beat and beat.elders for beat in beats]
+            return [await store.workers.beat(owner) for owner in owners]
 
         assert await elders("edcba") == [0, 1, 2, 3, 3]
         await store.workers.beat("d", loop_lag=60)
