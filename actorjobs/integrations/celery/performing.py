@@ -23,7 +23,7 @@ from actorjobs.integrations.celery.message import left_of, moment_of, read_json,
 from actorjobs.jobs import Definition, JobContext
 from actorjobs.jobs.current import current_context
 
-_PLACES: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
+POSITIONAL: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 _RETRY: Final = "celery_retry"
 """The key of the checkpoint with the arguments and the number of the retry that `self.retry()` has asked for."""
 _retries = ContextVar[list[Any] | None]("celery_retries")
@@ -87,7 +87,7 @@ def _as_called(
         return args, kwargs
     count, names = passed
     parameters = signature(task.run).parameters
-    places = [name for name, one in parameters.items() if one.kind in _PLACES]
+    places = [name for name, one in parameters.items() if one.kind in POSITIONAL]
     positional, named = [*args[:count]], dict(kwargs)
     for name, value in zip(places[count:], args[count:], strict=False):
         if name in names or value != parameters[name].default:

@@ -17,9 +17,8 @@ from actorjobs.integrations.celery.migration.notes import Kind, Note
 from actorjobs.integrations.celery.migration.text import INDENT, literal, quoted, wrapped
 from actorjobs.integrations.celery.migration.types import ANY, HERE, TypeWriter
 from actorjobs.integrations.celery.names import job_name
-from actorjobs.integrations.celery.performing import has_time_limits
+from actorjobs.integrations.celery.performing import POSITIONAL, has_time_limits
 
-_PLACES: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 _NAMED: Final = {Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD}
 _PASSED: Final[Mapping[Any, str]] = {
     Parameter.KEYWORD_ONLY: "{0}={0}",
@@ -108,7 +107,7 @@ def _parameters(task: Any, types: TypeWriter) -> list[Parameter]:
         if one.default is not Parameter.empty and literal(one.default) is None and types.value(one.default) is None
     ]
     places = [
-        one for index, one in enumerate(given) if one.kind in _PLACES and index < min(unwritable, default=index + 1)
+        one for index, one in enumerate(given) if one.kind in POSITIONAL and index < min(unwritable, default=index + 1)
     ]
     named = [one for index, one in enumerate(given) if one.kind is Parameter.KEYWORD_ONLY and index not in unwritable]
     listed, others = kinds.get(Parameter.VAR_POSITIONAL), kinds.get(Parameter.VAR_KEYWORD)
