@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from importlib import import_module
 
@@ -26,9 +27,23 @@ def find_application(name: str) -> tuple[Celery, str]:
         app = None
     if not isinstance(app, Celery):
         raise InvalidOption(f"{name} is no Celery application: name it as for `celery -A`, like myproj.celery:app")
-    app.loader.import_default_modules()
+    _import_tasks(app)
     for place in (module, f"{module}.celery", module.rpartition(".")[0]):
         for found, value in vars(sys.modules.get(place, app)).items():
             if value is app:
                 return app, f"{place}:{attribute or found}"
     raise InvalidOption(f"{name} does not say where the application is: name it as module:attribute")
+
+
+def _import_tasks(app: Celery) -> None:
+    """Celery logs an error of `autodiscover_tasks()` with its whole traceback, and then raises it. Once is enough."""
+    logger = logging.getLogger("celery.utils.dispatch.signal")
+    logger.addFilter(_never)
+    try:
+        app.loader.import_default_modules()
+    finally:
+        logger.removeFilter(_never)
+
+
+def _never(_record: logging.LogRecord) -> bool:
+    return False

@@ -135,7 +135,8 @@ def test_no_file_is_overwritten(run: Run, tmp_path: Path) -> None:
 
 
 def test_an_error_of_the_application_is_one_line(run: Run, tmp_path: Path) -> None:
-    (tmp_path / "broken.py").write_text("from celery import Celery\napp = Celery()\napp.conf.imports = ['tasks']\n")
+    source = "from celery import Celery\napp = Celery()\napp.autodiscover_tasks(['tasks'], related_name=None)\n"
+    (tmp_path / "broken.py").write_text(f"{source}import logging\nlogging.basicConfig()\n")
     (tmp_path / "tasks.py").write_text("import json\n\njson.loads('{')\n")
     output = run("actorjobs", "migrate", "celery", "broken", status=2)
     assert output.startswith("actorjobs: importing 'broken' failed: JSONDecodeError: ")
