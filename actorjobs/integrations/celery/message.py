@@ -18,10 +18,15 @@ from actorjobs.integrations.celery.intake import Message
 ACCEPTED: Final = {"application/json"}
 """Never pickle: reading it would run whatever code the message names."""
 
+IN_REQUEST: Final = (
+    *("root_id", "parent_id", "group", "group_index", "origin", "timelimit", "ignore_result", "eta", "expires"),
+    *("shadow", "replaced_task_nesting", "stamped_headers", "stamps"),
+)
+"""The headers that a task finds in its request as they came."""
+
 _PROTOCOL: Final = {
-    *("lang", "task", "id", "shadow", "eta", "expires", "group", "group_index", "retries", "timelimit", "root_id"),
-    *("parent_id", "argsrepr", "kwargsrepr", "origin", "ignore_result", "replaced_task_nesting", "stamped_headers"),
-    *("stamps", "compression", "traceparent", "tracestate", "baggage"),
+    *IN_REQUEST,
+    *("lang", "task", "id", "retries", "argsrepr", "kwargsrepr", "compression", "traceparent", "tracestate", "baggage"),
 }
 """What is in the headers besides those of the application. RabbitMQ adds `x-death` and its like to delayed messages."""
 
@@ -178,8 +183,7 @@ def moment_of(value: str | datetime) -> datetime:
 def _facts(message: Message) -> Any:
     """What a person may want to know of the message later, and the task itself: see `call_task`."""
     headers = message.headers
-    names = ("id", "retries", "root_id", "parent_id", "group", "group_index", "origin", "timelimit", "ignore_result")
-    facts, delivery = {name: headers.get(name) for name in (*names, "eta", "expires")}, message.delivery_info
+    facts, delivery = {name: headers.get(name) for name in ("id", "retries", *IN_REQUEST)}, message.delivery_info
     facts |= {"delivery": delivery["id"], "is_trial": delivery["is_guest"]}
     facts["route"] = {name: delivery.get(name) for name in ("exchange", "routing_key")}
     facts["route"]["priority"] = message.properties.get("priority")

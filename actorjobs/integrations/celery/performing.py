@@ -16,10 +16,11 @@ from typing import Any, Final, cast
 from celery import signals, states
 from celery.app.trace import build_tracer, setup_worker_optimizations
 from celery.exceptions import SoftTimeLimitExceeded
+from celery.utils.saferepr import saferepr
 from kombu.utils.json import dumps, object_hook
 
 from actorjobs.errors import Cancel, Fail, Snooze
-from actorjobs.integrations.celery.message import left_of, moment_of, read_json, soft_limit
+from actorjobs.integrations.celery.message import IN_REQUEST, left_of, moment_of, read_json, soft_limit
 from actorjobs.jobs import Definition, JobContext
 from actorjobs.jobs.current import current_context
 
@@ -41,11 +42,13 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     ctx = current_context()
     facts: Mapping[str, Any] = ctx.meta.get("celery") or {}
     args, kwargs = _as_called(task, args, kwargs, facts.get("passed"))
-    retries = facts.get("retries") or 0
+    task_id = facts.get("id") or ctx.run_id
+    request = _request(task, ctx, facts, task_id)
     if (asked := ctx.state.get(_RETRY)) is not None:
         args, kwargs, retries = read_json(asked)
-    task_id = facts.get("id") or ctx.run_id
-    request = {**_request(task, ctx, facts, task_id), "retries": retries, **left_of(facts)}
+        request |= {"retries": retries, "parent_id": task_id}  # in Celery, the task has published its retry
+    most = task.app.amqp.argsrepr_maxsize
+    request |= {"argsrepr": saferepr(tuple(args), most), "kwargsrepr": saferepr(kwargs, most)}
     wanted = list[Any]()
     _retries.set(None if facts.get("is_trial") else wanted)  # a trial may be over before the retry is due
     seconds = soft_limit(facts) or task.soft_time_limit or task.app.conf.task_soft_time_limit
@@ -152,19 +155,15 @@ def _signature(original: Any, *args: Any, **options: Any) -> Any:
 def _request(task: Any, ctx: JobContext[Any], facts: Mapping[str, Any], task_id: str) -> dict[str, Any]:
     return {
         **(facts.get("headers") or {}),  # Celery makes attributes of them, and `headers`
+        **{name: facts.get(name) for name in IN_REQUEST},
+        **left_of(facts),
         "id": task_id,
         "task": task.name,
+        "retries": facts.get("retries") or 0,
         "root_id": facts.get("root_id") or task_id,
-        "parent_id": facts.get("parent_id"),
-        "group": facts.get("group"),
-        "group_index": facts.get("group_index"),
-        "origin": facts.get("origin"),
+        "replaced_task_nesting": facts.get("replaced_task_nesting") or 0,
         "reply_to": facts.get("reply_to"),
         "correlation_id": task_id,
-        "timelimit": facts.get("timelimit"),
-        "ignore_result": facts.get("ignore_result"),
-        "eta": facts.get("eta"),
-        "expires": facts.get("expires"),
         "hostname": socket.gethostname(),
         "delivery_info": {
             "exchange": "",

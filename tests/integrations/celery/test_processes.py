@@ -112,6 +112,8 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         app.send_task("shop.habits.old_label", ("f",))
         wait.delay()
         ring.delay()
+        times = {"eta": "2020-01-01T00:00:00Z", "expires": 3600}
+        describe.apply_async((1,), {"b": 2}, **times, priority=3, shadow="other", headers={"who": "ann"})
         count.delay(UUID(int=7))
         count.delay(number=Decimal("1.5"))
         written(f"lost: {type(vanish.delay().get(propagate=False)).__name__}")
@@ -127,6 +129,8 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         *("left a note at door", "no room for d", "nobody answers at 7", "signed by ann", "success bill", "swept yard"),
         *("waited too long", "lost: WorkerLostError", "count Decimal('1.5') [] {'number': Decimal('1.5')}"),
         *("ring 0 eager=False", "ring 1 eager=False"),
+        "request 2020-01-01T00:00:00Z expires (1,) {'b': 2} other",
+        *("route True 3, for ann", "its own parent: True"),
         f"count {UUID(int=7)!r} [{UUID(int=7)!r}] {{}}",
     ]
     await until(lambda: not {*expected} - {*shop.log})

@@ -123,5 +123,28 @@ def ring(self, pause=0):
         self.retry(countdown=pause, throw=False)
 
 
+@app.task(bind=True)
+def describe(self, *args, **kwargs):
+    request, route = self.request, self.request.delivery_info
+    if request.retries:
+        return written(f"its own parent: {request.parent_id == request.id}")
+    expires = "expires" if request.expires else "stays"
+    written(f"request {request.eta} {expires} {request.argsrepr} {request.kwargsrepr} {request.shadow}")
+    written(f"route {route['routing_key'] == app.conf.task_default_queue} {route['priority']}, for {request.who}")
+    raise self.retry(countdown=0)
+
+
+@app.task(soft_time_limit=0.01, time_limit=0.02)
+def dawdle(seconds):
+    written("dawdle")
+    time.sleep(seconds)
+
+
+@app.task(acks_late=False)
+def hold(number):
+    written(f"hold {number}")
+    time.sleep(3600)
+
+
 app.finalize()
 app.tasks["shop.habits.old_label"] = app.tasks["shop.habits.label"]
