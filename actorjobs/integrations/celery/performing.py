@@ -81,6 +81,12 @@ def calls_task(definition: Definition) -> bool:
     return code is not None and call_task.__name__ in code.co_names
 
 
+def ignores_time_limits(definition: Definition) -> bool:
+    """Whether `migrate` has written this job for an application without time limits. Its messages may name some."""
+    app = getattr(definition.handler, "__globals__", {}).get("celery_app")
+    return app is not None and not has_time_limits(app)
+
+
 def _as_called(
     task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], passed: Any
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:

@@ -17,7 +17,7 @@ from actorjobs.integrations.celery.fields import with_others
 from actorjobs.integrations.celery.intake import Message
 from actorjobs.integrations.celery.message import Call, read_message, read_signature, soft_limit
 from actorjobs.integrations.celery.names import job_name
-from actorjobs.integrations.celery.performing import calls_task
+from actorjobs.integrations.celery.performing import calls_task, ignores_time_limits
 from actorjobs.jobs import ArgsDispatchable, Definition, Dispatchable
 from actorjobs.jobs.payloads import ParametersPayload
 from actorjobs.jobs.step_names import DISPATCH
@@ -125,6 +125,7 @@ class MessageRuns:
         if calls_task(definition):
             passed = {"passed": [len(call.args) + takes_result, [*call.kwargs]]}
             options["meta"] = {"celery": {**call.facts, **passed, **call.left_to_celery}}
+            options["timeout"] = None if ignores_time_limits(definition) else options["timeout"]
         else:
             options["timeout"] = soft_limit(call.facts) or options["timeout"]
             options["priority"] = options["priority"] or None  # its own

@@ -138,6 +138,17 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
     assert sorted(line for line in shop.log if not line.startswith("send ")) == sorted(expected)
 
 
+async def test_a_pool_of_threads_has_no_time_limits(shop: Shop, tmp_path: Path) -> None:
+    shop.environment["SHOP_SETTINGS"] = '{"worker_pool": "threads"}'
+    shop.start("actorjobs", "try", "celery", "shop", "--task=shop.habits.dawdle", "--port=0")
+    await shop.produce("from shop.habits import dawdle; dawdle.delay(0.2)")
+    await until(lambda: shop.log)
+    [store] = await asyncio.to_thread(lambda: [*tmp_path.glob("*/trial.db")])
+    async with aj.Runtime(store=f"sqlite:///{store}").client() as runtime:
+        [run] = (await ended(runtime, 1)).values()
+    assert (run.state, run.timeout) == (aj.RunState.SUCCEEDED, None)
+
+
 async def test_a_celery_worker_does_the_work_of_a_run(shop: Shop, sqlite_url: str) -> None:
     celery_app = Celery("producer", broker=shop.url)
     celery_app.conf.task_default_queue = shop.queue

@@ -47,6 +47,7 @@ app.conf.update(
         "every half minute": {"task": "shop.mails.SendAll", "schedule": 30.0},
     },
 )
+app.conf.update(json.loads(os.environ.get("SHOP_SETTINGS", "{}")))
 if os.environ.get("SHOP_QUORUM"):
     app.conf.update(
         task_default_queue_type="quorum",
