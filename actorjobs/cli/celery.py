@@ -15,6 +15,7 @@ from typing import Annotated, Any
 
 import typer
 
+from actorjobs.background import start_task
 from actorjobs.cli.app_loader import import_failed, load_app, look_here, service_name_of
 from actorjobs.cli.connection import AppArgument
 from actorjobs.cli.dashboard import DEFAULT_PORT, serve
@@ -100,7 +101,7 @@ def try_celery(
 ) -> None:
     """Perform one task here until SIGTERM or SIGINT, beside Celery's workers, and show it on the dashboard.
 
-    Nothing has to be changed or deployed, and nothing stays. What is not done at the end goes back to Celery.
+    Nothing has to be changed or deployed, and nothing stays. At the end it finishes the tasks that it has begun.
     """
     app, place = _application(celery_app)
     if task not in app.tasks:
@@ -109,19 +110,20 @@ def try_celery(
         raise InvalidOption(f"which task? Give --task one of these: {', '.join(meant)}")
     configure_logs(logging.WARNING, "text")
     with TemporaryDirectory(prefix="actorjobs-try-", ignore_cleanup_errors=True) as folder:
-        runtime, queue = _integration().trial_runtime(app, place, task, Path(folder))
-        bridge = _integration().TrialBridge(runtime, app=app, task=task, queue=queue)
-        counts = asyncio.run(_try(runtime, bridge, port))
+        bridge = _integration().TrialBridge(app, place=place, task=task, folder=Path(folder))
+        counts = asyncio.run(_try(bridge.runtime, bridge, port))
     print_line(f"{task}: {', '.join(f'{count} {state}' for state, count in counts.items() if count) or 'no messages'}")
 
 
 async def _try(runtime: Runtime, bridge: AbstractAsyncContextManager[object], port: int) -> Mapping[RunState, int]:
     """Perform what the bridge takes until a signal arrives. Returns the number of runs by state."""
     async with runtime:
+        # The dashboard catches the signals. It starts first, so that none ends the process with a task in hand.
+        dashboard = start_task(serve(runtime, "127.0.0.1", port))
         async with bridge:
-            await serve(runtime, "127.0.0.1", port)
+            await dashboard
             for number in (signal.SIGINT, signal.SIGTERM):
-                signal.signal(number, signal.SIG_DFL)  # who does not want to wait may end it: nothing is lost
+                signal.signal(number, signal.SIG_DFL)  # a second signal does not wait for the tasks
         return await runtime.runs.count_by_state()
 
 

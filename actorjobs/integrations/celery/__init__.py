@@ -11,7 +11,7 @@ from actorjobs.integrations.celery.migration import Migration, migrate
 from actorjobs.integrations.celery.names import job_name
 from actorjobs.integrations.celery.performing import call_task
 from actorjobs.integrations.celery.results import CeleryObserver
-from actorjobs.integrations.celery.trial import TrialBridge, trial_runtime
+from actorjobs.integrations.celery.trial import TrialBridge
 
 __all__ = [
     "Celery",
@@ -29,5 +29,4 @@ __all__ = [
     "job_name",
     "migrate",
     "return_refused",
-    "trial_runtime",
 ]

@@ -68,7 +68,9 @@ async def accept_message(runtime: Runtime, message: Message) -> str:
     texts = {name.lower(): value for name, value in message.headers.items() if isinstance(value, str)}
     delivery = message.delivery_info
     with within_trace_of(texts):
-        accepted = await _accept(runtime, *plan_message(runtime.find, message))
+        # A guest returns messages all the time, and its store does not outlive it: each delivery is a new one.
+        suffix = delivery["id"] if delivery["is_guest"] else ""
+        accepted = await _accept(runtime, *plan_message(runtime.find, message, suffix=suffix))
         if accepted.existing and not delivery.get("redelivered"):
             # Either the store's first answer was lost, or the application has sent an equal message.
             facts: Any = (await runtime.runs.get(accepted.run_id)).meta.get("celery", {})

@@ -77,8 +77,8 @@ class Intake:
         self._prefetch = prefetch
         self._is_guest = is_guest
         self._priority = priority
-        self._dealt_with = SimpleQueue[tuple[Message, str, Exception | None]]()
-        """Messages with their queues, and why they were not taken."""
+        self._answers = SimpleQueue[Callable[[Any], None]]()
+        """What the thread has to tell the broker. Each gets the connection."""
         self._in_hand = set[asyncio.Task[None]]()
         self._takes_more = True
         self._is_closing = threading.Event()
@@ -111,6 +111,21 @@ class Intake:
         self._is_closing.set()
         await asyncio.to_thread(self._thread.join, CLOSE_SECONDS)
 
+    async def acknowledge(self, message: Message) -> None:
+        """In `take`: acknowledge the message now. If its connection is lost, it may come again all the same."""
+        done = asyncio.Event()
+
+        def answer(connection: Any) -> None:
+            try:
+                if _is_unanswered(message, connection):
+                    message.ack()
+                    message.channel.basic_qos(0, self._prefetch, False)  # RabbitMQ replies to this, not to an ack
+            finally:
+                self._loop.call_soon_threadsafe(done.set)
+
+        self._answers.put(answer)
+        await done.wait()
+
     # in the event loop
 
     def _receive(self, name: str, message: Message) -> None:
@@ -137,7 +152,7 @@ class Intake:
         if refusal is not None and self._is_guest and message.delivery_info.get("redelivered"):
             await asyncio.sleep(BACK_SECONDS)
         self._store.over()
-        self._dealt_with.put((message, name, refusal))
+        self._answers.put(lambda connection: self._end(connection, message, name, refusal))
 
     # in the thread
 
@@ -167,26 +182,27 @@ class Intake:
         """Until the connection is lost, or this is closed."""
         consumers, checked_at = dict[str, Consumer](), -AGAIN_SECONDS
         is_redis = connection.transport.driver_type == "redis"
-        while not self._is_closing.is_set() or not self._dealt_with.empty():
+        while not self._is_closing.is_set() or not self._answers.empty():
             if time.monotonic() - checked_at >= AGAIN_SECONDS:
                 checked_at = time.monotonic()
                 for name in self._queues:
                     if name not in consumers and (consumer := self._consumer(connection, name)) is not None:
                         consumers[name] = consumer
                 connection.heartbeat_check()
-                if is_redis:
+                if is_redis and not self._is_guest:  # if it were killed with kombu's lock, Celery's workers would wait
                     connection.default_channel.qos.restore_visible(num=None, interval=1)
             seconds = BUSY_SECONDS if self._in_hand else IDLE_SECONDS
             if is_redis:
                 # Who has waited for the longest gets the next message, so a guest must not begin again too often.
                 seconds = seconds if self._is_guest else min(seconds, POLL_SECONDS)
-                redis_lists.receive({name: one.channel for name, one in consumers.items()}, seconds, self._priority)
+                channels = {name: one.channel for name, one in consumers.items()}
+                redis_lists.receive(channels, seconds, self._priority, is_guest=self._is_guest)
             else:
                 with suppress(TimeoutError):
                     connection.drain_events(timeout=seconds)
             with suppress(Empty):
                 while True:
-                    self._end(connection, *self._dealt_with.get_nowait())
+                    self._answers.get_nowait()(connection)
 
     def _consumer(self, connection: Any, name: str) -> Consumer | None:
         """None while the queue is missing, which does not stop the others."""
@@ -214,8 +230,8 @@ class Intake:
         return consumer
 
     def _end(self, connection: Any, message: Message, name: str, refusal: Exception | None) -> None:
-        if message.channel.connection is None or message.channel.connection.client is not connection:
-            return  # it comes again
+        if not _is_unanswered(message, connection):
+            return
         if refusal is not None and self._is_guest:
             message.requeue()
             return
@@ -224,6 +240,12 @@ class Intake:
             _publish(connection, name + REFUSED, message, {**message.headers, REASON: reason[:1000]})
             logger.warning("a message was moved to queue %s%s: %s", name, REFUSED, reason)
         message.ack()
+
+
+def _is_unanswered(message: Message, connection: Any) -> bool:
+    """False also if it came on an earlier connection: then it comes again."""
+    own = message.channel.connection
+    return not message.acknowledged and own is not None and own.client is connection
 
 
 def _declare_refused(channel: Any, name: str) -> None:

@@ -14,6 +14,7 @@ from pydantic_core import to_jsonable_python
 from actorjobs.errors import PayloadInvalid
 from actorjobs.frozen import frozen
 from actorjobs.integrations.celery.intake import Message
+from actorjobs.integrations.celery.redis_lists import PUBLISHED_AS
 
 ACCEPTED: Final = {"application/json"}
 """Never pickle: reading it would run whatever code the message names."""
@@ -30,7 +31,7 @@ _PROTOCOL: Final = {
 }
 """What is in the headers besides those of the application. RabbitMQ adds `x-death` and its like to delayed messages."""
 
-_TELL_APART: Final = ("task", "retries", "replaced_task_nesting", "eta")
+_TELL_APART: Final = ("task", "retries", "replaced_task_nesting", "eta", "origin")
 
 _CANVAS: Final = {"celery.group", "celery.chord", "celery.chain"}
 """The tasks of signatures that stand for several."""
@@ -103,7 +104,8 @@ def read_message(message: Message) -> tuple[Call, str]:
         chord=embed.get("chord"),
     )
     # The id alone is not enough: retries and `self.replace()` use it again, and so may the application.
-    return call, sha256(repr([call.id, *map(headers.get, _TELL_APART), args, kwargs, embed]).encode()).hexdigest()
+    content = [call.id, *map(headers.get, _TELL_APART), args, kwargs, embed, message.properties.get(PUBLISHED_AS)]
+    return call, sha256(repr(content).encode()).hexdigest()
 
 
 def run_priority(priority: int | None, broker: str) -> int:

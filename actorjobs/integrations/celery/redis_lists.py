@@ -17,9 +17,12 @@ from kombu.utils.json import dumps, loads
 
 logger = logging.getLogger("actorjobs.broker")
 
+PUBLISHED_AS: Final = "actorjobs_published_as"
+"""The property with the delivery tag that the producer gave to the message. No other message has it."""
 UNREADABLE: Final = ".unreadable"
 ARRIVED: Final = ".actorjobs-arrived"
-"""A script cannot wait. So a command that can moves the message to this list, and the script follows it at once."""
+"""A script cannot wait, so it follows a command that can. That command puts the message back, where a waiting worker of
+Celery's would get it first. So a guest moves it to this list. If it is killed just then, the next intake takes it."""
 
 _TAKE: Final = """
 local most, prefix, now, queue, taken = tonumber(ARGV[1]), ARGV[2], ARGV[3], ARGV[4], {}
@@ -35,30 +38,33 @@ return taken
 """
 
 
-def receive(channels: Mapping[str, Any], seconds: float, priority: int) -> None:
+def receive(channels: Mapping[str, Any], seconds: float, priority: int, *, is_guest: bool = False) -> None:
     """Hand messages to the consumers of these channels, one for each queue. If there are none, wait up to `seconds` for
     one of this priority in the first queue: Redis can wait for only one list without removing the message."""
     free = [(name, channel) for name, channel in channels.items() if channel.qos.can_consume()]
     if not free:
         time.sleep(seconds)
     elif not sum(_receive(*one) for one in free):
-        _receive(*free[0], seconds=seconds, priority=priority)
+        _receive(*free[0], seconds=seconds, priority=priority, is_guest=is_guest)
 
 
-def _receive(name: str, channel: Any, *, seconds: float = 0.0, priority: int = 0) -> int:
+def _receive(name: str, channel: Any, *, seconds: float = 0.0, priority: int = 0, is_guest: bool = False) -> int:
     lists = [name + ARRIVED, *(channel._q_for_pri(name, step) for step in channel.priority_steps)]
     prefix: str = channel.global_keyprefix or ""
     keys = [prefix + key for key in (channel.unacked_key, channel.unacked_index_key, *lists)]
     with channel.conn_or_acquire() as client, client.pipeline(transaction=False) as pipe:
         if seconds:
-            pipe.brpoplpush(prefix + channel._q_for_pri(name, priority), prefix + lists[0], seconds)
+            source = prefix + channel._q_for_pri(name, priority)
+            pipe.blmove(source, prefix + lists[0] if is_guest else source, seconds, "RIGHT", "RIGHT")
         most = channel.qos.can_consume_max_estimate()
         pipe.eval(_TAKE, len(keys), *keys, most, uuid4().hex, time.time(), dumps(name))
         taken: Sequence[tuple[bytes, bytes]] = pipe.execute()[-1]
         for tag, text in taken:
             try:
                 message: Any = loads(text)
-                message["properties"]["delivery_tag"] = tag.decode()
+                properties = message["properties"]
+                properties.setdefault(PUBLISHED_AS, properties.get("delivery_tag"))
+                properties["delivery_tag"] = tag.decode()
                 channel.connection._deliver(message, name)
             except (ValueError, LookupError, TypeError):
                 client.lpush(name + UNREADABLE, text)

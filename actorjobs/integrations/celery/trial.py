@@ -6,14 +6,15 @@ import asyncio
 import logging
 import os
 import sys
+from collections.abc import Awaitable
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from celery import Celery
 
-from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict
+from actorjobs.errors import Cancel, InvalidOption, PayloadInvalid, ProcessDied, RunStateConflict
 from actorjobs.integrations.celery.bridge import accept_message
 from actorjobs.integrations.celery.delayed import has_quorum_queues
 from actorjobs.integrations.celery.intake import Intake, LeftToOthers, Message
@@ -21,40 +22,61 @@ from actorjobs.integrations.celery.migration import migrate
 from actorjobs.integrations.celery.migration.tasks import queue_of
 from actorjobs.integrations.celery.names import job_name
 from actorjobs.integrations.celery.results import CeleryObserver
+from actorjobs.jobs import Definition, JobContext
 from actorjobs.jobs.collect import definitions_in
-from actorjobs.model import RunState
+from actorjobs.jobs.hooks import CallNext
+from actorjobs.model import Observation, Run, RunState
 from actorjobs.runtime import Runtime
 
 logger = logging.getLogger("actorjobs.broker")
 
 LOOKED_AT: Final = 100
 """Messages at a time. Those of other tasks return to the head of the queue, where they are in the way."""
-STOP_SECONDS: Final = 30.0
-"""How long runs may go on at the end. Then they are canceled, and Celery's workers get their messages."""
+_RETURNED: Final = "Celery's workers get it back"
 
 
 class TrialBridge:
     """Performs the messages of one task while it is open, as one more consumer of its queue. All other messages, and
     what follows the task, are left to Celery's workers.
 
-    A message is acknowledged when its run is over. If this process is killed, the broker gives it to another consumer.
+    A message is acknowledged when a worker of Celery's would do so: before the task begins, or with `acks_late` when it
+    is over. At the end, the tasks that have begun are finished, and the other messages return.
     """
 
-    def __init__(self, runtime: Runtime, *, app: Celery, task: str, queue: str) -> None:
-        """`runtime` performs runs, and has the job for the task. `InvalidOption` for quorum queues."""
+    def __init__(self, app: Celery, *, place: str, task: str, folder: Path) -> None:
+        """`place` is that of the application. The job's module and an empty store are made in `folder`.
+        `InvalidOption` for quorum queues, and if there can be no job."""
         if has_quorum_queues(app):
             raise InvalidOption(
                 "a message may return to a quorum queue only a few times: give the task a queue of its own in "
                 "task_routes, and take that one with `actorjobs bridge celery`"
             )
-        self._runtime = runtime
-        self._task = task
-        self._free = _concurrency(app)
-        connection, priority = app.connection_for_read(), app.tasks[task].priority or 0
-        self._queue = Intake(
-            connection, queues=[queue], take=self._take, prefetch=LOOKED_AT, is_guest=True, priority=priority
-        )
+        job = _written_job(app, place, task, folder)
+        self._name = task
+        self._task: Any = app.tasks[task]
+        self._concurrency = _concurrency(app)
+        self._in_hand = dict[str, Message]()
+        """The messages that have a run, by the id of their delivery."""
+        self._begun = set[str]()
+        """The ids of the runs whose messages do not return."""
         self._closes = asyncio.Event()
+        self._tell_celery = CeleryObserver(app)
+        self.runtime = Runtime(
+            store=f"sqlite:///{folder}/trial.db",
+            jobs=[job],
+            queues={job.queue: self._concurrency},
+            middleware=[self._begin],
+            observers=[self._observe],
+        )
+        """It has to be open while the bridge is."""
+        self._queue = Intake(
+            app.connection_for_read(),
+            queues=[queue_of(self._task)],
+            take=self._take,
+            prefetch=LOOKED_AT,
+            is_guest=True,
+            priority=self._task.priority or 0,
+        )
 
     async def __aenter__(self) -> Self:
         await self._queue.open()
@@ -67,40 +89,55 @@ class TrialBridge:
     async def _take(self, message: Message) -> None:
         # Celery's workers keep any number of delayed messages in memory. Here they would be in the way of others.
         if (
-            not self._free
+            len(self._in_hand) == self._concurrency
             or self._closes.is_set()
-            or message.headers.get("task") != self._task
+            or message.headers.get("task") != self._name
             or message.headers.get("eta")
         ):
             raise LeftToOthers
-        self._free -= 1
+        self._in_hand[message.delivery_info["id"]] = message
         try:
-            if not await self._performs(await accept_message(self._runtime, message)):
-                raise LeftToOthers
+            run = await self._ended(await accept_message(self.runtime, message))
         except PayloadInvalid as error:
             logger.warning("left to Celery's workers: %s", error)
             raise LeftToOthers from error
         finally:
-            self._free += 1
+            del self._in_hand[message.delivery_info["id"]]
+        if run.id not in self._begun and run.state is not RunState.EXPIRED:
+            raise LeftToOthers
 
-    async def _performs(self, run_id: str) -> bool:
-        """Wait until the run is over. False if it was canceled because this closes."""
-        runs = self._runtime.runs
+    async def _ended(self, run_id: str) -> Run:
+        """The run when it is over. If this closes before its task has begun, it is canceled."""
+        runs = self.runtime.runs
         over, closes = asyncio.ensure_future(runs.wait(run_id)), asyncio.ensure_future(self._closes.wait())
         await asyncio.wait({over, closes}, return_when=asyncio.FIRST_COMPLETED)
         closes.cancel()
-        if not over.done() and (await runs.get(run_id)).state is RunState.RUNNING:
-            await asyncio.wait({over}, timeout=STOP_SECONDS)
-        if over.done():
-            return True
-        with suppress(RunStateConflict):  # it has ended just now
-            await runs.cancel(run_id, reason="Celery's workers get it back")
-        return (await over).state is not RunState.CANCELED
+        if not over.done() and run_id not in self._begun:
+            with suppress(RunStateConflict):  # it has ended just now
+                await runs.cancel(run_id, reason=_RETURNED)
+        return await over
+
+    async def _begin(self, ctx: JobContext[Any], call_next: CallNext) -> Any:
+        """The middleware around the task."""
+        if not self._closes.is_set():
+            self._begun.add(ctx.run_id)
+            if not self._task.acks_late:
+                await self._queue.acknowledge(self._in_hand[ctx.meta["celery"]["delivery"]])
+            try:
+                return await call_next()
+            except ProcessDied:
+                if not (self._task.acks_late and self._task.reject_on_worker_lost):
+                    raise
+        self._begun.discard(ctx.run_id)
+        raise Cancel(_RETURNED)
+
+    def _observe(self, seen: Observation) -> Awaitable[None] | None:
+        has_returned = seen.state is RunState.CANCELED and seen.run_id not in self._begun
+        return None if has_returned else self._tell_celery(seen)
 
 
-def trial_runtime(app: Celery, place: str, task: str, folder: Path) -> tuple[Runtime, str]:
-    """A runtime with the job that `migrate` writes for a task, and the queue of the task's messages. The job's module
-    and an empty store are in `folder`. `place` is that of the application. `InvalidOption` if there can be no job."""
+def _written_job(app: Celery, place: str, task: str, folder: Path) -> Definition:
+    """The job that `migrate` writes for a task, in a module in this folder."""
     written = migrate(app, place, is_django=False)
     module = folder / "actorjobs_trial.py"
     module.write_text(written.source, encoding="utf-8")
@@ -111,14 +148,7 @@ def trial_runtime(app: Celery, place: str, task: str, folder: Path) -> tuple[Run
     if job is None:
         why = [note for note in written.notes if task in note]
         raise InvalidOption("; ".join([f"there can be no job for {task}", *why]))
-    tell = CeleryObserver(app)
-    runtime = Runtime(
-        store=f"sqlite:///{folder}/trial.db",
-        jobs=[job],
-        queues={job.queue: _concurrency(app)},
-        observers=[lambda seen: None if seen.state is RunState.CANCELED else tell(seen)],  # Celery gets those back
-    )
-    return runtime, queue_of(app.tasks[task])
+    return job
 
 
 def _concurrency(app: Celery) -> int:

@@ -185,7 +185,7 @@ async def test_a_celery_function_makes_its_model_of_text(shop: Shop, sqlite_url:
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 @pytest.mark.parametrize("is_redelivered", [True, False])
 async def test_a_task_id_that_is_used_again_is_told_from_a_message_that_comes_again(
-    shop: Shop, sqlite_url: str, is_redelivered: bool
+    shop: Shop, sqlite_url: str, broker: str, is_redelivered: bool
 ) -> None:
     await shop.produce(f"""
         for _ in range(3):
@@ -200,7 +200,7 @@ async def test_a_task_id_that_is_used_again_is_told_from_a_message_that_comes_ag
             queue: Any = Queue(shop.queue, channel=connection.default_channel, no_declare=True)
             for message in [queue.get() for _ in range(7)]:
                 message.requeue()
-    times = 1 if is_redelivered else 3
+    times = 1 if is_redelivered and broker == "rabbitmq" else 3  # there, equal messages have nothing of their own
     async with bridged(shop, sqlite_url) as runtime:
         await ended(runtime, 4 * times + 1)
     async with aj.Runtime(jobs=JOBS, store=sqlite_url).client() as runtime:

@@ -128,6 +128,24 @@ async def test_on_redis_a_message_that_never_reaches_its_consumer_comes_again(
 
 
 @pytest.mark.parametrize("broker", ["valkey"])
+async def test_on_redis_a_bridge_that_is_cut_off_as_a_message_arrives_leaves_it_in_the_queue(
+    queue: Any, valkey_server: str
+) -> None:
+    client = queue.channel.client
+    with Connection(valkey_server) as connection:
+        channel: Any = connection.default_channel
+        channel.basic_qos(prefetch_count=1)
+        with channel.conn_or_acquire() as own:
+            number = str(own.client_id())
+        receive = asyncio.to_thread(redis_lists.receive, {queue.name: channel}, PATIENCE_SECONDS, 0)
+        receiving = asyncio.create_task(receive)
+        await until(lambda: "b" in client.client_list(client_id=[number])[0]["flags"])  # it is blocked
+        client.pipeline(transaction=False).lpush(queue.name, "one").client_kill_filter(_id=number).execute()
+        await asyncio.gather(receiving, return_exceptions=True)
+    assert client.lrange(queue.name, 0, -1) == [b"one"]
+
+
+@pytest.mark.parametrize("broker", ["valkey"])
 async def test_on_redis_what_is_no_message_is_kept_aside(queue: Any) -> None:
     taken: list[Any] = []
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 from collections import Counter
 from pathlib import Path
@@ -41,6 +42,18 @@ async def test_nothing_is_lost_when_it_ends(shop: Shop, broker: str, tmp_path: P
         assert "shop.tasks.add: " in output.read_text(encoding="utf-8")
     elif broker == "rabbitmq":  # with a short visibility timeout, others perform things twice, too
         assert max(Counter(shop.log).values()) <= 2  # what it had not acknowledged yet
+
+
+async def test_a_task_without_acks_late_does_not_begin_again_after_a_kill(shop: Shop) -> None:
+    shop.environment["SHOP_SETTINGS"] = '{"worker_concurrency": 1, "worker_pool": "threads"}'
+    await shop.produce("from shop.habits import hold; hold.delay(1); hold.delay(2)")
+    trial = shop.start("actorjobs", "try", "celery", "shop", "--task=shop.habits.hold", "--port=0")
+    await until(lambda: shop.log)
+    trial.kill()
+    trial.wait(PATIENCE_SECONDS)
+    while not (waiting := await shop.count(shop.queue)):  # until RabbitMQ has noticed
+        await asyncio.sleep(0.02)
+    assert (len(shop.log), waiting) == (1, 1)
 
 
 async def test_what_it_cannot_perform_stays_with_the_workers(shop: Shop, tmp_path: Path) -> None:
