@@ -139,6 +139,8 @@ def _options(task: Any, note: Note) -> Mapping[str, str]:
     """The options of the job, as source code."""
     if task.serializer not in ("json", task.app.conf.task_serializer):
         note(Kind.DIFFERS, f"the bridge refuses messages whose serializer is {task.serializer}: set serializer='json'")
+    if task.acks_late and task.reject_on_worker_lost:
+        note(Kind.DIFFERS, "reject_on_worker_lost: if only its child process dies, the run is dead-lettered")
     options = {"queue": quoted(_queue(task)), "retry": "aj.Retry(attempts=1)"}
     if priority := run_priority(_route(task).get("priority", task.priority), broker_of(task.app)):
         options["priority"] = str(priority)
