@@ -38,18 +38,16 @@ class Shop:
         self.url = url
         self.queue = f"shop-{uuid4().hex[:12]}"
         self._log = folder / "shop.log"
-        self.environment = (
-            os.environ
-            | {
-                "SHOP_BROKER": url,
-                "SHOP_RESULTS": url if url.startswith("redis") else f"db+sqlite:///{folder}/results.db",
-                "SHOP_QUEUE": self.queue,
-                "SHOP_QUORUM": "yes" if is_quorum else "",
-                "SHOP_LOG": str(self._log),
-                "TMPDIR": str(folder),  # a trial that is killed leaves its folder there
-                "PYTHONPATH": os.pathsep.join((str(PROJECT), *sys.path[:1], os.environ.get("PYTHONPATH", ""))),
-            }
-        )
+        # A trial that is killed leaves its folder in TMPDIR.
+        self.environment = os.environ | {
+            "SHOP_BROKER": url,
+            "SHOP_RESULTS": url if url.startswith("redis") else f"db+sqlite:///{folder}/results.db",
+            "SHOP_QUEUE": self.queue,
+            "SHOP_QUORUM": "yes" if is_quorum else "",
+            "SHOP_LOG": str(self._log),
+            "TMPDIR": str(folder),
+            "PYTHONPATH": os.pathsep.join((str(PROJECT), *sys.path[:1], os.environ.get("PYTHONPATH", ""))),
+        }
         self.shared: list[str] = []
         """Queues and exchanges with fixed names, to be deleted at the end. Only one test may use them."""
         self._started: list[Process] = []
