@@ -112,6 +112,8 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         app.send_task("shop.habits.old_label", ("f",))
         wait.delay()
         ring.delay()
+        times = {"eta": "2020-01-01T00:00:00Z", "expires": 3600}
+        describe.apply_async((1,), {"b": 2}, **times, priority=3, shadow="other", headers={"who": "ann"})
         count.delay(UUID(int=7))
         count.delay(number=Decimal("1.5"))
         written(f"lost: {type(vanish.delay().get(propagate=False)).__name__}")
@@ -127,11 +129,24 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         *("left a note at door", "no room for d", "nobody answers at 7", "signed by ann", "success bill", "swept yard"),
         *("waited too long", "lost: WorkerLostError", "count Decimal('1.5') [] {'number': Decimal('1.5')}"),
         *("ring 0 eager=False", "ring 1 eager=False"),
+        "request 2020-01-01T00:00:00Z expires (1,) {'b': 2} other",
+        *("route True 3, for ann", "its own parent: True"),
         f"count {UUID(int=7)!r} [{UUID(int=7)!r}] {{}}",
     ]
     await until(lambda: not {*expected} - {*shop.log})
     # One of the application's schedules sends each half minute, and a slow test takes longer than that.
     assert sorted(line for line in shop.log if not line.startswith("send ")) == sorted(expected)
+
+
+async def test_a_pool_of_threads_has_no_time_limits(shop: Shop, tmp_path: Path) -> None:
+    shop.environment["SHOP_SETTINGS"] = '{"worker_pool": "threads"}'
+    shop.start("actorjobs", "try", "celery", "shop", "--task=shop.habits.dawdle", "--port=0")
+    await shop.produce("from shop.habits import dawdle; dawdle.delay(0.2)")
+    await until(lambda: shop.log)
+    [store] = await asyncio.to_thread(lambda: [*tmp_path.glob("*/trial.db")])
+    async with aj.Runtime(store=f"sqlite:///{store}").client() as runtime:
+        [run] = (await ended(runtime, 1)).values()
+    assert (run.state, run.timeout) == (aj.RunState.SUCCEEDED, None)
 
 
 async def test_a_celery_worker_does_the_work_of_a_run(shop: Shop, sqlite_url: str) -> None:
