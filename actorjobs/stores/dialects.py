@@ -82,16 +82,15 @@ class Dialect(ABC):
         """Write steps of running attempts, each over that of an earlier attempt. The ids and names of those that were
         written: the others have lost their run, or a message was there first."""
 
-    def save_notes(
-        self, connection: Connection, rows: Sequence[NoteRow], *, skips_locked: bool
-    ) -> set[tuple[str, int, str]]:
-        """Write progress and checkpoints. The run, the number and the owner of each attempt whose fence holds."""
-        fences = select(runs.c.id, runs.c.attempt, runs.c.claimed_by).where(runs.c.state == RunState.RUNNING.value)
-        fences = fences.where(self.among(runs.c.id, [row["run_id"] for row in rows]))
-        held = {
-            (a, b, c)
-            for a, b, c in connection.execute(fences.order_by(runs.c.id).with_for_update(skip_locked=skips_locked))
-        }
+    def held(self, connection: Connection, run_ids: Sequence[str], *, lock: bool = False) -> set[tuple[str, int, str]]:
+        """The run, the number and the owner of each attempt at work on these runs. `lock` skips locked rows."""
+        query = select(runs.c.id, runs.c.attempt, runs.c.claimed_by)
+        query = query.where(self.among(runs.c.id, run_ids), runs.c.state == RunState.RUNNING.value)
+        return {(a, b, c) for a, b, c in connection.execute(query.with_for_update(skip_locked=True) if lock else query)}
+
+    def save_notes(self, connection: Connection, rows: Sequence[NoteRow]) -> set[tuple[str, int, str]]:
+        """Write progress and checkpoints, fenced, and skip locked rows. Returns what was `held`."""
+        held = self.held(connection, [row["run_id"] for row in rows], lock=True)
         ours = [row for row in rows if (row["run_id"], row["attempt"], row["owner"]) in held]
         of_run, text = bindparam("of_run", type_=String), bindparam("text", type_=String)
         for name in ("progress", "checkpoint"):

@@ -15,7 +15,7 @@ from sqlalchemy.exc import IntegrityError
 
 from actorjobs.claims import Fence, Settlement
 from actorjobs.codec import decode, encode
-from actorjobs.errors import ActorJobsError, RunNotFound, RunStateConflict
+from actorjobs.errors import RunStateConflict
 from actorjobs.frozen import frozen
 from actorjobs.jobs.current import Transaction
 from actorjobs.jobs.step_names import (
@@ -38,7 +38,7 @@ from actorjobs.model import AFTER_OTHERS, Run, RunState, StepRecord
 from actorjobs.stores.batches import left_around, make_anew
 from actorjobs.stores.caller import CallerTransactions
 from actorjobs.stores.columns import EPOCH, MICROSECOND
-from actorjobs.stores.core import Duty, StoreCore, holds, reads
+from actorjobs.stores.core import Duty, StoreCore, holds, reads, writes
 from actorjobs.stores.database import RowLocked
 from actorjobs.stores.dependencies import AT_ONCE
 from actorjobs.stores.new_rows import may_be_id
@@ -70,15 +70,13 @@ class Steps(Duty):
         super().__init__(core)
         self._callers = callers
 
-    async def save(
-        self, items: Sequence[tuple[Fence, StepRecord]], *, skips_locked: bool = False
-    ) -> Sequence[bool | RowLocked]:
-        """Record steps of running attempts. False where another attempt owns the run, or a message was there first."""
+    async def save(self, items: Sequence[tuple[Fence, StepRecord]]) -> Sequence[bool | RowLocked]:
+        """Record steps of running attempts. False where another attempt owns the run, or a message was there first.
+        `RowLocked` for the steps of a run that begins a wait while another transaction has locked it."""
         waiting = {fence.run_id for fence, step in items if is_wait(step.name)}
 
         def work(connection: Connection) -> list[bool | RowLocked]:
-            locked = _lock(self._core, connection, waiting, skips_locked) if waiting else {}
-            skipped = waiting.difference(locked) if skips_locked else set[str]()
+            skipped = _lock(self._core, connection, waiting, skips_locked=True)[1] if waiting else ()
             saved = self._save(connection, [one for one in items if one[0].run_id not in skipped])
             return [RowLocked() if one.run_id in skipped else (one.run_id, step.name) in saved for one, step in items]
 
@@ -131,13 +129,11 @@ class Steps(Duty):
             found[row["run_id"]][row["name"]] = StepRecord(**{column.name: sound[column.name] for column in _COLUMNS})
         return [found[run_id] for run_id in run_ids]
 
-    async def send(
-        self, messages: Sequence[Message], *, skips_locked: bool = False
-    ) -> Sequence[str | Exception | None]:
+    @writes
+    def send(self, connection: Connection, messages: Sequence[Message]) -> Sequence[str | Exception | None]:
         """Keep these messages, and wake the runs that wait for them. The answer is the queue of a run that is due now;
-        or `RunNotFound`, or `RunStateConflict` for a run that is over."""
-        answers = await self._core.database.write(lambda one: send(self._core, one, messages, skips_locked))
-        return [RowLocked() if skips_locked and isinstance(one, RunNotFound) else one for one in answers]
+        or `RunNotFound`, `RunStateConflict` for a run that is over, `RowLocked` for one that is locked."""
+        return send(self._core, connection, messages, skips_locked=True)
 
     async def send_in(self, message: Message, tx: Transaction) -> str | None:
         """The same in the caller's transaction. Returns the queue of a run that is due then."""
@@ -157,7 +153,7 @@ class Steps(Duty):
 
     def _send_one(self, connection: Connection, message: Message) -> str | None:
         [answer] = send(self._core, connection, [message])
-        if isinstance(answer, ActorJobsError):
+        if isinstance(answer, Exception):
             raise answer
         return answer
 
@@ -186,20 +182,21 @@ class _Inbox:
 
 
 def send(
-    core: StoreCore, connection: Connection, messages: Sequence[Message], skips_locked: bool = False
-) -> list[str | ActorJobsError | None]:
-    """See `Steps.send`. A run that is skipped is not found."""
-    known, among = _lock(core, connection, {one.run_id for one in messages}, skips_locked), core.dialect.among
+    core: StoreCore, connection: Connection, messages: Sequence[Message], *, skips_locked: bool = False
+) -> list[str | Exception | None]:
+    """See `Steps.send`. Without `skips_locked` it waits for locks."""
+    known, skipped = _lock(core, connection, {one.run_id for one in messages}, skips_locked=skips_locked)
+    among = core.dialect.among
     inboxes, now = {run_id: _Inbox(run) for run_id, run in known.items()}, core.now(connection)
     theirs = select(steps).where(among(steps.c.run_id, [*known]), steps.c.name.startswith(WAIT, autoescape=True))
     for row in connection.execute(core.dialect.of_now(theirs)).mappings() if known else ():
         inboxes[row["run_id"]].add(readable(steps, row)[0])
     new, awaited = list[MessageRow](), list[MessageRow]()
-    answers, woken = list[str | ActorJobsError | None](), set[str]()
+    answers, woken = list[str | Exception | None](), set[str]()
     for one in messages:
         inbox = inboxes.get(one.run_id)
         if inbox is None:
-            answers.append(core.not_found(one.run_id))
+            answers.append(RowLocked() if one.run_id in skipped else core.not_found(one.run_id))
             continue
         run = readable(runs, inbox.run)[0]
         state = RunState(run["state"])
@@ -273,9 +270,12 @@ def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) ->
     connection.execute(update(steps).where(steps.c.run_id.in_(padded(run_ids)), *are_asleep).values(due_at=due))
 
 
-def tell_ends(core: StoreCore, connection: Connection, ended: Collection[str] | None = None) -> Counter[str]:
+def tell_ends(
+    core: StoreCore, connection: Connection, ended: Collection[str] | None = None
+) -> tuple[Counter[str], set[str]]:
     """Send a message to each handler that sleeps until one of the `ended` runs is over. Without `ended`, do this for
-    any runs that are over. Returns how many runs have become due, by queue."""
+    any runs that are over. Returns how many runs have become due, by queue, and the runs whose end has to be told again
+    because a waiter is locked."""
     other = runs.alias("other_runs")
     columns = waits.c.after_id, waits.c.waiter_id, other.c.state, other.c.result, other.c.reason, other.c.replayed_as
     query = select(*columns).outerjoin(other, other.c.id == waits.c.after_id).limit(AT_ONCE)
@@ -283,13 +283,18 @@ def tell_ends(core: StoreCore, connection: Connection, ended: Collection[str] | 
     query = query.where(or_(other.c.state.is_(None), other.c.state.in_([*TERMINAL])))
     if ended is not None:
         query = query.where(waits.c.after_id.in_(padded([*ended])))
-    messages = list[Message]()
-    for after_id, waiter_id, state, result, reason, replayed_as in connection.execute(query).all():
+    found, messages, untold = connection.execute(query).all(), list[Message](), set[str]()
+    for after_id, waiter_id, state, result, reason, replayed_as in found:
         told = {"state": state or "deleted", "reason": reason, "replayed_as": replayed_as}
         told["result"] = decode(result or "null")
         messages.append(Message(run_id=waiter_id, name=run_message(after_id), value=encode(told)))
-        connection.execute(delete(waits).where(waits.c.after_id == after_id, waits.c.waiter_id == waiter_id))
-    return Counter(queue for queue in send(core, connection, messages) if isinstance(queue, str))
+    answers = send(core, connection, messages, skips_locked=True) if messages else []
+    for (after_id, waiter_id, *_), answer in zip(found, answers, strict=True):
+        if isinstance(answer, RowLocked):
+            untold.add(after_id)
+        else:
+            connection.execute(delete(waits).where(waits.c.after_id == after_id, waits.c.waiter_id == waiter_id))
+    return Counter(queue for queue in answers if isinstance(queue, str)), untold
 
 
 def wake_sent(core: StoreCore, connection: Connection, asleep: Sequence[Settlement]) -> set[str]:
@@ -318,12 +323,16 @@ def _make_way(connection: Connection, fence: Fence, name: str) -> None:
         connection.execute(update(steps).where(mine, steps.c.name == old).values(name=new))
 
 
-def _lock(core: StoreCore, connection: Connection, run_ids: Collection[str], skips_locked: bool) -> dict[str, Row]:
-    """The rows of these runs, locked in the order of their ids."""
+def _lock(
+    core: StoreCore, connection: Connection, run_ids: Collection[str], *, skips_locked: bool
+) -> tuple[dict[str, Row], set[str]]:
+    """The rows of these runs, locked in the order of their ids, and the ids of those that were skipped."""
     mine = runs.c.namespace == core.namespace, core.dialect.among(runs.c.id, sorted(filter(may_be_id, run_ids)))
     query = select(runs.c.id, runs.c.state, runs.c.queue).where(*mine)
     rows = connection.execute(query.order_by(runs.c.id).with_for_update(skip_locked=skips_locked)).mappings()
-    return {row["id"]: row for row in rows}
+    locked: dict[str, Row] = {row["id"]: row for row in rows}
+    there = connection.execute(query).scalars() if skips_locked and len(locked) < len(run_ids) else ()
+    return locked, {*there}.difference(locked)
 
 
 def _row_of(fence: Fence, step: StepRecord) -> StepRow:

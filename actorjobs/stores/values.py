@@ -324,6 +324,8 @@ class Released:
     ended: Sequence[str] = ()
     batches: Sequence[str] = ()
     has_more: bool = False
+    untold: Sequence[str] = field(default=(), compare=False)
+    """Runs that have to be looked after again: a handler waits for their end, but its run was locked."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -83,14 +83,14 @@ class Waits(Duty):
             ended = {row[0] for row in first}.intersection(ended)
         if not ended and not batch_ids:
             return Released()
-        told = await self._tell(ended) if ended else None
+        queues, untold = await self._tell(ended) if ended else (None, ())
 
         def find(connection: Connection) -> Found:
             ids = {"ids": padded([*ended])}
             found = connection.execute(_WAITING_FOR.limit(AT_ONCE), ids).scalars().all() if ended else ()
             return found, {*batch_ids, *batches_behind(connection, ended)}
 
-        return _with_queues(await self._release(find), told)
+        return replace(_with_queues(await self._release(find), queues), untold=[*untold])
 
     async def sweep(self) -> Released:
         """Do the same for all runs and batches whose release did not happen."""
@@ -98,8 +98,8 @@ class Waits(Duty):
         look = self._core.database.write(lambda connection: [*connection.execute(_ANY, mine)], only="one statement")
         if not await look:
             return Released()
-        told = await self._tell()
-        return _with_queues(await self._release(self._overlooked), told)
+        queues, _ = await self._tell()
+        return _with_queues(await self._release(self._overlooked), queues)
 
     def _overlooked(self, connection: Connection) -> Found:
         namespace = self._core.namespace
@@ -107,7 +107,7 @@ class Waits(Duty):
         return free, overdue_batches(connection, namespace, AT_ONCE, self._core.now(connection))
 
     @writes
-    def _tell(self, connection: Connection, ended: Collection[str] | None = None) -> Mapping[str, int]:
+    def _tell(self, connection: Connection, ended: Collection[str] | None = None) -> tuple[Counter[str], set[str]]:
         return tell_ends(self._core, connection, ended)
 
     async def _release(self, find: Callable[[Connection], Found]) -> Released:

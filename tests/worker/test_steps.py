@@ -19,8 +19,8 @@ from sqlalchemy.orm import Session
 
 import actorjobs as aj
 from actorjobs.jobs.current import find_dispatcher
-from actorjobs.stores import mysql, postgres
 from actorjobs.testing.harness import JobHarness
+from actorjobs.worker import batch_writer
 from tests.patience import PATIENCE_SECONDS, until
 
 DAY = timedelta(days=1)
@@ -599,18 +599,15 @@ async def test_a_declared_message_reaches_a_run_of_the_same_transaction(every_ur
 async def test_an_open_transaction_with_a_message_holds_up_only_its_run(
     any_url: str, does: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # On a slow machine the transaction stays open for longer than writes wait for a lock.
-    monkeypatch.setattr(mysql, "_SESSION", f"{mysql._SESSION}, innodb_lock_wait_timeout = 1000")
-    monkeypatch.setattr(mysql, "TRANSACTION_TIMEOUT_SECONDS", 1000)
-    monkeypatch.setattr(postgres, "STATEMENT_TIMEOUT_SECONDS", 1000)
-    begun, may_go_on = set[str](), {name: asyncio.Event() for name in ("locked", "other")}
-    writing = asyncio.Event()
+    monkeypatch.setattr(batch_writer, "LOCKED_SECONDS", PATIENCE_SECONDS)
+    begun, writing = set[str](), set[str]()
+    may_go_on = {name: asyncio.Event() for name in ("locked", "other")}
 
     @aj.job("steps:held")
     async def job(ctx: aj.JobContext, name: str) -> list[int | None]:
         begun.add(name)
         await may_go_on[name].wait()
-        writing.set()
+        writing.add(name)
         if does == "checkpoint":
             await ctx.checkpoint(page=1)
         return [await ctx.wait_for("m", int) for _ in range(3 if does == "wait" else 0)]
@@ -622,15 +619,55 @@ async def test_an_open_transaction_with_a_message_holds_up_only_its_run(
             await runtime.runs.send(locked.id, "m", 1, tx=tx)
             sends = [asyncio.create_task(runtime.runs.send(locked.id, "m", number)) for number in (2, 3)]
             may_go_on["locked"].set()
-            await writing.wait()
-            for number in (4, 5, 6):
-                await runtime.runs.send(other.id, "m", number)
-            may_go_on["other"].set()
+            await until(lambda: "locked" in writing)
+            async with runtime.store.engine.begin() as short:  # its run does not have to wait for the long one
+                await runtime.runs.send(other.id, "m", 4, tx=short)
+                sends += [asyncio.create_task(runtime.runs.send(other.id, "m", number)) for number in (5, 6)]
+                may_go_on["other"].set()
+                await until(lambda: "other" in writing)
+                with pytest.raises(aj.RunNotFound):  # by then the messages before it have been tried
+                    await runtime.runs.send(str(uuid4()), "m", 0)
             assert await other.result() == ([4, 5, 6] if does == "wait" else [])
             assert (await locked.run()).state == "running"
         await asyncio.gather(*sends, return_exceptions=does != "wait")  # else the run may be over first
         assert await locked.result(PATIENCE_SECONDS) == ([1, 2, 3] if does == "wait" else [])
         assert {one.outcome for one in await runtime.runs.attempts(locked.id)} <= {"snoozed", "succeeded"}
+
+
+async def test_a_locked_run_is_told_later_that_another_has_ended(any_url: str) -> None:
+    child = aj.job("steps:child")(sleeps_a_day)
+
+    @aj.job("steps:parent")
+    async def parent(ctx: aj.JobContext, name: str) -> None:
+        with suppress(aj.RunFailed):
+            await ctx.wait_for(children[name])
+
+    async with asyncio.timeout(PATIENCE_SECONDS), performing(any_url, parent, child) as harness:
+        runtime = harness.runtime
+        children = {name: await child.dispatch() for name in ("locked", "other")}
+        locked, other = await parent.dispatch("locked"), await parent.dispatch("other")
+        await harness.advance(0)
+        async with runtime.store.engine.begin() as tx:
+            await runtime.runs.send(locked.id, "m", 1, tx=tx)
+            await children["locked"].cancel()
+            await children["other"].cancel()
+            await other.result()
+        await locked.result()  # the clock stands still: no sweep does this
+
+
+async def sleeps_a_day(ctx: aj.JobContext) -> None:
+    await ctx.sleep(DAY)
+
+
+async def test_a_message_gives_up_on_a_run_that_stays_locked(any_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batch_writer, "LOCKED_SECONDS", 0.02)
+    job = aj.job("steps:waits")(waits)
+    async with aj.Runtime(store=any_url, jobs=[job]).client() as runtime:
+        run = await job.dispatch()
+        async with runtime.store.engine.begin() as tx:
+            await runtime.runs.send(run.id, "m", 1, tx=tx)
+            with pytest.raises(aj.StoreUnavailable, match="has locked the run"):
+                await runtime.runs.send(run.id, "m", 2)
 
 
 async def test_a_declared_message_reaches_it_from_another_thread(sqlite_url: str) -> None:

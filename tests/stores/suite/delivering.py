@@ -12,9 +12,11 @@ import pytest
 
 from actorjobs.claims import Claim, ClaimRequest, Fence
 from actorjobs.clock import Clock
+from actorjobs.errors import RunNotFound
 from actorjobs.lifecycle import LOSSES_UNTIL_POISON_CANDIDATE
 from actorjobs.model import Outcome, RunState
 from actorjobs.stores import Store
+from actorjobs.stores.steps import Message
 from tests.stores.suite.setting import (
     JOB,
     NASTY,
@@ -406,6 +408,13 @@ class Delivering(StoreSetting):
         found = [await store.runs.get(one.run_id) for one in claims]
         assert [run.checkpoint for run in found] == [{"page": 0}, None, {"page": 2}]
         assert [run.progress_at is not None for run in found] == [True, False, True]
+
+    async def test_what_is_refused_is_not_taken_for_locked(self, store: Store) -> None:
+        await accepted(store, envelope())
+        [claim] = await take(store)
+        assert await store.attempts.settle([ending(replace(claim, owner="other"))], skips_locked=True) == [None]
+        [answer] = await store.steps.send([Message(run_id=run_id(), name="m", value="1")])
+        assert isinstance(answer, RunNotFound)
 
     async def test_running_is_what_the_owner_has_in_hand(self, store: Store, twin: Store) -> None:
         await accepted(store, *(envelope() for _ in range(4)))

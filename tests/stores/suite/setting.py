@@ -136,6 +136,7 @@ async def take(store: Store, owner: str = OWNER, **fields: Any) -> list[Claim]:
 async def noted(store: Store, fence: Fence, column: Literal["progress", "checkpoint"], text: str) -> bool:
     """Save this of a running attempt. False if the fence no longer holds."""
     [is_saved] = await store.attempts.save_notes([(fence, column, text)])
+    assert isinstance(is_saved, bool)
     return is_saved
 
 
