@@ -19,7 +19,7 @@ from sqlalchemy.engine import URL
 from sqlalchemy.exc import DatabaseError, DataError, DBAPIError, IntegrityError
 from sqlalchemy.pool import NullPool
 
-from actorjobs.errors import ActorJobsError, InvalidOption
+from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
 from actorjobs.stores.database import TRY_AGAIN, Only, Problem, error_code, unavailable, value_refused
 from actorjobs.stores.postgres_dialect import NOTIFY
 
@@ -108,9 +108,9 @@ class BorrowedDatabase:
                     return work(connection)
             except (IntegrityError, DataError) as error:
                 raise value_refused(error) from error
-            except ActorJobsError:
-                raise
             except Exception as error:
+                if isinstance(error, ActorJobsError) and not isinstance(error, StoreUnavailable):
+                    raise
                 # If the commit was lost, the same run is dispatched again, which makes no second one.
                 if not is_last and self._renew():
                     continue
@@ -118,6 +118,8 @@ class BorrowedDatabase:
                     found = unavailable(error, self.url)
                     found.may_have_happened = is_last  # by the first try
                     raise found from error
+                if isinstance(error, StoreUnavailable):
+                    error.may_have_happened = is_last
                 raise
         raise AssertionError("unreachable")
 

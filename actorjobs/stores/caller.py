@@ -12,11 +12,12 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from actorjobs.errors import InvalidOption, TransactionRolledBack
 from actorjobs.jobs.current import Transaction
 from actorjobs.stores.core import StoreCore
-from actorjobs.stores.database import masked
+from actorjobs.stores.database import masked, unavailable, value_refused
 from actorjobs.stores.migrate import identity_of
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ _NOWHERE = object()
 
 class CallerTransactions:
     """Does work in a transaction of the caller's. `InvalidOption` if it belongs to another database.
-    `TransactionRolledBack` if the database has undone it."""
+    `TransactionRolledBack` if the database has undone it. Else `ValueRefused` or `StoreUnavailable` for its errors."""
 
     def __init__(self, core: StoreCore) -> None:
         self._core = core
@@ -38,29 +39,43 @@ class CallerTransactions:
 
     async def run(self, tx: Transaction, work: Callable[[Connection], T]) -> T:
         """Do it on the event loop."""
-        connection = await _connection_of(tx)
-        self._check_backend(connection)
-        if isinstance(connection, Connection):
-            return self._take_part(connection, work)
-        return await connection.run_sync(lambda inner: self._take_part(inner, work))
+        with self._typed_errors():
+            connection = await _connection_of(tx)
+            self._check_backend(connection)
+            if isinstance(connection, Connection):
+                return self._take_part(connection, work)
+            return await connection.run_sync(lambda inner: self._take_part(inner, work))
 
     def run_here(self, tx: Transaction, work: Callable[[Connection], T]) -> T:
         """Do it in the caller's thread, in a synchronous transaction."""
-        connection = _synchronous(tx)
-        if connection is None:
-            raise InvalidOption("outside the event loop tx= takes a SQLAlchemy Session or Connection")
-        self._check_backend(connection)
-        return self._take_part(connection, work)
+        with self._typed_errors():
+            connection = _synchronous(tx)
+            if connection is None:
+                raise InvalidOption("outside the event loop tx= takes a SQLAlchemy Session or Connection")
+            self._check_backend(connection)
+            return self._take_part(connection, work)
+
+    @contextmanager
+    def _typed_errors(self) -> Generator[None]:
+        try:
+            yield
+        except (DBAPIError, PoolTimeout, OSError) as error:
+            if isinstance(error, DBAPIError) and self._core.database.is_about_value(error):
+                raise value_refused(error) from error
+            raise unavailable(error, self._core.database.url) from error
 
     def _take_part(self, connection: Connection, work: Callable[[Connection], T]) -> T:
         """The caller's own limits for locks stay as they are."""
         if not connection.in_transaction():
             connection.begin()  # SQLAlchemy would, but our statements on SQLite go to the driver
+        of_driver: type[Exception] = connection.dialect.loaded_dbapi.Error
         try:
             with _own_names(connection), self._core.dialect.as_guest(connection) as place:
                 self._check_database(connection, place)
                 self._core.dialect.begin_for_caller(connection)
                 return work(connection)
+        except of_driver as error:
+            raise DBAPIError.instance(None, None, error, of_driver) from error
         except DBAPIError as error:
             if not self._core.database.has_rolled_back(error):
                 raise

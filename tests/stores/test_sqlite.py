@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
-from sqlalchemy import Connection, create_engine, text
+from sqlalchemy import Connection, create_engine, event, text
 from sqlalchemy.orm import Session
 
 from actorjobs.clock import SystemClock
@@ -28,6 +28,7 @@ from actorjobs.stores import Store, dispatches, open_store, sqlite, sqlite_diale
 from actorjobs.stores.database import parse_url
 from actorjobs.stores.schema import VERSION_TABLE, metadata
 from actorjobs.stores.sqlite import SqliteDatabase
+from actorjobs.stores.steps import Message
 from tests.stores.databases import SECRET, Stores
 from tests.stores.suite.setting import EVERYTHING, accepted, brought_to, envelope, take
 
@@ -139,6 +140,22 @@ async def test_dispatching_beside_ones_own_open_transaction_names_tx(impatient: 
         session.commit()
     engine.dispose()
     assert (await impatient.runs.get(inside.run_id)).state is RunState.QUEUED
+
+
+@pytest.mark.parametrize("begin", [None, "BEGIN", "BEGIN IMMEDIATE"])
+async def test_a_locked_file_is_a_typed_error_in_the_callers_transaction(
+    store: Store, sqlite_url: str, begin: str | None
+) -> None:
+    engine = create_engine(sqlite_url, connect_args={"timeout": 0})
+    if begin is not None:
+        event.listen(engine, "begin", lambda connection: connection.exec_driver_sql(begin))
+    [run_id] = await accepted(store, envelope())
+    with closing(other_writer(sqlite_url)):
+        with Session(engine) as session, pytest.raises(StoreUnavailable, match="locked"):
+            await store.steps.send_in(Message(run_id=run_id, name="m", value="1"), session)
+        with engine.connect() as connection, pytest.raises(StoreUnavailable, match="locked"):
+            store.dispatches.insert_in([envelope()], connection)
+    engine.dispose()
 
 
 async def test_a_synchronous_caller_inserts_in_its_own_transaction(store: Store, sqlite_url: str) -> None:
