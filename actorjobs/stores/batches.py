@@ -30,12 +30,12 @@ from actorjobs.codec import encode
 from actorjobs.errors import ActorJobsError, RunNotFound, RunStateConflict
 from actorjobs.lifecycle import TERMINAL, WAITING
 from actorjobs.model import AFTER_OTHERS, BatchInfo, BatchState, Envelope, RunState, batch_id_of, is_run_id, new_id
-from actorjobs.stores.columns import UtcDateTime
+from actorjobs.stores.columns import UtcDateTime, among
 from actorjobs.stores.core import Duty, StoreCore, delete_runs, reads, writes
 from actorjobs.stores.dependencies import AT_ONCE, batches_behind, is_needed_by, stopped
 from actorjobs.stores.new_rows import row_of, rows_of
 from actorjobs.stores.rows import Row, json_in, readable
-from actorjobs.stores.schema import batches, padded, runs, waits
+from actorjobs.stores.schema import batches, runs, waits
 from actorjobs.stores.values import BatchFlow
 
 CALLBACKS = ("then", "catch", "finally")
@@ -338,7 +338,7 @@ _FACTS = select(
     _has_called(LIVE).label("is_calling"),
     _has_called(FAILED).label("has_failed_calls"),
 ).where(
-    batches.c.id.in_(bindparam("ids", expanding=True)),
+    among(batches.c.id),
     or_(batches.c.held_until.is_(None), batches.c.held_until <= bindparam("now", type_=UtcDateTime)),
 )
 
@@ -348,7 +348,7 @@ def next_steps(connection: Connection, ids: Collection[str], now: datetime) -> d
     itself. Then it calls `then`, if all have succeeded, and after that `finally`. `catch` comes with the first
     failure."""
     steps: dict[str, NextStep] = {}
-    for row in connection.execute(_FACTS, {"ids": padded([*ids]), "now": now}).mappings() if ids else ():
+    for row in connection.execute(_FACTS, {"ids": [*ids], "now": now}).mappings() if ids else ():
         is_over, has_failed = row["is_full"] and not row["is_busy"], bool(row["has_failed"])
         if is_over and row["has_waiting"]:
             # A run may have started since the first statement: then it neither waits now, nor was it at work then.
@@ -499,8 +499,8 @@ def _fill_again(connection: Connection, batch_id: str) -> None:
 
 def left_around(connection: Connection, ids: Sequence[str]) -> set[str]:
     """The sealed batches that directly contain one of these runs or batches."""
-    inside = select(runs.c.batch).where(runs.c.id.in_(padded(ids)))
-    around = union_all(inside, select(batches.c.parent).where(batches.c.id.in_(padded(ids))))
+    inside = select(runs.c.batch).where(among(runs.c.id, ids))
+    around = union_all(inside, select(batches.c.parent).where(among(batches.c.id, ids)))
     query = select(batches.c.id).where(batches.c.id.in_(around), batches.c.sealed_at.is_not(None))
     return {*connection.execute(query).scalars()} if ids else set()
 
@@ -509,7 +509,7 @@ def make_anew(connection: Connection, ids: Sequence[str]) -> None:
     """Give these batches another key and no parent. So the handler makes new batches when it repeats the steps that
     made these."""
     key = func.substr(batches.c.key, 1, RUN_ID_LENGTH, type_=String) + literal(":") + batches.c.id
-    connection.execute(update(batches).where(batches.c.id.in_(padded(ids))).values(key=key, parent=None))
+    connection.execute(update(batches).where(among(batches.c.id, ids)).values(key=key, parent=None))
 
 
 def leave_batches(core: StoreCore, connection: Connection, run_ids: Sequence[str]) -> None:
@@ -561,7 +561,7 @@ def purge_batches(core: StoreCore, connection: Connection, until: Mapping[BatchS
                 added = select(waits.c.after_id).join(batches, batches.c.id == waits.c.waiter_id)
                 if shared := {*connection.execute(added.where(waits.c.after_id.in_(ids))).scalars()}:
                     connection.execute(update(runs).where(runs.c.id.in_(shared)).values(batch=None))
-                delete_runs(core, connection, [run_id for run_id in ids if run_id not in shared])
+                delete_runs(connection, [run_id for run_id in ids if run_id not in shared])
                 deleted += len(ids)
             if deleted < limit:
                 connection.execute(delete(waits).where(waits.c.waiter_id == batch_id))

@@ -1,14 +1,16 @@
-"""The types of columns, the same on all databases: times, identifiers and long texts.
+"""The types of columns, the same on all databases: times, identifiers and long texts. And `among`.
 
 Only the dialect in use is imported: all of them together take several megabytes.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from sqlalchemy import BigInteger, Boolean, Dialect, String, Text
+from sqlalchemy import BigInteger, Boolean, ColumnElement, Dialect, FunctionElement, String, Text, any_, bindparam
+from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -137,3 +139,21 @@ class Flag(Boolean):
             return bool(value) if isinstance(value, int) else value
 
         return read
+
+
+def among(column: ColumnElement[Any], ids: Collection[str] | None = None) -> ColumnElement[bool]:
+    """Whether the column has one of many ids. Without `ids`, they are the list in the statement's parameter `ids`.
+
+    PostgreSQL gets them as one array: it would plan a statement anew for each number of parameters."""
+    name, values = ("ids", []) if ids is None else (None, [*ids])
+    return _Among(column.in_(bindparam(name, values, expanding=True)), column == any_(bindparam(name, values)))
+
+
+class _Among(FunctionElement[bool]):
+    inherit_cache = True
+
+
+@compiles(_Among)
+def _among_in_sql(element: _Among, compiler: Any, **options: Any) -> Any:
+    as_list, as_array = element.clauses
+    return compiler.process(as_array if compiler.dialect.name == "postgresql" else as_list, **options)

@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 
-from sqlalchemy import ColumnElement, Connection, and_, bindparam, or_, select
+from sqlalchemy import ColumnElement, Connection, and_, or_, select
 
 from actorjobs.model import AFTER_OTHERS, BatchState, RunState, batch_id_of
-from actorjobs.stores.schema import WAITING_SQL, as_indexed, batches, padded, runs, steps, waits
+from actorjobs.stores.columns import among
+from actorjobs.stores.schema import WAITING_SQL, as_indexed, batches, runs, steps, waits
 
 AT_ONCE = 500
 """Ids in one question."""
@@ -30,7 +31,7 @@ _AFTER = (
 _WAITERS = (
     select(waits.c.waiter_id, runs.c.id, runs.c.batch)
     .outerjoin(runs, runs.c.id == waits.c.waiter_id)
-    .where(waits.c.after_id.in_(bindparam("ids", expanding=True)), or_(runs.c.id.is_(None), and_(*IS_HELD)))
+    .where(among(waits.c.after_id), or_(runs.c.id.is_(None), and_(*IS_HELD)))
 )
 
 
@@ -52,7 +53,7 @@ def stopped(connection: Connection, run_ids: Collection[str]) -> dict[str, str]:
         seen |= asked
         following = set[str]()
         for part in _parts(asked):
-            for row in connection.execute(_AFTER.where(waits.c.waiter_id.in_(part))):
+            for row in connection.execute(_AFTER.where(among(waits.c.waiter_id, part))):
                 waiters[row.after_id].append(row.waiter_id)
                 if row.state == RunState.DEAD_LETTERED or row.of_batch == BatchState.FAILED:
                     by[row.after_id] = row.after_id
@@ -98,9 +99,9 @@ def _leads_to(connection: Connection, target: str, *ids: str) -> bool:
         following = set[str]()
         for part in _parts(asked):
             for query in (
-                select(waits.c.after_id).where(waits.c.waiter_id.in_(part)),
-                select(waits.c.after_id).join(runs, runs.c.id == waits.c.waiter_id).where(runs.c.batch.in_(part)),
-                select(batches.c.id).where(batches.c.parent.in_(part)),
+                select(waits.c.after_id).where(among(waits.c.waiter_id, part)),
+                select(waits.c.after_id).join(runs, runs.c.id == waits.c.waiter_id).where(among(runs.c.batch, part)),
+                select(batches.c.id).where(among(batches.c.parent, part)),
             ):
                 following |= {*connection.execute(query).scalars()}
         asked = following - seen
@@ -110,4 +111,4 @@ def _leads_to(connection: Connection, target: str, *ids: str) -> bool:
 def _parts(ids: Collection[str]) -> Iterator[Sequence[str]]:
     ordered = sorted(ids)
     for start in range(0, len(ordered), AT_ONCE):
-        yield padded(ordered[start : start + AT_ONCE])
+        yield ordered[start : start + AT_ONCE]

@@ -27,12 +27,12 @@ from sqlalchemy.engine import URL
 from actorjobs.claims import ClaimedBatch, ClaimRequest, Settlement
 from actorjobs.clock import Clock
 from actorjobs.model import RunState
-from actorjobs.stores.columns import EPOCH, MICROSECOND, MYSQL, UtcDateTime
+from actorjobs.stores.columns import EPOCH, MICROSECOND, MYSQL, UtcDateTime, among
 from actorjobs.stores.lane_sql import Words
 from actorjobs.stores.new_rows import New
 from actorjobs.stores.rows import MessageRow, NoteRow, StepRow
 from actorjobs.stores.scan_cursor import scan_cursors
-from actorjobs.stores.schema import SENT, padded, runs, steps
+from actorjobs.stores.schema import SENT, runs, steps
 
 
 class Dialect(ABC):
@@ -85,7 +85,7 @@ class Dialect(ABC):
     def held(self, connection: Connection, run_ids: Sequence[str], *, lock: bool = False) -> set[tuple[str, int, str]]:
         """The run, the number and the owner of each attempt at work on these runs. `lock` skips locked rows."""
         query = select(runs.c.id, runs.c.attempt, runs.c.claimed_by)
-        query = query.where(self.among(runs.c.id, run_ids), runs.c.state == RunState.RUNNING.value)
+        query = query.where(among(runs.c.id, run_ids), runs.c.state == RunState.RUNNING.value)
         return {(a, b, c) for a, b, c in connection.execute(query.with_for_update(skip_locked=True) if lock else query)}
 
     def save_notes(self, connection: Connection, rows: Sequence[NoteRow]) -> set[tuple[str, int, str]]:
@@ -116,10 +116,6 @@ class Dialect(ABC):
                 for row in awaited
             ]
             connection.execute(update(steps).where(*its).values(attempt=SENT), rows)
-
-    def among(self, column: ColumnElement[str], ids: Sequence[str]) -> ColumnElement[bool]:
-        """Whether the column has one of many ids."""
-        return column.in_(padded(ids))
 
     def now(self, connection: Connection) -> datetime:
         """The time that runs go by: the database's, if it has a clock."""

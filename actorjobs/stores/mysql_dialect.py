@@ -27,7 +27,6 @@ from actorjobs.stores.dialects import Dialect, json_path
 from actorjobs.stores.lane_sql import Words
 from actorjobs.stores.new_rows import New, dated
 from actorjobs.stores.rows import StepRow, claim_of_waiting, settled_row
-from actorjobs.stores.schema import padded
 
 MIGRATION_WAIT_SECONDS = 20
 LOCK_WAIT_SECONDS = 5
@@ -45,7 +44,7 @@ WORDS = Words(
 INSERT INTO actorjobs_limit_keys (name, namespace, used_at)
 SELECT new.name, :ns, :at FROM JSON_TABLE(:new, '$[*]' COLUMNS (name varchar(128) PATH '$')) new
 ON DUPLICATE KEY UPDATE actorjobs_limit_keys.used_at = actorjobs_limit_keys.used_at""",
-    pack=padded,
+    pack=list,
     to_datetime=from_naive,
     is_waiting=tuple(f"state = '{state}'" for state in sql.WAITING_STATES),
     by_index="FORCE INDEX ({})",

@@ -13,11 +13,12 @@ from actorjobs.errors import ActorJobsError, InvalidOption, RunNotFound, RunStat
 from actorjobs.jobs.unique import unique_digest
 from actorjobs.model import AFTER_OTHERS, Accepted, Envelope, batch_id_of, is_run_id
 from actorjobs.stores.batches import not_open
+from actorjobs.stores.columns import among
 from actorjobs.stores.core import StoreCore
 from actorjobs.stores.dependencies import leading_to
 from actorjobs.stores.new_rows import digest_at
 from actorjobs.stores.rows import Row
-from actorjobs.stores.schema import batches, padded, runs, waits
+from actorjobs.stores.schema import batches, runs, waits
 from actorjobs.stores.successors import add_to_batch, holder_of
 from actorjobs.stores.uniqueness import kin, twin_of
 
@@ -76,8 +77,8 @@ def _late_replays(connection: Connection, envelopes: Sequence[Envelope]) -> set[
     """The positions of replays whose `replay_if` does not hold any more. The old runs stay locked, so that nobody
     retries or replays them until the transaction ends."""
     asked = {i: one for i, one in enumerate(envelopes) if one.replay_if is not None}
-    ids = padded([one.replay_of or "" for one in asked.values()])
-    query = select(runs.c.id, runs.c.state, runs.c.replayed_as).where(runs.c.id.in_(ids)).order_by(runs.c.id)
+    ids = [one.replay_of or "" for one in asked.values()]
+    query = select(runs.c.id, runs.c.state, runs.c.replayed_as).where(among(runs.c.id, ids)).order_by(runs.c.id)
     old = {row.id: row for row in connection.execute(query.with_for_update())} if ids else {}
     late, replayed = set[int](), {row.id: row.replayed_as for row in old.values()}
     for index, one in asked.items():

@@ -96,7 +96,7 @@ class Retention(Duty):
                 if seconds is not None and deleted < limit:
                     old = self._old(place.retention, state, since.get(state, EPOCH), _before(now, seconds))
                     rows = connection.execute(old.limit(limit - deleted)).all()
-                    delete_runs(self._core, connection, [row.id for row in rows])
+                    delete_runs(connection, [row.id for row in rows])
                     deleted += len(rows)
                     if rows:
                         since[state] = rows[-1].finished_at

@@ -37,13 +37,13 @@ from actorjobs.lifecycle import TERMINAL
 from actorjobs.model import AFTER_OTHERS, Run, RunState, StepRecord
 from actorjobs.stores.batches import left_around, make_anew
 from actorjobs.stores.caller import CallerTransactions
-from actorjobs.stores.columns import EPOCH, MICROSECOND
+from actorjobs.stores.columns import EPOCH, MICROSECOND, among
 from actorjobs.stores.core import Duty, StoreCore, holds, reads, writes
 from actorjobs.stores.database import RowLocked
 from actorjobs.stores.dependencies import AT_ONCE
 from actorjobs.stores.new_rows import may_be_id
 from actorjobs.stores.rows import MessageRow, Row, StepRow, readable, run_of
-from actorjobs.stores.schema import SENT, padded, runs, steps, waits
+from actorjobs.stores.schema import SENT, runs, steps, waits
 
 TELLS = "its end"
 """In the column `takes` of the table of waits, this marks a handler that sleeps until another run is over."""
@@ -123,7 +123,7 @@ class Steps(Duty):
     def of(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Mapping[str, StepRecord]]:
         """The steps of each of these runs by name, in the order in which they were recorded."""
         found: dict[str, dict[str, StepRecord]] = defaultdict(dict)
-        query = select(steps.c.run_id, *_COLUMNS).where(self._core.dialect.among(steps.c.run_id, run_ids))
+        query = select(steps.c.run_id, *_COLUMNS).where(among(steps.c.run_id, run_ids))
         for row in connection.execute(query.order_by(steps.c.at, steps.c.name)).mappings():
             sound, _ = readable(steps, row)
             found[row["run_id"]][row["name"]] = StepRecord(**{column.name: sound[column.name] for column in _COLUMNS})
@@ -186,9 +186,8 @@ def send(
 ) -> list[str | Exception | None]:
     """See `Steps.send`. Without `skips_locked` it waits for locks."""
     known, skipped = _lock(core, connection, {one.run_id for one in messages}, skips_locked=skips_locked)
-    among = core.dialect.among
     inboxes, now = {run_id: _Inbox(run) for run_id, run in known.items()}, core.now(connection)
-    theirs = select(steps).where(among(steps.c.run_id, [*known]), steps.c.name.startswith(WAIT, autoescape=True))
+    theirs = select(steps).where(among(steps.c.run_id, known), steps.c.name.startswith(WAIT, autoescape=True))
     for row in connection.execute(core.dialect.of_now(theirs)).mappings() if known else ():
         inboxes[row["run_id"]].add(readable(steps, row)[0])
     new, awaited = list[MessageRow](), list[MessageRow]()
@@ -214,7 +213,7 @@ def send(
                 woken.add(one.run_id)
     core.dialect.save_messages(connection, new, awaited)
     if woken:
-        due = update(runs).where(among(runs.c.id, [*woken]))
+        due = update(runs).where(among(runs.c.id, woken))
         connection.execute(due.values(available_at=now, lane="", seq=runs.c.seq + 1))
     return answers
 
@@ -245,7 +244,7 @@ def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, ne
     if old_id == new_id:
         connection.execute(delete(steps).where(steps.c.run_id == old_id, steps.c.name.in_({*names} - kept)))
         # Their dispatches make new runs: see `AttemptSteps.accept`.
-        own = runs.c.id.in_(padded(made)), runs.c.parent == old_id
+        own = among(runs.c.id, made), runs.c.parent == old_id
         if made:
             connection.execute(update(runs).where(*own).values(idempotency_key=None, key_expires_at=None))
     elif before:
@@ -267,7 +266,7 @@ def _made_by(rows: Sequence[Row]) -> list[str]:
 def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) -> None:
     """Let handlers that sleep go on at this time."""
     are_asleep = steps.c.name.startswith(SLEEP, autoescape=True), steps.c.due_at > due
-    connection.execute(update(steps).where(steps.c.run_id.in_(padded(run_ids)), *are_asleep).values(due_at=due))
+    connection.execute(update(steps).where(among(steps.c.run_id, run_ids), *are_asleep).values(due_at=due))
 
 
 def tell_ends(
@@ -282,7 +281,7 @@ def tell_ends(
     query = query.where(waits.c.takes == TELLS)
     query = query.where(or_(other.c.state.is_(None), other.c.state.in_([*TERMINAL])))
     if ended is not None:
-        query = query.where(waits.c.after_id.in_(padded([*ended])))
+        query = query.where(among(waits.c.after_id, ended))
     found, messages, untold = connection.execute(query).all(), list[Message](), set[str]()
     for after_id, waiter_id, state, result, reason, replayed_as in found:
         told = {"state": state or "deleted", "reason": reason, "replayed_as": replayed_as}
@@ -300,7 +299,7 @@ def tell_ends(
 def wake_sent(core: StoreCore, connection: Connection, asleep: Sequence[Settlement]) -> set[str]:
     """Wake each of these runs whose message came while it was falling asleep. Returns their ids."""
     awaits, woken = {one.claim.run_id: one.awaits for one in asleep}, set[str]()
-    theirs = core.dialect.among(steps.c.run_id, [*awaits])
+    theirs = among(steps.c.run_id, awaits)
     came = select(steps.c.run_id, steps.c.name).where(theirs, steps.c.attempt == SENT)
     for run_id in {run_id for run_id, name in connection.execute(came) if name in awaits[run_id]}:
         due = {"state": RunState.QUEUED.value, "available_at": core.now(connection)}
@@ -327,7 +326,7 @@ def _lock(
     core: StoreCore, connection: Connection, run_ids: Collection[str], *, skips_locked: bool
 ) -> tuple[dict[str, Row], set[str]]:
     """The rows of these runs, locked in the order of their ids, and the ids of those that were skipped."""
-    mine = runs.c.namespace == core.namespace, core.dialect.among(runs.c.id, sorted(filter(may_be_id, run_ids)))
+    mine = runs.c.namespace == core.namespace, among(runs.c.id, sorted(filter(may_be_id, run_ids)))
     query = select(runs.c.id, runs.c.state, runs.c.queue).where(*mine)
     rows = connection.execute(query.order_by(runs.c.id).with_for_update(skip_locked=skips_locked)).mappings()
     locked: dict[str, Row] = {row["id"]: row for row in rows}

@@ -16,10 +16,11 @@ from sqlalchemy import Connection, case, delete, or_, select, update
 from actorjobs.lifecycle import REOPENABLE, TERMINAL
 from actorjobs.model import AFTER_OTHERS, RunState, batch_id_of
 from actorjobs.stores.batches import hand_over, reopen_batches
+from actorjobs.stores.columns import among
 from actorjobs.stores.core import StoreCore, change_run, note_event
 from actorjobs.stores.dependencies import leading_to
 from actorjobs.stores.rows import Row
-from actorjobs.stores.schema import padded, runs, schedules, waits
+from actorjobs.stores.schema import runs, schedules, waits
 from actorjobs.stores.steps import HOLDS_BACK
 
 PLACE = tuple(runs.c[name] for name in ("id", "state", "replayed_as", "batch", "reason"))
@@ -48,10 +49,10 @@ def take_over(core: StoreCore, connection: Connection, successors: Sequence[tupl
     run did not succeed, the new run also takes its place."""
     if not successors:
         return
-    old_ids = padded([old_id for old_id, _ in successors])
+    old_ids = [old_id for old_id, _ in successors]
     # Two replays at the same moment: one takes the place, the other belongs to nothing.
-    connection.execute(select(runs.c.id).where(runs.c.id.in_(old_ids)).order_by(runs.c.id).with_for_update()).all()
-    mine = schedules.c.namespace == core.namespace, schedules.c.last_run.in_(old_ids)
+    connection.execute(select(runs.c.id).where(among(runs.c.id, old_ids)).order_by(runs.c.id).with_for_update()).all()
+    mine = schedules.c.namespace == core.namespace, among(schedules.c.last_run, old_ids)
     for name, old_id in connection.execute(select(schedules.c.name, schedules.c.last_run).where(*mine)).all():
         # `overlap=` looks at the run that works for the schedule now.
         last = update(schedules).where(schedules.c.namespace == core.namespace, schedules.c.name == name)
@@ -89,7 +90,7 @@ def bring_back(connection: Connection, ids: Collection[str], now: datetime) -> N
     their work now."""
     following, newer = [*ids], runs.alias("newer_runs")
     while following:
-        canceled = runs.c.state == RunState.CANCELED.value, waits.c.after_id.in_(padded(following))
+        canceled = runs.c.state == RunState.CANCELED.value, among(waits.c.after_id, following)
         columns = runs.c.id, runs.c.batch, runs.c.attempt, runs.c.reason, waits.c.after_id
         query = select(*columns).join(waits, waits.c.waiter_id == runs.c.id).where(*canceled)
         query = query.outerjoin(newer, newer.c.id == runs.c.replayed_as).where(newer.c.id.is_(None))

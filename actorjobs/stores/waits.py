@@ -21,10 +21,11 @@ from actorjobs.errors import ActorJobsError
 from actorjobs.model import BatchState, RunState, is_run_id
 from actorjobs.stores import changes
 from actorjobs.stores.batches import batches_around, go_on, lock_batches, next_steps, overdue_batches, take_steps
+from actorjobs.stores.columns import among
 from actorjobs.stores.core import Duty, StoreCore, reads, writes
 from actorjobs.stores.dependencies import AT_ONCE, IS_HELD, after_runs, batches_behind, stopped
 from actorjobs.stores.rows import Row, mark_of
-from actorjobs.stores.schema import batches, padded, runs, waits
+from actorjobs.stores.schema import batches, runs, waits
 from actorjobs.stores.steps import tell_ends
 from actorjobs.stores.successors import bring_back, stand_in
 from actorjobs.stores.uniqueness import start_unique
@@ -45,7 +46,7 @@ SELECT 1 FROM (
 _FIRST = text(f"SELECT after_id FROM actorjobs_waits LIMIT {FEW}")
 _WAITING = select(waits.c.waiter_id).join(runs, runs.c.id == waits.c.waiter_id).where(*IS_HELD).distinct()
 
-_WAITING_FOR = _WAITING.where(waits.c.after_id.in_(bindparam("ids", expanding=True)))
+_WAITING_FOR = _WAITING.where(among(waits.c.after_id))
 _other = waits.alias("other_waits")
 
 _HOPELESS = {RunState.CANCELED.value: "was canceled", RunState.EXPIRED.value: "has expired"}
@@ -86,7 +87,7 @@ class Waits(Duty):
         queues, untold = await self._tell(ended) if ended else (None, ())
 
         def find(connection: Connection) -> Found:
-            ids = {"ids": padded([*ended])}
+            ids = {"ids": [*ended]}
             found = connection.execute(_WAITING_FOR.limit(AT_ONCE), ids).scalars().all() if ended else ()
             return found, {*batch_ids, *batches_behind(connection, ended)}
 
