@@ -634,6 +634,19 @@ async def test_an_open_transaction_with_a_message_holds_up_only_its_run(
         assert {one.outcome for one in await runtime.runs.attempts(locked.id)} <= {"snoozed", "succeeded"}
 
 
+async def test_a_run_that_stays_in_its_actor_gets_messages_of_its_process_at_once(sqlite_url: str) -> None:
+    @aj.job("steps:stays")
+    async def job(ctx: aj.JobContext) -> list[int | None]:
+        return [await ctx.wait_for("m", int, timeout=1) for _ in range(2)]
+
+    async with asyncio.timeout(PATIENCE_SECONDS), performing(sqlite_url, job) as harness:
+        run = await job.dispatch()
+        for number in (1, 2):
+            await harness.drain()
+            await harness.runtime.runs.send(run.id, "m", number)
+        assert await run.result() == [1, 2]  # the clock stands still
+
+
 async def test_a_locked_run_is_told_later_that_another_has_ended(any_url: str) -> None:
     child = aj.job("steps:child")(sleeps_a_day)
 
