@@ -92,13 +92,13 @@ async def delete_from_broker(broker: str, queues: Sequence[str], exchanges: Sequ
 
 async def delete_namespace(broker: str, namespace: str, queues: Sequence[str]) -> None:
     """Delete what a namespace of actorjobs has in RabbitMQ."""
-    from actorjobs.brokers.rabbitmq.topology import Exchange, Queue, Topology  # the driver may not be installed
+    from actorjobs.brokers.rabbitmq.topology import BrokerQueue, Exchange, Topology  # the driver may not be installed
 
     topology = Topology(namespace)
     parts = [*topology.ladder(), *(part for queue in queues for part in topology.queue(queue))]
     await delete_from_broker(
         broker,
-        [part.name for part in parts if isinstance(part, Queue)],
+        [part.name for part in parts if isinstance(part, BrokerQueue)],
         [part.name for part in parts if isinstance(part, Exchange)],
     )
 

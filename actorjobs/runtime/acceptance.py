@@ -42,8 +42,8 @@ class Acceptance:
 
             async def accept(given: Envelope) -> Accepted:
                 # What a middleware has changed is checked like an envelope made by hand.
-                checked = given if given is envelope else self.checked(given)
-                return await self.accept(checked, tx, is_replay=is_replay, is_inner=True)
+                sound = given if given is envelope else checked(given, core.registry)
+                return await self.accept(sound, tx, is_replay=is_replay, is_inner=True)
 
             return await _around(accept, self._middleware)(envelope)
         envelope = completed(envelope, core.registry)
@@ -136,17 +136,14 @@ class Acceptance:
                 core.tracer.found_existing(answers[0])
             return answers
 
-    def checked(self, envelope: Envelope) -> Envelope:
-        """The envelope itself. `InvalidOption` or `PayloadInvalid` for what no dispatch would have built."""
-        return _checked(envelope, self._core.registry)
-
 
 def prepared(envelope: Envelope, registry: Registry) -> Envelope:
     """The envelope, checked, as it will be stored."""
-    return completed(_checked(envelope, registry), registry)
+    return completed(checked(envelope, registry), registry)
 
 
-def _checked(envelope: Envelope, registry: Registry) -> Envelope:
+def checked(envelope: Envelope, registry: Registry) -> Envelope:
+    """The envelope itself. `InvalidOption` or `PayloadInvalid` for what no dispatch would have built."""
     job = getattr(envelope, "job", None)
     definition = registry.jobs.get(job) if isinstance(job, str) else None
     if definition is not None and envelope in definition.validated:

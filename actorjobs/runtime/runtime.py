@@ -50,6 +50,7 @@ from actorjobs.jobs.options import EnvelopeOptions, Options
 from actorjobs.jobs.registry import Registry
 from actorjobs.model import Accepted, Envelope
 from actorjobs.policy import Guard, Policy
+from actorjobs.runtime.acceptance import checked
 from actorjobs.runtime.app_context import AppFactory, check_context
 from actorjobs.runtime.batches import Batches
 from actorjobs.runtime.doctor import Finding, examine, examine_broker, repair
@@ -274,7 +275,7 @@ class Runtime(Dispatcher):
     async def dispatch(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
         """Dispatch through this runtime. Returns when the run is committed."""
         if isinstance(job, Envelope):
-            self._open_one.acceptance.checked(job)
+            checked(job, self._open_one.core.registry)
         request = request_for(job, *args, **kwargs)
         return request.answered(await self.accept(request.envelope, tx=request.tx), self)
 

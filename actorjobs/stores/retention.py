@@ -32,7 +32,7 @@ _LIKE = {BatchState.SUCCEEDED: RunState.SUCCEEDED, BatchState.FAILED: RunState.D
 
 
 @dataclass(frozen=True, slots=True)
-class _Place:
+class _Progress:
     """How far a purge has come."""
 
     retention: float | None = None
@@ -47,7 +47,7 @@ class Retention(Duty):
 
     def __init__(self, core: StoreCore) -> None:
         super().__init__(core)
-        self._place = _Place()
+        self._place = _Progress()
 
     @writes
     def expire(self, connection: Connection, limit: int) -> Sequence[Mark]:
@@ -78,10 +78,10 @@ class Retention(Duty):
         Workers that died more than a day ago are deleted too, unless runs are still running under them, and schedules
         that no application has declared for a month."""
 
-        def work(connection: Connection) -> tuple[int, _Place]:
+        def work(connection: Connection) -> tuple[int, _Progress]:
             now, place, since = self._core.now(connection), self._place, dict(self._place.since)
             deleted = 0
-            if place == _Place():
+            if place == _Progress():
                 _purge_workers(connection, self._core.namespace, now)
                 _purge_schedules(connection, self._core.namespace, now)
                 purge_statistics(connection, self._core.namespace, now)
@@ -102,7 +102,7 @@ class Retention(Duty):
                         since[state] = rows[-1].finished_at
             if deleted == limit:
                 return deleted, replace(place, since=since)
-            return deleted, _Place(self._next_retention(connection, place.retention))
+            return deleted, _Progress(self._next_retention(connection, place.retention))
 
         deleted, self._place = await self._core.database.write(work)
         return Purged(deleted=deleted, has_more=deleted == limit or self._place.retention is not None)

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from itertools import groupby
 from typing import Any, TypeAlias, cast
 
@@ -84,7 +85,8 @@ class Waits(Duty):
             ended = {row[0] for row in first}.intersection(ended)
         if not ended and not batch_ids:
             return Released()
-        queues, untold = await self._tell(ended) if ended else (None, ())
+        tell = partial(tell_ends, self._core, ended=ended)
+        queues, untold = await self._core.database.write(tell) if ended else (None, ())
 
         def find(connection: Connection) -> Found:
             ids = {"ids": [*ended]}
@@ -99,17 +101,13 @@ class Waits(Duty):
         look = self._core.database.write(lambda connection: [*connection.execute(_ANY, mine)], only="one statement")
         if not await look:
             return Released()
-        queues, _ = await self._tell()
+        queues, _ = await self._core.database.write(partial(tell_ends, self._core))
         return _with_queues(await self._release(self._overlooked), queues)
 
     def _overlooked(self, connection: Connection) -> Found:
         namespace = self._core.namespace
         free = connection.execute(_FREE, {"namespace": namespace}).scalars().all()
         return free, overdue_batches(connection, namespace, AT_ONCE, self._core.now(connection))
-
-    @writes
-    def _tell(self, connection: Connection, ended: Collection[str] | None = None) -> tuple[Counter[str], set[str]]:
-        return tell_ends(self._core, connection, ended)
 
     async def _release(self, find: Callable[[Connection], Found]) -> Released:
         """First look without locks, because most looks find nothing to do."""

@@ -32,7 +32,7 @@ OTHER: Final = "_other"
 """Stands for all tenants that the application has not named."""
 
 
-class Kind(StrEnum):
+class InstrumentKind(StrEnum):
     """The kind of an instrument. If several runtimes of a process report the same series, counters and sums are added;
     of gauges the largest counts."""
 
@@ -48,7 +48,7 @@ class Metric:
     """One metric. `attributes` are all attributes that its series may have."""
 
     name: str
-    kind: Kind
+    kind: InstrumentKind
     unit: str
     about: str
     attributes: tuple[str, ...] = ()
@@ -61,7 +61,7 @@ class Metric:
         """The name in Prometheus. Histograms also have `_bucket`, `_sum` and `_count`."""
         name = self.name.replace(".", "_")
         unit = "_seconds" if self.unit == "s" else ""
-        return f"{name}{unit}{'_total' if self.kind is Kind.COUNTER else ''}"
+        return f"{name}{unit}{'_total' if self.kind is InstrumentKind.COUNTER else ''}"
 
 
 def label(attribute: str) -> str:
@@ -85,7 +85,7 @@ _defined: list[Metric] = []
 
 
 def _metric(
-    kind: Kind,
+    kind: InstrumentKind,
     name: str,
     unit: str,
     about: str,
@@ -100,19 +100,19 @@ def _metric(
 
 
 def _counter(name: str, unit: str, about: str, *attributes: str) -> Metric:
-    return _metric(Kind.COUNTER, name, unit, about, attributes)
+    return _metric(InstrumentKind.COUNTER, name, unit, about, attributes)
 
 
 def _sum(name: str, unit: str, about: str, *attributes: str) -> Metric:
-    return _metric(Kind.SUM, name, unit, about, attributes)
+    return _metric(InstrumentKind.SUM, name, unit, about, attributes)
 
 
 def _gauge(name: str, unit: str, about: str, *attributes: str, is_global: bool = False) -> Metric:
-    return _metric(Kind.GAUGE, name, unit, about, attributes, is_global=is_global)
+    return _metric(InstrumentKind.GAUGE, name, unit, about, attributes, is_global=is_global)
 
 
 def _histogram(name: str, about: str, *attributes: str, bounds: tuple[float, ...] = SECONDS) -> Metric:
-    return _metric(Kind.HISTOGRAM, name, "s", about, attributes, bounds)
+    return _metric(InstrumentKind.HISTOGRAM, name, "s", about, attributes, bounds)
 
 
 SENT = _counter(

@@ -17,7 +17,7 @@ from opentelemetry.metrics import CallbackOptions, Histogram, Meter, MeterProvid
 
 from actorjobs.release import installed_release
 from actorjobs.telemetry.conventions import SCHEMA_URL, SCOPE
-from actorjobs.telemetry.metrics import METRICS, Kind, Metric
+from actorjobs.telemetry.metrics import METRICS, InstrumentKind, Metric
 
 __all__ = ["MeterProvider", "Meters", "Reading", "Values", "meters_of"]
 
@@ -94,16 +94,16 @@ class Meters:
     def _make(self, meter: Meter, metric: Metric) -> None:
         name, about = metric.name, metric.about
         match metric.kind:
-            case Kind.HISTOGRAM:
+            case InstrumentKind.HISTOGRAM:
                 bounds: Any = {_BOUNDS: metric.bounds} if _TAKES_BOUNDS else {}
                 histogram = meter.create_histogram(name, metric.unit, about, **bounds)
                 self._durations[metric] = _Durations(metric, histogram)
-            case Kind.COUNTER:
+            case InstrumentKind.COUNTER:
                 count = self._counts[metric] = _Count(metric)
                 meter.create_observable_counter(name, [count.read], metric.unit, about)
-            case Kind.SUM:
+            case InstrumentKind.SUM:
                 meter.create_observable_up_down_counter(name, [self._reader(metric, _add)], metric.unit, about)
-            case Kind.GAUGE:
+            case InstrumentKind.GAUGE:
                 meter.create_observable_gauge(name, [self._reader(metric, max)], metric.unit, about)
 
     def count(self, metric: Metric, values: Values, count: int = 1) -> None:

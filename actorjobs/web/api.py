@@ -43,7 +43,7 @@ class Dispatch(Body):
     tenant: str | None = None
 
 
-class Change(Body):
+class RunChange(Body):
     """Why, and for `reschedule` when: a time, or how long from now, like 5m."""
 
     reason: str | None = None
@@ -57,7 +57,7 @@ class Replay(Body):
     payload: Any = None
 
 
-class Message(Body):
+class NewMessage(Body):
     """What a run waits for. Of several messages with one key it gets the first."""
 
     name: str
@@ -65,7 +65,7 @@ class Message(Body):
     key: str | None = None
 
 
-class Bulk(Body):
+class BulkChange(Body):
     """Changes all runs that match a search. Without a search, `everything` has to be true."""
 
     verb: Verb
@@ -213,7 +213,7 @@ async def change(visit: Visit) -> Any:
     """Cancel, retry, reschedule or delete a run."""
     visit.need("act")
     verb, run = visit.request.path_params["verb"], await visit.run(visit.request.path_params["id"])
-    asked = await _body(visit, Change)
+    asked = await _body(visit, RunChange)
     await changes.change_one(visit, verb, run, reason=asked.reason, at=asked.at)
     return None if verb == "delete" else (await visit.shown([await visit.run(run.id)]))[0]
 
@@ -234,7 +234,7 @@ async def replay(visit: Visit) -> Any:
 
 async def send(visit: Visit) -> Any:
     """Send a message to a run."""
-    asked = await _body(visit, Message)
+    asked = await _body(visit, NewMessage)
     await changes.send(visit, asked.name, asked.value, key=asked.key)
     return None
 
@@ -242,7 +242,7 @@ async def send(visit: Visit) -> Any:
 async def bulk(visit: Visit) -> Any:
     """Change all runs that match."""
     visit.need("act")
-    asked = await _body(visit, Bulk)
+    asked = await _body(visit, BulkChange)
     criteria = await visit.criteria_for_change(asked.q, everything=asked.everything)
     if asked.dry_run:
         return {"matched": await changes.count(visit, asked.verb, criteria)}
@@ -334,14 +334,14 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
         answers=RunCounts,
         query={"q": ("string", "A search, as in the dashboard: state:dead_lettered job:mail")},
     ),
-    Endpoint(method="POST", path="/bulk", handler=bulk, answers=Started, body=Bulk),
+    Endpoint(method="POST", path="/bulk", handler=bulk, answers=Started, body=BulkChange),
     Endpoint(method="GET", path="/operations/{id}", handler=operation, answers=Progress),
     Endpoint(method="GET", path=_ID, handler=run, answers=Run),
     Endpoint(method="GET", path=_ID + "/history", handler=history, answers=list[HistoryEntry]),
     Endpoint(method="GET", path=_ID + "/explain", handler=explain, answers=Explained),
     Endpoint(method="POST", path=_ID + "/replay", handler=replay, answers=Created, body=Replay),
-    Endpoint(method="POST", path=_ID + "/messages", handler=send, answers=None, body=Message),
-    Endpoint(method="POST", path=_ID + "/{verb}", handler=change, answers=Run | None, body=Change),
+    Endpoint(method="POST", path=_ID + "/messages", handler=send, answers=None, body=NewMessage),
+    Endpoint(method="POST", path=_ID + "/{verb}", handler=change, answers=Run | None, body=RunChange),
     Endpoint(method="GET", path="/queues", handler=queues, answers=list[QueueInfo]),
     Endpoint(method="PATCH", path="/queues/{name}", handler=queue, answers=QueueInfo, body=QueueSettings),
     Endpoint(method="GET", path="/limits", handler=limits, answers=list[LimitUse]),

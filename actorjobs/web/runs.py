@@ -125,7 +125,7 @@ def _counted(runs: Sequence[Run]) -> RunCounts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Filter:
+class Menu:
     """A menu above the list. `values` are what can be chosen, each with its number, if that is known, and the search
     for it. `without` is the search without this filter."""
 
@@ -135,12 +135,12 @@ class Filter:
     values: Sequence[tuple[str, int | None, str]]
 
 
-def _filters(text: str, counts: RunCounts | None) -> list[Filter]:
+def _filters(text: str, counts: RunCounts | None) -> list[Menu]:
     known: dict[str, Mapping[str, int | None]] = {"since": dict.fromkeys(SPANS)}
     if counts is not None:
         known = {"queue": counts.queues, "job": counts.jobs, "tenant": counts.tenants} | known
     return [
-        Filter(
+        Menu(
             label=name.capitalize(),
             chosen=term_in(text, name),
             without=with_term(text, name, None),

@@ -29,7 +29,7 @@ from actorjobs.telemetry.metrics import (
     SWEEP_NAME,
     SWEEP_OUTCOME,
     WORKER_PART,
-    Kind,
+    InstrumentKind,
     Metric,
     label,
 )
@@ -67,7 +67,7 @@ def now(metric: Metric, *by: str, where: Where | None = None, how: str = "sum") 
 
 def rate(metric: Metric, *by: str, where: Where | None = None) -> str:
     """How many a second; of a histogram how many were recorded."""
-    suffix = "_count" if metric.kind is Kind.HISTOGRAM else ""
+    suffix = "_count" if metric.kind is InstrumentKind.HISTOGRAM else ""
     return f"sum{_by(metric, *by)} (rate({series(metric, where, suffix=suffix)}[$__rate_interval]))"
 
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from actorjobs.brokers.rabbitmq import Topology
-from actorjobs.brokers.rabbitmq.topology import LEVELS, UNIT_SECONDS, Binding, Queue, ttl_ms, units_of
+from actorjobs.brokers.rabbitmq.topology import LEVELS, UNIT_SECONDS, Binding, BrokerQueue, ttl_ms, units_of
 
 LONGEST = (1 << LEVELS) - 1
 
@@ -28,7 +28,7 @@ class Ladder:
         self.topology = topology = Topology("test")
         parts = [*topology.ladder(), *(part for queue in queues for part in topology.queue(queue))]
         self.bindings = [part for part in parts if isinstance(part, Binding)]
-        self.queues = {part.name: part for part in parts if isinstance(part, Queue)}
+        self.queues = {part.name: part for part in parts if isinstance(part, BrokerQueue)}
 
     def send(self, units: int, queue: str) -> tuple[list[str], int]:
         """Where a notification comes out in the end, and after how many milliseconds."""
@@ -85,4 +85,4 @@ def test_no_two_namespaces_or_queues_share_a_name() -> None:
 
 def test_each_queue_is_a_quorum_queue() -> None:
     parts = [*Topology("x").ladder(), *Topology("x").queue("q")]
-    assert {part.arguments["x-queue-type"] for part in parts if isinstance(part, Queue)} == {"quorum"}
+    assert {part.arguments["x-queue-type"] for part in parts if isinstance(part, BrokerQueue)} == {"quorum"}

@@ -9,7 +9,7 @@ import pytest
 
 from actorjobs.brokers.rabbitmq import Declarer, Topology, connected, described, parse_address
 from actorjobs.brokers.rabbitmq.connection import ChannelRefused, Link, guarded
-from actorjobs.brokers.rabbitmq.topology import Binding, Queue
+from actorjobs.brokers.rabbitmq.topology import Binding, BrokerQueue
 from actorjobs.errors import TopologyMismatch
 from tests.brokers.topologies import forget
 
@@ -97,7 +97,7 @@ async def _wrong_queue(link: Link, topology: Topology) -> None:
     """The work queue with another maximum length."""
     await Declarer(topology).ladder(link)
     queue = topology.queue("work")[0]
-    assert isinstance(queue, Queue)
+    assert isinstance(queue, BrokerQueue)
     channel = await link.channel()
     arguments = {**queue.arguments, "x-max-length": 5}
     await guarded(channel.queue_declare(queue.name, durable=True, arguments=arguments))

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from actorjobs.brokers.rabbitmq import Topology, connected, parse_address
 from actorjobs.brokers.rabbitmq.connection import guarded
-from actorjobs.brokers.rabbitmq.topology import Binding, Queue
+from actorjobs.brokers.rabbitmq.topology import Binding, BrokerQueue
 
 QUEUES = ("work", "b", "a.b")
 
@@ -17,7 +17,7 @@ async def forget(url: str, namespace: str, queues: Iterable[str] = QUEUES) -> No
     async with connected(parse_address(url), name="test:forget") as link:
         channel = await link.channel()
         for part in (*topology.ladder(), *(part for queue in queues for part in topology.queue(queue))):
-            if isinstance(part, Queue):
+            if isinstance(part, BrokerQueue):
                 await guarded(channel.queue_delete(part.name))
             elif not isinstance(part, Binding):
                 await guarded(channel.exchange_delete(part.name))

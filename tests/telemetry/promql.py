@@ -7,7 +7,7 @@ from typing import Any
 
 import promql_parser
 
-from actorjobs.telemetry.metrics import METRICS, Kind, Metric, label
+from actorjobs.telemetry.metrics import METRICS, InstrumentKind, Metric, label
 
 OF_PROMETHEUS = {"instance", "job", "le"}
 OVERFLOW = "otel_metric_overflow"
@@ -18,7 +18,7 @@ def known_series() -> dict[str, Metric]:
     """Every name that Prometheus has a series under, with its metric."""
     found: dict[str, Metric] = {}
     for metric in METRICS:
-        suffixes = ("_bucket", "_sum", "_count") if metric.kind is Kind.HISTOGRAM else ("",)
+        suffixes = ("_bucket", "_sum", "_count") if metric.kind is InstrumentKind.HISTOGRAM else ("",)
         found |= {f"{metric.in_prometheus}{suffix}": metric for suffix in suffixes}
     return found
 

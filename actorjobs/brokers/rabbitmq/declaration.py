@@ -17,7 +17,7 @@ from aiormq.exceptions import (
 )
 
 from actorjobs.brokers.rabbitmq.connection import Link, close_channel, guarded
-from actorjobs.brokers.rabbitmq.topology import Binding, Exchange, Part, Queue, Topology
+from actorjobs.brokers.rabbitmq.topology import Binding, BrokerQueue, Exchange, Part, Topology
 from actorjobs.errors import BrokerUnavailable, TopologyMismatch
 
 logger = logging.getLogger("actorjobs.broker")
@@ -103,7 +103,7 @@ class Declarer:
                 for part in parts:
                     if isinstance(part, Exchange):
                         await guarded(channel.exchange_delete(part.name))
-                    elif isinstance(part, Queue):
+                    elif isinstance(part, BrokerQueue):
                         await guarded(channel.queue_delete(part.name))
         finally:
             await close_channel(channel)
@@ -128,7 +128,7 @@ class Declarer:
 
 async def exists(link: Link, queue: str) -> bool:
     """Whether RabbitMQ has a queue with this name. `BrokerUnavailable`."""
-    error = await _refusal(link, Queue(queue, {}), is_passive=True)
+    error = await _refusal(link, BrokerQueue(queue, {}), is_passive=True)
     return not isinstance(error, ChannelNotFoundEntity) or _is_only_down(error)
 
 
@@ -157,7 +157,7 @@ async def _declare(channel: AbstractChannel, part: Part, *, is_passive: bool) ->
                     name, exchange_type=kind, durable=True, passive=is_passive, arguments=dict(arguments)
                 )
             )
-        case Queue(name, arguments):
+        case BrokerQueue(name, arguments):
             await guarded(channel.queue_declare(name, durable=True, passive=is_passive, arguments=dict(arguments)))
         case Binding(source, target, key, is_to_queue):
             bind: Callable[..., Awaitable[Any]] = channel.queue_bind if is_to_queue else channel.exchange_bind
@@ -204,7 +204,7 @@ def described(part: Part) -> str:
     match part:
         case Exchange(name, kind, _):
             return f"exchange {name} ({kind})"
-        case Queue(name, arguments):
+        case BrokerQueue(name, arguments):
             return f"queue {name} {dict(arguments)}"
         case Binding(source, target, key, is_to_queue):
             return f"binding {source} -> {'queue' if is_to_queue else 'exchange'} {target} [{key}]"

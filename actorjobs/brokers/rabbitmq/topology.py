@@ -36,7 +36,7 @@ class Exchange:
 
 
 @dataclass(frozen=True, slots=True)
-class Queue:
+class BrokerQueue:
     """A durable queue."""
 
     name: str
@@ -59,7 +59,7 @@ class Binding:
         return f"binding of {self.target} to {self.source}"
 
 
-Part = Exchange | Queue | Binding
+Part = Exchange | BrokerQueue | Binding
 
 
 class Topology:
@@ -90,7 +90,7 @@ class Topology:
         return [
             Exchange(self.delay_out, "topic"),
             *(Exchange(self.delay(level), "topic") for level in levels),
-            *(Queue(self.delay(level), self._delayed(level)) for level in levels),
+            *(BrokerQueue(self.delay(level), self._delayed(level)) for level in levels),
             *(Binding(self.delay(level), self.delay(level), waits_here(level)) for level in levels),
             *(Binding(self.delay(level), self._below(level), passes_by(level), is_to_queue=False) for level in levels),
         ]
@@ -104,7 +104,7 @@ class Topology:
             "x-overflow": "drop-head",
             "x-queue-leader-locator": "balanced",
         }
-        return [Queue(name, arguments), Binding(self.delay_out, name, arrives_at(queue))]
+        return [BrokerQueue(name, arguments), Binding(self.delay_out, name, arrives_at(queue))]
 
     def _delayed(self, level: int) -> dict[str, Any]:
         return {**QUORUM, "x-message-ttl": ttl_ms(level), "x-dead-letter-exchange": self._below(level)}
