@@ -818,7 +818,7 @@ async def test_a_step_that_the_handler_has_canceled_is_not_done_again(every_url:
 
     async def handler(ctx: aj.JobContext) -> str:
         with suppress(TimeoutError):
-            async with asyncio.timeout(0.05):
+            async with asyncio.timeout(0.01):  # well before the virtual clock moves on
                 await ctx.step("slow", never, "slow")
         with suppress(ExceptionGroup):
             async with asyncio.TaskGroup() as tasks:
