@@ -145,8 +145,9 @@ def among(column: ColumnElement[Any], ids: Collection[str] | None = None) -> Col
     """Whether the column has one of many ids. Without `ids`, they are the list in the statement's parameter `ids`.
 
     PostgreSQL gets them as one array: it would plan a statement anew for each number of parameters."""
-    name, values = ("ids", []) if ids is None else (None, [*ids])
-    return _Among(column.in_(bindparam(name, values, expanding=True)), column == any_(bindparam(name, values)))
+    name, values = "ids" if ids is None else None, [*(ids or ())]
+    array: ColumnElement[Any] = bindparam(name, values)
+    return _Among(column.in_(bindparam(name, values, expanding=True)), column == any_(array))
 
 
 class _Among(FunctionElement[bool]):
