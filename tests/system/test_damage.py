@@ -20,7 +20,8 @@ from starlette.applications import Starlette
 
 import actorjobs as aj
 from actorjobs.stores.columns import EPOCH, LongText, UtcDateTime, Word
-from actorjobs.stores.schema import metadata
+from actorjobs.stores.schema import STEPS, metadata
+from actorjobs.stores.values import Counted
 from actorjobs.web import Dashboard, Tokens, User
 from tests.stores.databases import admin_engine
 
@@ -244,6 +245,8 @@ async def filled(shop: Shop) -> None:
     await shop.browser.post("/queues/mails/resume")
     await runtime.store.acts.note("ann", "cancel", "all runs", goes_on=True)
     await runtime.store.statistics.note_waiting({"mails": 5})
+    counted = Counted(succeeded=1, within=[0] * (len(STEPS) + 1))
+    await runtime.store.statistics.add({("mails", mail.name): counted})  # the worker does so only after ten seconds
 
 
 @pytest.mark.long
