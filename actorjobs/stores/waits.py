@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from itertools import groupby
 from typing import Any, TypeAlias, cast
 
@@ -21,10 +22,11 @@ from actorjobs.errors import ActorJobsError
 from actorjobs.model import BatchState, RunState, is_run_id
 from actorjobs.stores import changes
 from actorjobs.stores.batches import batches_around, go_on, lock_batches, next_steps, overdue_batches, take_steps
+from actorjobs.stores.columns import among
 from actorjobs.stores.core import Duty, StoreCore, reads, writes
 from actorjobs.stores.dependencies import AT_ONCE, IS_HELD, after_runs, batches_behind, stopped
 from actorjobs.stores.rows import Row, mark_of
-from actorjobs.stores.schema import batches, padded, runs, waits
+from actorjobs.stores.schema import batches, runs, waits
 from actorjobs.stores.steps import tell_ends
 from actorjobs.stores.successors import bring_back, stand_in
 from actorjobs.stores.uniqueness import start_unique
@@ -45,7 +47,7 @@ SELECT 1 FROM (
 _FIRST = text(f"SELECT after_id FROM actorjobs_waits LIMIT {FEW}")
 _WAITING = select(waits.c.waiter_id).join(runs, runs.c.id == waits.c.waiter_id).where(*IS_HELD).distinct()
 
-_WAITING_FOR = _WAITING.where(waits.c.after_id.in_(bindparam("ids", expanding=True)))
+_WAITING_FOR = _WAITING.where(among(waits.c.after_id))
 _other = waits.alias("other_waits")
 
 _HOPELESS = {RunState.CANCELED.value: "was canceled", RunState.EXPIRED.value: "has expired"}
@@ -83,14 +85,15 @@ class Waits(Duty):
             ended = {row[0] for row in first}.intersection(ended)
         if not ended and not batch_ids:
             return Released()
-        told = await self._tell(ended) if ended else None
+        tell = partial(tell_ends, self._core, ended=ended)
+        queues, untold = await self._core.database.write(tell) if ended else (None, ())
 
         def find(connection: Connection) -> Found:
-            ids = {"ids": padded([*ended])}
+            ids = {"ids": [*ended]}
             found = connection.execute(_WAITING_FOR.limit(AT_ONCE), ids).scalars().all() if ended else ()
             return found, {*batch_ids, *batches_behind(connection, ended)}
 
-        return _with_queues(await self._release(find), told)
+        return replace(_with_queues(await self._release(find), queues), untold=[*untold])
 
     async def sweep(self) -> Released:
         """Do the same for all runs and batches whose release did not happen."""
@@ -98,17 +101,13 @@ class Waits(Duty):
         look = self._core.database.write(lambda connection: [*connection.execute(_ANY, mine)], only="one statement")
         if not await look:
             return Released()
-        told = await self._tell()
-        return _with_queues(await self._release(self._overlooked), told)
+        queues, _ = await self._core.database.write(partial(tell_ends, self._core))
+        return _with_queues(await self._release(self._overlooked), queues)
 
     def _overlooked(self, connection: Connection) -> Found:
         namespace = self._core.namespace
         free = connection.execute(_FREE, {"namespace": namespace}).scalars().all()
         return free, overdue_batches(connection, namespace, AT_ONCE, self._core.now(connection))
-
-    @writes
-    def _tell(self, connection: Connection, ended: Collection[str] | None = None) -> Mapping[str, int]:
-        return tell_ends(self._core, connection, ended)
 
     async def _release(self, find: Callable[[Connection], Found]) -> Released:
         """First look without locks, because most looks find nothing to do."""
