@@ -5,7 +5,8 @@
 idle     what each worker costs while no run comes
 lone     what one run costs, if ten come in a second, and how soon it starts
 busy     one worker that performs many runs: its connections, the write-ahead log, HOT updates
-writers  commits with `tx=` by 32 and 64 writers, against those without a notification; each flush takes 1 ms more
+writers  commits with `tx=` by 32 and 64 writers, against those without a notification. Each flush takes 5 ms more:
+         with 1 ms, one Python process is too slow to notice commits that wait for each other
 old      an empty claim after 300,000 runs came and went beside an old transaction
 claims   200 clients that claim from one queue, against 10. It needs pgbench, and 210 connections
 pause    runs a second after a tenant was paused while 125,000 wait, against before
@@ -47,17 +48,17 @@ asyncpg: Any = import_module("asyncpg")
 _FILL = """
 INSERT INTO actorjobs_runs
   (id, namespace, tenant, job, queue, priority, state, max_attempts, payload, inserted_at, available_at)
-SELECT '00000000-0000-7000-8000-' || lpad(g::text, 12, '0'), 'default', 't' || g % 50, 'bench:lone', 'q0', 5, 'queued',
+SELECT '00000000-0000-7000-8000-' || lpad(g::text, 12, '0'), 'default', 't' || g % 50, 'lone', 'q0', 5, 'queued',
   5, '{"sent_at": 0}', clock_timestamp(), clock_timestamp() FROM generate_series(1, $1::int) g"""
 _CONNECTIONS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = $1"
 _WAL = "SELECT pg_current_wal_insert_lsn() - '0/0'"
-REQUEST = ClaimRequest(queue="q0", jobs={"bench:lone": 1}, limit=5)
+REQUEST = ClaimRequest(queue="q0", jobs={"lone": 1}, limit=5)
 
 delays: list[float] = []
 """For each run that has started, the seconds since its dispatch."""
 
 
-@aj.job("bench:lone", queue="q0")
+@aj.job("lone", queue="q0")
 async def lone(sent_at: float, text: str = "") -> None:
     delays.append(time.perf_counter() - sent_at)
 
@@ -171,7 +172,7 @@ async def writers(trial: Trial) -> str:
         began = time.monotonic()
         return sum(await asyncio.gather(*(write() for _ in range(count)))) / (time.monotonic() - began)
 
-    slow = {"server_settings": {"commit_delay": "1000", "commit_siblings": "0"}}
+    slow = {"server_settings": {"commit_delay": "5000", "commit_siblings": "0"}}
     engine = create_async_engine(engine_url(trial.url, POSTGRESQL), pool_size=64, connect_args=slow)
     dialect: Any = import_module("actorjobs.stores.postgres_dialect")
     told: list[str] = []
@@ -181,7 +182,7 @@ async def writers(trial: Trial) -> str:
             ratios: list[float] = []
             for _ in range(7):
                 with ExitStack() as stack:
-                    stack.enter_context(patch.object(Store, "notify"))
+                    stack.enter_context(patch.object(Store, "notify", create=True))
                     # Older builds notify inside the transaction.
                     stack.enter_context(patch.object(dialect.PostgresDialect, "notify_on_commit", create=True))
                     without = await commits(count)
@@ -218,7 +219,7 @@ def claim_script() -> str:
     """The claim of this build for pgbench, with the pauses of a worker. Python is too slow to crowd the server."""
     dialect: Any = import_module("actorjobs.stores.postgres_dialect")
     sql = " ".join(dialect._CLAIM_DUE.format(now=dialect.REAL_NOW).split())
-    values = {"ns": "'default'", "queue": "'q0'", "jobs": "ARRAY['bench:lone']", "versions": "'{}'", "owner": "'bench'"}
+    values = {"ns": "'default'", "queue": "'q0'", "jobs": "ARRAY['lone']", "versions": "'{}'", "owner": "'bench'"}
     for name, value in (values | {"limit": "5", "since": "array_fill(text '1970-01-01', ARRAY[10])"}).items():
         sql = sql.replace(f":{name}", value)
     sql = sql.replace("SELECT claimed.*", "SELECT claimed.*, CAST(is_ours AS int) AS has_turn")

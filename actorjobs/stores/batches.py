@@ -58,7 +58,7 @@ NextStep: TypeAlias = BatchState | Literal["then", "catch", "finally"]
 """What a batch does next: it ends in this state, or calls these callbacks."""
 
 
-class Batches(Duty):
+class BatchStore(Duty):
     """`store.batches`. `RunNotFound` for a batch that does not exist."""
 
     @writes

@@ -67,8 +67,7 @@ class LockHeld(StoreUnavailable):
 
 
 class RowLocked(Exception):
-    """The answer for a write with `skips_locked=True` whose run may be locked by another transaction. Nothing was
-    written for it: repeat it without that option."""
+    """The answer for a write whose run another transaction has locked. Nothing was written: try again."""
 
 
 class FewAtOnce:

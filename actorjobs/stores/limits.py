@@ -23,7 +23,7 @@ from actorjobs.stores.values import LimitSetting, LimitUse
 KEYS_KEPT = timedelta(seconds=LONGEST_PERIOD, days=1)
 
 
-class Limits(Duty):
+class LimitStore(Duty):
     """`store.limits`."""
 
     @property

@@ -38,7 +38,7 @@ WHOLE_SHARE = 0.02
 idle workers may all do this."""
 
 
-class Queues(Duty):
+class QueueStore(Duty):
     """`store.queues`."""
 
     def __init__(self, core: StoreCore) -> None:

@@ -50,18 +50,15 @@ class ScanCursor:
         self._monotonic = monotonic
         self._everything = [EPOCH] * bands
         self._reached = [EPOCH + SLACK] * bands
-        self._is_slow = False
+        self.is_slow = False
+        """Whether the last whole search took long."""
         self._next_whole = 0.0
 
     def begin(self) -> Search:
         now = self._monotonic()
-        if self._is_slow and now < self._next_whole:
+        if self.is_slow and now < self._next_whole:
             return Search([moment - SLACK for moment in self._reached], is_whole=False, began=now)
         return Search(self._everything, is_whole=True, began=now)
-
-    def is_slow(self, search: Search) -> bool:
-        """Whether this search has taken long so far."""
-        return self._monotonic() - search.began > self._slow_seconds
 
     def end(self, search: Search, found: Iterable[tuple[int, datetime]], now: datetime | None = None) -> None:
         """`found` has the band and the time of each run that the search found. `now` is the store's time if it found
@@ -75,7 +72,7 @@ class ScanCursor:
         if now is not None:
             self._reached = [max(moment, now - timedelta(seconds=took)) for moment in self._reached]
         if search.is_whole:
-            self._is_slow = took > self._slow_seconds
+            self.is_slow = took > self._slow_seconds
             self._next_whole = search.began + max(WHOLE_EVERY_SECONDS, took / self._whole_share)
 
 

@@ -67,7 +67,7 @@ class _Step:
     problem: str | None = None
 
 
-class Schedules(Duty):
+class ScheduleStore(Duty):
     """`store.schedules`. Methods that take one name raise `UnknownSchedule` when the namespace has no such schedule."""
 
     def __init__(self, core: StoreCore, dispatches: Dispatches) -> None:

@@ -16,6 +16,7 @@ from actorjobs.errors import ValueRefused
 from actorjobs.lifecycle import LOSSES_UNTIL_POISON_CANDIDATE, AttemptResult, decide
 from actorjobs.model import ErrorInfo, Outcome, RunState, trace_id_of
 from actorjobs.stores import Store
+from actorjobs.stores.database import RowLocked
 from actorjobs.telemetry.tracing import AttemptSpan
 from actorjobs.worker.core import Core
 from actorjobs.worker.executor import attempt_before
@@ -76,17 +77,20 @@ async def rescue(core: Core, lease: Lease, *, count_losses: bool = True) -> bool
             previous = await attempt_before(store, claim)
             spans[claim.run_id] = core.tracer.attempt(claim, actor=None, previous=previous)
         settlements = [_in_span(settlement, spans[settlement.claim.run_id]) for settlement in settlements]
-    for settlement, state in zip(settlements, await _settled(store, settlements), strict=True):
+    states = await _settled(store, settlements)
+    for settlement, state in zip(settlements, states, strict=True):
+        if isinstance(state, RowLocked):  # the next search finds it again
+            continue
         core.events.settled(settlement, state)
         if state is not None and spans:  # another worker may have been first
             spans[settlement.claim.run_id].end(settlement)
-    return len(lost) == RESCUE_LIMIT
+    return len(lost) == RESCUE_LIMIT and not all(isinstance(state, RowLocked) for state in states)
 
 
-async def _settled(store: Store, settlements: Sequence[Settlement]) -> Sequence[RunState | None]:
+async def _settled(store: Store, settlements: Sequence[Settlement]) -> Sequence[RunState | RowLocked | None]:
     """The new states. A run whose row is damaged becomes a dead letter, and keeps no others from being taken back."""
     try:
-        return await store.attempts.settle(settlements)
+        return await store.attempts.settle(settlements, skips_locked=True)
     except ValueRefused as error:
         if len(settlements) == 1:
             return [await store.attempts.set_aside(settlements[0].fence, str(error))]
@@ -226,4 +230,4 @@ class Reconciler:
         self._orphans = {key: self._orphans.get(key, now) for key in orphaned}
         overdue = [orphaned[key] for key, since in self._orphans.items() if now - since >= ORPHANED_AFTER_SECONDS]
         if overdue:
-            await self._store.attempts.settle([released(claim) for claim in overdue])
+            await self._store.attempts.settle([released(claim) for claim in overdue], skips_locked=True)

@@ -18,7 +18,7 @@ import actorjobs as aj
 from actorjobs.brokers import notifier
 from actorjobs.claims import ClaimRequest
 from actorjobs.stores import Store, pooled, postgres_dialect
-from actorjobs.stores.queues import Queues
+from actorjobs.stores.queues import QueueStore
 from actorjobs.stores.values import News
 from actorjobs.worker import heartbeat, worker
 from actorjobs.worker.worker import Worker
@@ -109,9 +109,9 @@ async def test_a_run_with_limits_is_found_without_a_notification(every_url: str)
 
 
 async def test_only_watchers_look_while_nothing_happens(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    looks, look = Counter[bool](), Queues.look
+    looks, look = Counter[bool](), QueueStore.look
 
-    async def counted(queues: Queues, owner: str, names: Sequence[str] | None) -> Any:
+    async def counted(queues: QueueStore, owner: str, names: Sequence[str] | None) -> Any:
         looks[names is None] += 1
         return await look(queues, owner, names)
 
@@ -120,7 +120,7 @@ async def test_only_watchers_look_while_nothing_happens(postgres_url: str, monke
         await until(lambda: looks[True] >= 12)
         return not looks[False]
 
-    monkeypatch.setattr(Queues, "look", counted)
+    monkeypatch.setattr(QueueStore, "look", counted)
     async with fleet(postgres_url, "far", "far"):
         await becomes(is_quiet)
 
