@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from asyncio import CancelledError
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -18,11 +19,21 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
-from actorjobs.errors import InvalidOption
+from actorjobs.errors import (
+    AttemptCanceled,
+    Cancel,
+    Fail,
+    InvalidOption,
+    PayloadInvalid,
+    RestartActor,
+    RetryLater,
+    Snooze,
+)
 from actorjobs.integrations.django.options import OPTIONS
 from actorjobs.jobs import Definition, JobOptions, Queue, check_job_name, current_context, job
 from actorjobs.jobs.collect import foreign
-from actorjobs.retry import Retry
+from actorjobs.model import CancelReason
+from actorjobs.retry import Retry, sole_error
 
 ANY_TASK = "django:task"
 """The job of tasks that no `tasks` module holds, so that workers cannot know their names."""
@@ -76,14 +87,20 @@ def _is_job_name(name: str) -> bool:
 
 def perform(task: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Call a task in this thread."""
-    with _performing(_backend().get_result(current_context().run_id)) as given:
-        return normalize_json(import_string(task).call(*given, *args, **kwargs))
+    result = _backend().get_result(current_context().run_id)
+    with _performing(result) as given:
+        value = normalize_json(import_string(task).call(*given, *args, **kwargs))
+    _finish(result, TaskResultStatus.SUCCESSFUL, value)
+    return value
 
 
 async def perform_async(task: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Await a task on the event loop."""
-    with _performing(await _backend().aget_result(current_context().run_id)) as given:
-        return normalize_json(await import_string(task).acall(*given, *args, **kwargs))
+    result = await _backend().aget_result(current_context().run_id)
+    with _performing(result) as given:
+        value = normalize_json(await import_string(task).acall(*given, *args, **kwargs))
+    _finish(result, TaskResultStatus.SUCCESSFUL, value)
+    return value
 
 
 def _backend() -> BaseTaskBackend:
@@ -94,22 +111,34 @@ def _backend() -> BaseTaskBackend:
 
 @contextmanager
 def _performing(result: TaskResult[..., Any]) -> Generator[list[TaskContext[..., Any]]]:
-    """Sends Django's signals. Gives the arguments that the task takes before its own."""
-    sender = type(result.task.get_backend())
-    task_started.send(sender, task_result=result)
+    """Signals the start, and a failure. Gives the arguments that the task takes before its own."""
+    task_started.send(type(result.task.get_backend()), task_result=result)
     try:
         yield [TaskContext(task_result=result)] if result.task.takes_context else []
     except BaseException as error:
-        if current_context().is_last_attempt:
+        if _ends_run(error):
             told = TaskError(exception_class_path=_path_of(type(error)), traceback="".join(format_exception(error)))
-            failed = replace(result, errors=[*result.errors, told], **_ended(TaskResultStatus.FAILED))
-            task_finished.send(sender, task_result=failed)
+            _finish(replace(result, errors=[*result.errors, told]), TaskResultStatus.FAILED)
         raise
-    task_finished.send(sender, task_result=replace(result, **_ended(TaskResultStatus.SUCCESSFUL)))
 
 
-def _ended(status: TaskResultStatus) -> dict[str, Any]:
-    return {"status": status, "finished_at": timezone.now()}
+def _ends_run(error: BaseException) -> bool:
+    """Whether no attempt follows this error: see `classify` of the worker. Django's signal cannot wait for that,
+    because its receivers read the exception that is being handled."""
+    ctx, inner = current_context(), sole_error(error)
+    if isinstance(inner, Cancel | Fail | PayloadInvalid) or ctx.cancel_reason is CancelReason.CANCELED:
+        return True
+    if isinstance(inner, Snooze | RestartActor) or ctx.cancel_reason not in (None, CancelReason.TIMEOUT):
+        return False
+    if isinstance(inner, RetryLater | CancelledError | AttemptCanceled):
+        return ctx.is_last_attempt
+    return ctx.is_last_attempt or (ctx.job in _definitions and not _definitions[ctx.job].retry.allows(error))
+
+
+def _finish(result: TaskResult[..., Any], status: TaskResultStatus, value: Any = None) -> None:
+    ended = replace(result, status=status, finished_at=timezone.now())
+    object.__setattr__(ended, "_return_value", value)  # as Django's own backends do
+    task_finished.send(type(result.task.get_backend()), task_result=ended)
 
 
 def _path_of(error: type[BaseException]) -> str:

@@ -10,6 +10,7 @@ from anyio.from_thread import start_blocking_portal
 from django.db import transaction
 from django.tasks import TaskResult, TaskResultStatus, task
 from django.tasks.exceptions import TaskResultDoesNotExist
+from django.tasks.signals import task_finished
 from django.test import TransactionTestCase
 from django.utils import timezone
 
@@ -17,7 +18,17 @@ from actorjobs.errors import InvalidOption
 from actorjobs.integrations.django import job_options
 from actorjobs.integrations.django.runtime import runtime
 from actorjobs.integrations.django.task_jobs import ANY_TASK
-from tests.integrations.django.errands.tasks import Declined, add, fail, number, process_id
+from tests.integrations.django.errands.tasks import (
+    Declined,
+    add,
+    fail,
+    give_up,
+    has_begun,
+    linger,
+    number,
+    process_id,
+    snooze_once,
+)
 from tests.integrations.django.shop.jobs import double
 
 
@@ -57,6 +68,27 @@ class Tasks(TransactionTestCase):
         assert [error.exception_class for error in failed.errors] == [Declined] * 2
         jobs = [runtime.guest.read(result.id)[0].job for result in (added, found)]
         assert jobs == [add.module_path, ANY_TASK]
+
+    def test_the_signal_comes_when_the_run_is_over(self) -> None:
+        finished: list[TaskResult] = []
+
+        def note(task_result: TaskResult, **_: object) -> None:
+            finished.append(task_result)
+
+        task_finished.connect(note)
+        self.addCleanup(task_finished.disconnect, note)
+        results = [snooze_once.enqueue(), fail.enqueue(), give_up.enqueue()]
+        linger.enqueue()
+        with self.assertLogs("actorjobs"), start_blocking_portal() as portal:
+            portal.call(runtime.open)
+            for result in results:
+                portal.call(runtime.runs.wait, result.id, 300)
+            assert has_begun.wait(300)
+            portal.call(runtime.hurry)  # a deploy
+            portal.call(runtime.close)
+        statuses = sorted((one.task.name, one.status) for one in finished)
+        assert statuses == [("fail", "FAILED"), ("give_up", "FAILED"), ("snooze_once", "SUCCESSFUL")]
+        assert [one.return_value for one in finished if one.status == "SUCCESSFUL"] == ["awake"]
 
     def test_a_child_process(self) -> None:
         result = process_id.enqueue()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import threading
 
 from django.tasks import TaskContext, task
 
@@ -33,3 +35,25 @@ class Declined(Exception): ...
 @job_options(retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
 def fail() -> None:
     raise Declined("no such order")
+
+
+@task(takes_context=True)
+def snooze_once(context: TaskContext) -> str:
+    if context.attempt == 1:
+        raise aj.Snooze(0)
+    return "awake"
+
+
+@task
+@job_options(retry=aj.Retry(attempts=5, never=(Declined,)))
+def give_up() -> None:
+    raise Declined("no such order")
+
+
+has_begun = threading.Event()
+
+
+@task
+async def linger() -> None:
+    has_begun.set()
+    await asyncio.Event().wait()
