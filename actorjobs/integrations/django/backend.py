@@ -19,6 +19,7 @@ from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import TaskError
 from django.tasks.exceptions import TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued
+from django.utils import timezone
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
@@ -68,7 +69,7 @@ class TaskBackend(BaseTaskBackend):
         job = _job_of(task).options(
             queue=task.queue_name,
             priority=_priority(task.priority),
-            run_at=task.run_after,
+            run_at=_aware(task.run_after),
             meta={key: value for key, value in chosen.items() if value},
         )
         arguments = {"args": normalize_json(args), "kwargs": normalize_json(kwargs)}
@@ -115,10 +116,10 @@ def _result_of(run: Run, attempts: Sequence[Attempt]) -> TaskResult[..., Any]:
         task=task,
         id=run.id,
         status=STATUS.get(run.state, TaskResultStatus.READY),
-        enqueued_at=run.inserted_at,
-        started_at=attempts[0].started_at if attempts else None,
-        last_attempted_at=attempts[-1].started_at if attempts else None,
-        finished_at=run.finished_at,
+        enqueued_at=_local(run.inserted_at),
+        started_at=_local(attempts[0].started_at) if attempts else None,
+        last_attempted_at=_local(attempts[-1].started_at) if attempts else None,
+        finished_at=_local(run.finished_at),
         args=payload["args"],
         kwargs=payload["kwargs"],
         backend=chosen["backend"],
@@ -127,6 +128,20 @@ def _result_of(run: Run, attempts: Sequence[Attempt]) -> TaskResult[..., Any]:
     )
     object.__setattr__(result, "_return_value", run.result)  # as Django's own backends do
     return result
+
+
+def _aware(moment: datetime | None) -> datetime | None:
+    """Without `USE_TZ`, times have no zone and are those of `TIME_ZONE`."""
+    if moment is None or timezone.is_aware(moment):
+        return moment
+    return timezone.make_aware(moment, timezone.get_default_timezone())
+
+
+def _local(moment: datetime | None) -> datetime | None:
+    """As `timezone.now()` gives times, so that they can be compared."""
+    if moment is None or settings.USE_TZ:
+        return moment
+    return timezone.make_naive(moment, timezone.get_default_timezone())
 
 
 def _error_of(error: ErrorInfo) -> TaskError:

@@ -7,11 +7,11 @@ from datetime import timedelta
 
 import pytest
 from anyio.from_thread import start_blocking_portal
-from django.db import transaction
+from django.db import connection, transaction
 from django.tasks import TaskResult, TaskResultStatus, task
 from django.tasks.exceptions import TaskResultDoesNotExist
 from django.tasks.signals import task_finished
-from django.test import TransactionTestCase
+from django.test import TransactionTestCase, override_settings
 from django.utils import timezone
 
 from actorjobs.errors import InvalidOption
@@ -106,6 +106,18 @@ class Tasks(TransactionTestCase):
             for wanted in (-100, -1, 0, 1, 100)
         ]
         assert priorities == [0, 3, 4, 5, 9]
+
+    def test_times_without_a_zone(self) -> None:
+        self.addCleanup(connection.close)  # a connection keeps the zone that it was opened with
+        with override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo"):
+            connection.close()
+            before = timezone.now()
+            later = add.using(run_after=before + timedelta(days=1)).enqueue(1, 2)
+            assert runtime.guest.read(later.id)[0].available_at == timezone.make_aware(later.task.run_after)
+            result = add.enqueue(1, 2)
+            performed(result)
+            slack = timedelta(hours=1)  # the database has its own clock; the zone would make it nine hours
+            assert before - slack < result.enqueued_at <= result.started_at <= result.finished_at < before + slack
 
     def test_options_that_no_worker_would_find(self) -> None:
         with pytest.raises(InvalidOption, match="move it"):
