@@ -113,6 +113,10 @@ class Unique:
             return [payload, constructor_args]
         fields = dict(cast("Mapping[str, Any]", payload)) if isinstance(payload, Mapping) else {}
         known = {**constructor_args, **fields}
+        for name in self.by:  # a task of Django's has its arguments one level down, as in "kwargs.order_id"
+            outer, _, inner = name.partition(".")
+            if inner and isinstance(known.get(outer), dict) and inner in known[outer]:
+                known.setdefault(name, known[outer][inner])
         self.check_fields(known)
         return {name: known[name] for name in self.by}
 

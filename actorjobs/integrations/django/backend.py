@@ -24,6 +24,7 @@ from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from actorjobs.errors import InvalidOption, RunNotFound
+from actorjobs.integrations.django.arguments import by_name
 from actorjobs.integrations.django.options import OPTIONS
 from actorjobs.integrations.django.task_jobs import ANY_TASK
 from actorjobs.jobs import DEFAULT_PRIORITY, ArgsDispatchable
@@ -73,6 +74,8 @@ class TaskBackend(BaseTaskBackend):
             meta={key: value for key, value in chosen.items() if value},
         )
         arguments = {"args": normalize_json(args), "kwargs": normalize_json(kwargs)}
+        if getattr(task.func, OPTIONS, {}).get("unique"):
+            arguments = {"args": [], "kwargs": by_name(task.func, task.takes_context, **arguments)}
         run = job.dispatch_sync(task=task.module_path, **arguments)
         result: TaskResult[Any, Any] = self.get_result(run.id)
         task_enqueued.send(type(self), task_result=result)

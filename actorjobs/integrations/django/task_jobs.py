@@ -29,9 +29,11 @@ from actorjobs.errors import (
     RetryLater,
     Snooze,
 )
+from actorjobs.integrations.django.arguments import limit_of_task, unique_of_task
 from actorjobs.integrations.django.options import OPTIONS
 from actorjobs.jobs import Definition, JobOptions, Queue, check_job_name, current_context, job
 from actorjobs.jobs.collect import foreign
+from actorjobs.jobs.limits import check_limits
 from actorjobs.model import CancelReason
 from actorjobs.retry import Retry, sole_error
 
@@ -74,8 +76,14 @@ def queues_of_tasks() -> dict[str, Queue]:
 def _job_of(task: Task[..., Any]) -> Definition:
     chosen: JobOptions = getattr(task.func, OPTIONS, JobOptions())
     options: JobOptions = {"queue": task.queue_name, "retry": ONCE, **chosen}
-    made = job(task.module_path, **options)(perform_async if iscoroutinefunction(task.func) else perform)
-    return replace(made.definition, script=f"{task.func.__module__}:{task.func.__qualname__}")
+    unique, limits = options.pop("unique", None), check_limits(options.pop("limits", None) or (), "limits")
+    made = job(task.module_path, **options)(perform_async if iscoroutinefunction(task.func) else perform).definition
+    return replace(
+        made,
+        script=f"{task.func.__module__}:{task.func.__qualname__}",
+        declared={**made.declared, "unique": unique_of_task(unique)} if unique else made.declared,
+        limits=tuple(limit_of_task(limit, task.func, task.takes_context) for limit in limits),
+    )
 
 
 def _is_job_name(name: str) -> bool:

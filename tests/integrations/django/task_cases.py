@@ -14,20 +14,24 @@ from django.tasks.signals import task_finished
 from django.test import TransactionTestCase, override_settings
 from django.utils import timezone
 
-from actorjobs.errors import InvalidOption
+import actorjobs as aj
+from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.integrations.django import job_options
 from actorjobs.integrations.django.runtime import runtime
 from actorjobs.integrations.django.task_jobs import ANY_TASK
 from tests.integrations.django.errands.tasks import (
     Declined,
     add,
+    bill,
     fail,
     give_up,
     has_begun,
     linger,
     number,
     process_id,
+    remind,
     snooze_once,
+    synchronize,
 )
 from tests.integrations.django.shop.jobs import double
 
@@ -118,6 +122,34 @@ class Tasks(TransactionTestCase):
             performed(result)
             slack = timedelta(hours=1)  # the database has its own clock; the zone would make it nine hours
             assert before - slack < result.enqueued_at <= result.started_at <= result.finished_at < before + slack
+
+    def test_unique_compares_arguments_by_name(self) -> None:
+        first = synchronize.enqueue(1)
+        assert first.id == synchronize.enqueue(customer_id=1).id == synchronize.enqueue(1, False).id
+        assert first.id != synchronize.enqueue(1, True).id
+        reminder = remind.enqueue(1, "please")
+        assert reminder.id == remind.enqueue(customer_id=1).id != remind.enqueue(2).id
+        with pytest.raises(PayloadInvalid, match="missing a required argument"):
+            remind.enqueue()
+        performed(reminder)
+        assert reminder.return_value == 1
+
+    def test_limits_count_by_arguments(self) -> None:
+        first, second, other = bill.enqueue(1), bill.enqueue(customer_id=1), bill.enqueue(2)
+        performed(first, other)
+        second.refresh()
+        assert (first.status, second.status, other.status) == ("SUCCESSFUL", "READY", "SUCCESSFUL")
+
+    def test_options_that_cannot_work_are_refused_at_import(self) -> None:
+        for options, advice in (
+            ({"queue": "queue_1"}, "queue_name="),
+            ({"priority": 9}, "priority="),
+            ({"unique": aj.Unique(by=["n"])}, "the task has a, b"),
+            ({"limits": aj.Concurrency(1, by="n")}, "the task has a, b"),
+            ({"limits": aj.Concurrency(1, by=("tenant", "a"))}, "not both"),
+        ):
+            with pytest.raises(InvalidOption, match=advice):
+                job_options(**options)(add.func)
 
     def test_options_that_no_worker_would_find(self) -> None:
         with pytest.raises(InvalidOption, match="move it"):

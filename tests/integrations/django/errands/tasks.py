@@ -57,3 +57,19 @@ has_begun = threading.Event()
 async def linger() -> None:
     has_begun.set()
     await asyncio.Event().wait()
+
+
+@task
+@job_options(unique=aj.Unique())
+def synchronize(customer_id: int, is_full: bool = False) -> None: ...
+
+
+@task(takes_context=True)
+@job_options(unique=aj.Unique(by=["customer_id"]))
+def remind(context: TaskContext, customer_id: int, text: str = "") -> int:
+    return customer_id
+
+
+@task
+@job_options(limits=aj.Rate(1, per=86400, by="customer_id"))
+def bill(customer_id: int) -> None: ...
