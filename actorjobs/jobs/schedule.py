@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
-from typing import Any, Final, cast, overload
+from typing import Any, Final, Protocol, cast, overload
 from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel
@@ -23,6 +23,16 @@ P = TypeVar("P", bound=BaseModel)
 
 _OF_ONE_RUN: Final[dict[str, Any]] = {"traceparent": None, "baggage": None, "parent": None}
 """What a run takes from the code that dispatches it. The runs of a schedule are not dispatched there."""
+
+foreign_envelopes: dict[type, Callable[[Any, Mapping[str, Any]], Envelope]] = {}
+"""What makes a run, with arguments by name, of a job that another framework has made, by its type."""
+
+
+class DjangoTask(Protocol):
+    """A task of `django.tasks`."""
+
+    @property
+    def module_path(self) -> str: ...
 
 
 class Schedule:
@@ -48,7 +58,7 @@ class Schedule:
         self,
         name: str,
         *,
-        job: ArgsDispatchable[..., Any] | Envelope,
+        job: ArgsDispatchable[..., Any] | Envelope | DjangoTask,
         payload: Mapping[str, Any] | None = ...,
         cron: str | None = ...,
         every: Duration | None = ...,
@@ -71,8 +81,8 @@ class Schedule:
         overlap: Overlap = "allow",
         jitter: Duration = 0.0,
     ) -> None:
-        """`job` may have options: `job.options(priority=9)`. For a job with plain parameters, `payload` maps their
-        names to values. An envelope of the job will do, too, without a payload.
+        """`job` may have options: `job.options(priority=9)`. For a job with plain parameters, or a task of
+        Django's, `payload` maps their names to values. An envelope of the job will do, too, without a payload.
 
         `cron` is read in the time zone `tz`. `misfire`: ticks that were missed by over a minute make one run together
         ("one"), one each ("all", at most 100) or none ("skip"). `overlap`: while the last run is not over, a tick makes
@@ -100,10 +110,12 @@ def _envelope(job: Any, payload: Any) -> Envelope:
         if payload is not None:
             raise InvalidOption("the envelope has a payload already: leave out payload=")
         return job
-    if isinstance(job, ArgsDispatchable):
+    foreign = next((make for kind, make in foreign_envelopes.items() if isinstance(job, kind)), None)
+    if foreign or isinstance(job, ArgsDispatchable):
         if payload is not None and not isinstance(payload, Mapping):
             raise InvalidOption("this job takes plain parameters: payload= maps their names to values")
-        return cast("ArgsDispatchable[..., Any]", job).envelope(**(payload or {}))
+        arguments = cast("Mapping[str, Any]", payload or {})
+        return foreign(job, arguments) if foreign else cast("ArgsDispatchable[..., Any]", job).envelope(**arguments)
     if isinstance(job, Dispatchable) or (isinstance(job, type) and issubclass(job, Job)):
         return cast("Dispatchable[Any, Any]", job).envelope(payload)
     raise InvalidOption(f"job= takes a job or an envelope, not {describe(cast('object', job))}")

@@ -1,11 +1,17 @@
 """What Django loads when it starts."""
 
+from collections.abc import Mapping
+from typing import Any
+
+import django
 from django.apps import AppConfig
 from django.db.models.signals import post_migrate
 
 from actorjobs.integrations.django.connections import OwnConnections, fresh_connections
 from actorjobs.integrations.django.schema import follow
 from actorjobs.jobs.current import Dispatcher, dispatch_by_default
+from actorjobs.jobs.schedule import foreign_envelopes
+from actorjobs.model import Envelope
 from actorjobs.worker.surroundings import around_calls, around_threads, first_imports
 
 
@@ -30,3 +36,15 @@ def _runtime() -> Dispatcher:
     from actorjobs.integrations.django.runtime import runtime
 
     return runtime
+
+
+def _scheduled(task: Any, kwargs: Mapping[str, Any]) -> Envelope:
+    from actorjobs.integrations.django.backend import scheduled
+
+    return scheduled(task, kwargs)
+
+
+if django.VERSION >= (6, 0):  # not in `ready`: models may import a module with schedules
+    from django.tasks import Task
+
+    foreign_envelopes[Task] = _scheduled

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, ParamSpec, TypeVar
 
+from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.tasks import Task, TaskResult, TaskResultStatus
@@ -25,10 +26,10 @@ from django.utils.module_loading import import_string
 
 from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.integrations.django.arguments import by_name
-from actorjobs.integrations.django.options import OPTIONS
-from actorjobs.integrations.django.task_jobs import ANY_TASK
-from actorjobs.jobs import DEFAULT_PRIORITY, ArgsDispatchable
-from actorjobs.model import Attempt, ErrorInfo, Run, RunState
+from actorjobs.integrations.django.options import MODULES, OPTIONS
+from actorjobs.integrations.django.task_jobs import ANY_TASK, job_of_task
+from actorjobs.jobs import DEFAULT_PRIORITY, ArgsDispatchable, Definition, request_for
+from actorjobs.model import Attempt, Envelope, ErrorInfo, Run, RunState
 
 APPLICATION = "actorjobs.integrations.django"
 
@@ -62,21 +63,7 @@ class TaskBackend(BaseTaskBackend):
     def enqueue(self, task: Task[P, R], args: Any, kwargs: Mapping[str, Any]) -> TaskResult[P, R]:
         """Dispatch a run. Its id is that of the result."""
         self.validate_task(task)
-        chosen = {
-            "backend": self.alias,
-            "priority": task.priority,
-            "run_after": task.run_after and task.run_after.isoformat(),
-        }
-        job = _job_of(task).options(
-            queue=task.queue_name,
-            priority=_priority(task.priority),
-            run_at=_aware(task.run_after),
-            meta={key: value for key, value in chosen.items() if value},
-        )
-        arguments = {"args": normalize_json(args), "kwargs": normalize_json(kwargs)}
-        if getattr(task.func, OPTIONS, {}).get("unique"):
-            arguments = {"args": [], "kwargs": by_name(task.func, task.takes_context, **arguments)}
-        run = job.dispatch_sync(task=task.module_path, **arguments)
+        run = request_for(_envelope(_job_of(task), task, args, kwargs, self.alias)).send_sync()
         result: TaskResult[Any, Any] = self.get_result(run.id)
         task_enqueued.send(type(self), task_result=result)
         return result
@@ -94,7 +81,37 @@ class TaskBackend(BaseTaskBackend):
         return _result_of(run, attempts)
 
 
-def _job_of(task: Task[..., Any]) -> ArgsDispatchable[..., Any]:
+def scheduled(task: Task[..., Any], kwargs: Mapping[str, Any]) -> Envelope:
+    """The run for a `Schedule`, which is made before the runtime. `InvalidOption` if workers would not find the task,
+    `PayloadInvalid` if it does not take these arguments."""
+    places = tuple(f"{app.name}.{name}." for app in apps.get_app_configs() for name in MODULES)
+    if not task.module_path.startswith(places):
+        raise InvalidOption(f"{task.module_path} is in a schedule: move it to the module `tasks` of its application")
+    by_name(task.func, task.takes_context, (), kwargs)
+    return _envelope(job_of_task(task), task, (), kwargs, task.backend)
+
+
+def _envelope(
+    definition: Definition, task: Task[..., Any], args: Any, kwargs: Mapping[str, Any], alias: str
+) -> Envelope:
+    chosen = {
+        "backend": alias,
+        "priority": task.priority,
+        "run_after": task.run_after and task.run_after.isoformat(),
+    }
+    job = ArgsDispatchable[..., Any](definition).options(
+        queue=task.queue_name,
+        priority=_priority(task.priority),
+        run_at=_aware(task.run_after),
+        meta={key: value for key, value in chosen.items() if value},
+    )
+    arguments = {"args": normalize_json(args), "kwargs": normalize_json(kwargs)}
+    if getattr(task.func, OPTIONS, {}).get("unique"):
+        arguments = {"args": [], "kwargs": by_name(task.func, task.takes_context, **arguments)}
+    return job.envelope(task=task.module_path, **arguments)
+
+
+def _job_of(task: Task[..., Any]) -> Definition:
     """The job that performs this task. `InvalidOption` if workers could not find its options."""
     from actorjobs.integrations.django.runtime import runtime
 
@@ -103,7 +120,7 @@ def _job_of(task: Task[..., Any]) -> ArgsDispatchable[..., Any]:
         raise InvalidOption(
             f"{task.module_path} has options of actorjobs: move it to the module `tasks` of its application"
         )
-    return ArgsDispatchable(definition or runtime.definition(ANY_TASK))
+    return definition or runtime.definition(ANY_TASK)
 
 
 def _result_of(run: Run, attempts: Sequence[Attempt]) -> TaskResult[..., Any]:

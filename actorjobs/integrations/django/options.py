@@ -16,6 +16,9 @@ from actorjobs.jobs.options import JOB_CHECKS, check_options
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+MODULES = ("jobs", "tasks")
+"""Where applications have their jobs."""
+
 OPTIONS: Final = "actorjobs"
 """The attribute of a function with its options."""
 

@@ -53,7 +53,7 @@ def jobs_of_tasks(modules: Sequence[ModuleType]) -> list[Definition]:
     found: list[Any] = [value for module in modules for value in vars(module).values() if isinstance(value, Task)]
     places = {module.__name__ for module in modules}
     tasks = {task.module_path: task for task in found if task.func.__module__ in places}
-    _definitions.update({name: _job_of(task) for name, task in tasks.items() if _is_job_name(name)})
+    _definitions.update({name: job_of_task(task) for name, task in tasks.items() if _is_job_name(name)})
     foreign[Task] = _definition_of  # so child processes find a job where its task is
     return [job(ANY_TASK, retry=ONCE)(perform).definition, *_definitions.values()]
 
@@ -73,7 +73,8 @@ def queues_of_tasks() -> dict[str, Queue]:
     return {queue: Queue() for backend in ours for queue in sorted(backend.queues)}
 
 
-def _job_of(task: Task[..., Any]) -> Definition:
+def job_of_task(task: Task[..., Any]) -> Definition:
+    """A job with the name and options of this task."""
     chosen: JobOptions = getattr(task.func, OPTIONS, JobOptions())
     options: JobOptions = {"queue": task.queue_name, "retry": ONCE, **chosen}
     unique, limits = options.pop("unique", None), check_limits(options.pop("limits", None) or (), "limits")

@@ -19,6 +19,7 @@ from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.integrations.django import job_options
 from actorjobs.integrations.django.runtime import runtime
 from actorjobs.integrations.django.task_jobs import ANY_TASK
+from actorjobs.jobs.schedule import run_for
 from tests.integrations.django.errands.tasks import (
     Declined,
     add,
@@ -150,6 +151,17 @@ class Tasks(TransactionTestCase):
         ):
             with pytest.raises(InvalidOption, match=advice):
                 job_options(**options)(add.func)
+
+    def test_a_task_in_a_schedule(self) -> None:
+        schedule = aj.Schedule("sums", job=add.using(priority=100), payload={"a": 1, "b": 2}, every=3600)
+        [accepted] = runtime.guest.accept([run_for(timezone.now(), schedule.name, schedule.timing, schedule.envelope)])
+        result = add.get_result(accepted.run_id)
+        performed(result)
+        assert (result.return_value, result.task.priority) == (3, 100)
+        with pytest.raises(PayloadInvalid, match="missing a required argument"):
+            aj.Schedule("sums", job=add, every=3600)
+        with pytest.raises(InvalidOption, match="move it"):
+            aj.Schedule("sums", job=elsewhere, payload={"n": 1}, every=3600)
 
     def test_options_that_no_worker_would_find(self) -> None:
         with pytest.raises(InvalidOption, match="move it"):
