@@ -7,7 +7,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
-from django.db import close_old_connections, connections
+from django.db import close_old_connections, connections, reset_queries
 
 
 class OwnConnections(ThreadSensitiveContext):
@@ -31,9 +31,10 @@ class OwnConnections(ThreadSensitiveContext):
 @contextmanager
 def fresh_connections() -> Generator[None]:
     """For a handler in a thread, which others will use after it: replace connections that are broken or too old
-    (`CONN_MAX_AGE`)."""
+    (`CONN_MAX_AGE`), and forget the queries that Django keeps under `DEBUG`."""
     close_old_connections()
     try:
         yield
     finally:
+        reset_queries()
         close_old_connections()

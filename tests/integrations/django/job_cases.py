@@ -21,6 +21,7 @@ from tests.integrations.django.shop.jobs import (
     add_up,
     count,
     count_isolated,
+    count_logged,
     count_open,
     double,
     has_begun,
@@ -143,6 +144,13 @@ class Connections(TransactionTestCase):
         assert state_of(run.id) == RunState.CANCELED
         while count_open():
             time.sleep(0.01)
+
+
+class UnderDebug(TransactionTestCase):
+    @override_settings(DEBUG=True)
+    def test_the_query_log_does_not_grow(self) -> None:
+        with start_blocking_portal() as portal, portal.wrap_async_context_manager(runtime):
+            assert [portal.call(count_logged.dispatch_sync().result, 300) for _ in range(3)] == [0, 0, 0]
 
 
 class InTests(TestCase):

@@ -117,3 +117,11 @@ async def linger() -> None:
 
 
 SCHEDULES = [aj.Schedule("shop:nightly", job=double, payload={"n": 1}, cron="0 3 * * *")]
+
+
+@aj.job("shop:count_logged")
+def count_logged() -> int:
+    """How many queries Django has kept from earlier runs."""
+    kept = len(connections["default"].queries)
+    Order.objects.count()
+    return kept
