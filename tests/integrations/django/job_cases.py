@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from anyio.from_thread import start_blocking_portal
 from asgiref.sync import async_to_sync, sync_to_async
+from django.core.management import CommandError, call_command
 from django.db import connections, transaction
 from django.test import TestCase, TransactionTestCase, override_settings
 
@@ -162,6 +163,10 @@ class InTests(TestCase):
             assert await (await add_up.dispatch()).result() == 3
         await order(4)
         assert await add_up() == 7
+
+    def test_no_command_reaches_the_real_database(self) -> None:
+        with pytest.raises(CommandError, match="real database"):
+            call_command("actorjobs", "runs", "list")
 
     def test_a_run_can_be_read(self) -> None:
         assert state_of(double.dispatch_sync(1).id) == RunState.QUEUED

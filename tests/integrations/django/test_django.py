@@ -113,5 +113,11 @@ def test_the_command(tmp_path: Path) -> None:
     manage(url, "migrate")
     manage(url, "shell", "-c", f"from {HERE}.shop.jobs import double; double.dispatch_sync(4)")
     manage(url, "actorjobs", "worker", f"--settings={HERE}.settings", "--burst")
-    listed = json.loads(manage(url, "actorjobs", "runs", "list", "--json"))
+    called = """
+import io
+from django.core.management import call_command
+call_command("actorjobs", "runs", "list", "--json", stdout=(out := io.StringIO()))
+print("listed", out.getvalue())
+"""
+    listed = json.loads(manage(url, "shell", "-c", called).partition("listed")[2])
     assert [(run["job"], run["state"]) for run in listed["runs"]] == [("shop:double", "succeeded")]
