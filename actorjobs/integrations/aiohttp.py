@@ -32,7 +32,7 @@ def cleanup_ctx(runtime: Runtime, *, embed: bool = False) -> Callable[[web.Appli
     """
 
     async def opened(app: web.Application) -> AsyncIterator[None]:
-        async with runtime if embed else runtime.client():
+        async with runtime.when_reachable(embed=embed):
             yield
 
     return opened

@@ -48,7 +48,7 @@ def lifespan(runtime: Runtime, own: Lifespan[A] | None = None, *, embed: bool = 
 
     @asynccontextmanager
     async def opened(app: A) -> AsyncGenerator[Mapping[str, Any]]:
-        async with runtime if embed else runtime.client():
+        async with runtime.when_reachable(embed=embed):
             if own is None:
                 yield {}
                 return

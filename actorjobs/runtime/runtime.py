@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Mapping, Sequence
@@ -17,11 +18,11 @@ from anyio.from_thread import start_blocking_portal
 from pydantic import BaseModel
 from typing_extensions import Unpack
 
-from actorjobs.background import run_on_loop
+from actorjobs.background import run_on_loop, start_task
 from actorjobs.brokers.notifier import Notifier
 from actorjobs.clock import Clock, SystemClock
 from actorjobs.config import Settings, load_settings
-from actorjobs.errors import InvalidOption, NoRuntime
+from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StoreRefused, StoreUnavailable
 from actorjobs.jobs import (
     ArgsDispatchable,
     Batch,
@@ -77,6 +78,10 @@ T = TypeVar("T")
 P = TypeVar("P", bound=BaseModel)
 R = TypeVar("R")
 A = ParamSpec("A")
+
+logger = logging.getLogger("actorjobs.runtime")
+
+RECONNECT_SECONDS = 1.0
 
 
 _all = WeakSet["Runtime"]()
@@ -159,6 +164,8 @@ class Runtime(Dispatcher):
         self._opened: RuntimeSession | None = None
         self._closing: RuntimeSession | None = None
         self._loop_thread: int | None = None
+        self._waits_for: ActorJobsError | None = None
+        """Why `when_reachable` has not opened it yet."""
         _all.add(self)
 
     def _leave_to_parent(self) -> None:
@@ -227,6 +234,51 @@ class Runtime(Dispatcher):
         with start_blocking_portal("asyncio") as portal, portal.wrap_async_context_manager(self.client()):
             yield self
 
+    @asynccontextmanager
+    async def when_reachable(self, *, embed: bool = False) -> AsyncGenerator[Self]:
+        """`client()`, or with `embed` the whole runtime, for an application that has to start while the store is away.
+        Then it tries again each second, and until it is open, its methods raise `StoreUnavailable`."""
+        opening = self.open if embed else self._connect
+        trying: asyncio.Task[None] | None = None
+        try:
+            await opening()
+        except StoreRefused:
+            raise
+        except StoreUnavailable as error:
+            self._wait_for(error)
+            trying = start_task(self._keep_trying(opening), name="actorjobs opening")
+        try:
+            yield self
+        finally:
+            if trying is not None:
+                trying.cancel()
+                with CancelScope(shield=True):
+                    await asyncio.wait({trying})
+                self._waits_for = None
+                close_dispatcher(self)
+            await self.close()
+
+    def _wait_for(self, error: ActorJobsError) -> None:
+        if type(error) is not type(self._waits_for):
+            logger.error("the runtime is not open yet, and keeps trying: %s", error)
+        self._waits_for = error
+        open_dispatcher(self)
+
+    async def _keep_trying(self, opening: Callable[[], Awaitable[object]]) -> None:
+        while True:
+            await asyncio.sleep(RECONNECT_SECONDS)
+            try:
+                await opening()
+            except ActorJobsError as error:  # also an old schema: it may be migrated in a moment
+                self._wait_for(error)
+            except Exception:
+                self._waits_for = None
+                logger.exception("the runtime cannot be opened: restart the application")
+                return
+            else:
+                logger.info("the store answers: the runtime is open")
+                return
+
     async def _connect(self) -> RuntimeSession:
         if self._opened is not None or self._closing is not None:
             raise InvalidOption("this runtime is open already: make a second Runtime for a second opening")
@@ -238,7 +290,7 @@ class Runtime(Dispatcher):
         except BaseException:
             self._opened = None
             raise
-        self._loop_thread = threading.get_ident()
+        self._loop_thread, self._waits_for = threading.get_ident(), None
         open_dispatcher(self)
         return opened
 
@@ -342,7 +394,7 @@ class Runtime(Dispatcher):
     @property
     def is_open(self) -> bool:
         """Whether it can dispatch."""
-        return self._opened is not None
+        return self._opened is not None and self._waits_for is None
 
     @property
     def runs(self) -> Runs:
@@ -409,6 +461,8 @@ class Runtime(Dispatcher):
     @property
     def health(self) -> dict[str, str]:
         """What is wrong, by part. Empty when all is well."""
+        if self._waits_for is not None:
+            return {"store": str(self._waits_for)}
         opened = self._open_one
         if self._loop_thread is None:
             return {"runtime": "it is still being opened"}
@@ -457,6 +511,8 @@ class Runtime(Dispatcher):
 
     @property
     def _open_one(self) -> RuntimeSession:
+        if (why := self._waits_for) is not None:
+            raise StoreUnavailable(f"the runtime is not open yet, so nothing was done: {why}")
         opened = self._opened or self._closing
         if opened is None:
             raise NoRuntime("this runtime is not open: enter `async with runtime:` or `async with runtime.client():`")

@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Annotated, Any
+from urllib.parse import urlsplit
 
 import httpx
 import pytest
@@ -28,6 +29,8 @@ import actorjobs as aj
 from actorjobs.integrations.fastapi import within_tenant
 from actorjobs.integrations.starlette import TenantMiddleware, TraceMiddleware, lifespan
 from tests.conftest import MakeRuntime
+from tests.patience import until
+from tests.stores.databases import admin_engine
 
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 TRACEPARENT = f"00-{TRACE}-b7ad6b7169203331-01"
@@ -263,3 +266,30 @@ def test_the_library_itself_imports_no_framework() -> None:
     code = "import sys, actorjobs; print({'starlette', 'fastapi', 'aiohttp'} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=Path.cwd())
     assert done.stdout.strip() == "set()"
+
+
+async def test_it_starts_while_the_store_is_away(postgres_server: str, postgres_url: str) -> None:
+    runtime = aj.Runtime(store=postgres_url, jobs=[echo])
+    admin = admin_engine(postgres_server, isolation_level="AUTOCOMMIT")
+
+    async def allow_connections(is_allowed: bool) -> None:
+        async with admin.connect() as connection:
+            name = urlsplit(postgres_url).path[1:]
+            await connection.exec_driver_sql(f'ALTER DATABASE "{name}" ALLOW_CONNECTIONS {is_allowed}')
+
+    try:
+        await allow_connections(False)
+        async with asking(app_of(runtime)):
+            assert "store" in runtime.health
+        with pytest.raises(aj.NoRuntime):
+            await echo.dispatch("after the end")
+        async with asking(app_of(runtime, embed=True)) as http:
+            for path in ("/task", "/thread"):
+                with pytest.raises(aj.StoreUnavailable, match="nothing was done"):
+                    await http.get(path)
+            await allow_connections(True)
+            await until(lambda: runtime.is_open)
+            assert await echo.handle((await http.get("/task")).json()).result(300) == "from a task"
+    finally:
+        await allow_connections(True)
+        await admin.dispose()
