@@ -63,6 +63,7 @@ from actorjobs.runtime.envelope_checks import (
 )
 from actorjobs.runtime.errors import Errors
 from actorjobs.runtime.limits import Limits
+from actorjobs.runtime.notebook import replaced_by
 from actorjobs.runtime.pending import PendingReport, check_pending
 from actorjobs.runtime.queues import Queues
 from actorjobs.runtime.runs import Runs
@@ -194,6 +195,9 @@ class Runtime(Dispatcher):
         """
         refuse_in_child(pools=True)
         served = self._registry.served(only)
+        for old in replaced_by(self):
+            if old._opened is not None and old._opened.loop is asyncio.get_running_loop():
+                await old.close()
         opened = await self._connect()
         self._registry.close()
         try:

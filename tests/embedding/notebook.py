@@ -21,8 +21,6 @@ await runtime.open()
     "print('result', await run.result(timeout=60))",
     # A cell that is performed again, with another handler.
     """
-await runtime.close()
-
 @aj.job("notebook:double")
 async def double(n: int) -> int:
     return n + n + 1
