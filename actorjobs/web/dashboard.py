@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from datetime import datetime
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
-from urllib.parse import parse_qs, urlsplit, urlunsplit
+from urllib.parse import parse_qs, unquote, urlsplit, urlunsplit
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined, pass_context
 from jinja2.runtime import Context
@@ -121,6 +122,8 @@ class Dashboard:
                         headers[name] = value
             await send(message)
 
+        if scope["type"] == "http" and "litestar_app" in scope:
+            scope = _from_litestar(scope)
         await self._app(scope, receive, with_headers if scope["type"] == "http" else send)
 
     def hang_up(self) -> None:
@@ -241,6 +244,15 @@ class Dashboard:
         # nginx would collect the events, and send them when the stream ends.
         headers = {"x-accel-buffering": "no"}
         return StreamingResponse(visit.site.pulse.stream(), media_type="text/event-stream", headers=headers)
+
+
+def _from_litestar(scope: Scope) -> Scope:
+    """Litestar cuts the prefix off the path without adding it to `root_path`, and appends a slash. Undo that."""
+    root, whole = scope.get("root_path", ""), unquote(scope["raw_path"].decode("latin-1").partition("?")[0])
+    whole = (whole if whole.startswith(root) else root + whole).rstrip("/")
+    rest = scope["path"].rstrip("/")
+    prefix = re.sub("/+", "/", whole).removesuffix(rest)
+    return {**scope, "root_path": prefix, "path": prefix + (rest or "/")}
 
 
 def _unknown(request: Request, error: Exception) -> Response:

@@ -11,6 +11,7 @@ import pytest
 from fastapi import FastAPI
 from sqlalchemy import text
 from starlette.requests import Request
+from starlette.types import Receive, Scope, Send
 
 import actorjobs as aj
 from actorjobs.web import Dashboard, Tokens, User, dashboard
@@ -206,3 +207,15 @@ def test_the_assets_are_small_and_htmx_is_the_one_that_was_released() -> None:
     folder = Path(dashboard.__file__).with_name("static")
     assert sum(path.stat().st_size for path in folder.iterdir()) < 100_000
     assert sha256((folder / "htmx-4.0.1.min.js").read_bytes()).hexdigest() == HTMX
+
+
+async def test_below_a_mount_of_litestar(shop: Shop) -> None:
+    mounted = Dashboard(shop.runtime, authorize=lambda request: User(name="ann"))
+
+    async def as_litestar_calls_it(scope: Scope, receive: Receive, send: Send) -> None:
+        path = scope["path"].removeprefix("/ops/jobs").rstrip("/") + "/"
+        await mounted({**scope, "path": path, "litestar_app": None}, receive, send)
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(as_litestar_calls_it), base_url="http://test") as http:
+        for path in ("/ops/jobs", "/ops/jobs/runs?state=queued"):
+            assert 'href="/ops/jobs/runs"' in (await http.get(path)).text
