@@ -16,7 +16,7 @@ from jinja2.runtime import Context
 from starlette.applications import Starlette
 from starlette.datastructures import MutableHeaders
 from starlette.exceptions import HTTPException
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
@@ -111,7 +111,9 @@ class Dashboard:
             *(Route(path, self._page(handler), methods=[*methods]) for path, (handler, methods) in PAGES.items()),
             *(Route(api.PREFIX + one.path, self._call(one.handler), methods=[one.method]) for one in api.ENDPOINTS),
         ]
-        self._app: ASGIApp = Starlette(routes=routes, exception_handlers={HTTPException: _unknown})
+        self._app: ASGIApp = Starlette(
+            routes=routes, exception_handlers={HTTPException: _unknown, ClientDisconnect: _aborted}
+        )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def with_headers(message: Message) -> None:
@@ -261,6 +263,12 @@ def _unknown(request: Request, error: Exception) -> Response:
     if api.PREFIX in request.url.path:
         return api.problem(error.status_code, error.detail)
     return PlainTextResponse(error.detail, error.status_code, error.headers)
+
+
+def _aborted(request: Request, _error: Exception) -> Response:
+    """The client has hung up before its body was whole. Without this, the server logs a traceback."""
+    logger.warning("a request to %a was aborted before its end: nothing was done", request.url.path[:200])
+    return PlainTextResponse("the request was aborted", 400)
 
 
 def _joined(root: str, path: str) -> str:

@@ -352,14 +352,18 @@ def own_address(request: Request, given: str | None) -> str | None:
 
 
 async def body_of(request: Request) -> bytes:
-    """`TooLarge` for more than two megabytes."""
+    """`TooLarge` for more than two megabytes: at once if the request announces them."""
+    too_large = TooLarge(f"a request has at most {LARGEST_BODY:,} bytes")
+    announced = request.headers.get("content-length", "").lstrip("0")
+    if announced.isdecimal() and (len(announced) >= LONGEST_NUMBER or int(announced) > LARGEST_BODY):
+        raise too_large
     parts: list[bytes] = []
     size = 0
     async for part in request.stream():
         parts.append(part)
         size += len(part)
         if size > LARGEST_BODY:
-            raise TooLarge(f"a request has at most {LARGEST_BODY:,} bytes")
+            raise too_large
     return b"".join(parts)
 
 

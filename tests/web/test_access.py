@@ -11,12 +11,12 @@ import pytest
 from fastapi import FastAPI
 from sqlalchemy import text
 from starlette.requests import Request
-from starlette.types import Receive, Scope, Send
+from starlette.types import Message, Receive, Scope, Send
 
 import actorjobs as aj
 from actorjobs.web import Dashboard, Tokens, User, dashboard
 from actorjobs.web.access import local_user
-from tests.web.conftest import SECRET, Order, Shop, order, slow
+from tests.web.conftest import SECRET, TOKENS, Order, Shop, order, slow
 
 HTMX = "a0abb04f2f45a1f89d1d4844023245537e5e6014c87b144553e0607b4cc32130"
 """Of dist/htmx.min.js in htmx.org 4.0.1 on npm."""
@@ -135,6 +135,24 @@ async def test_a_request_has_a_largest_size(shop: Shop) -> None:
     run = await order.dispatch(Order(id=1), delay=60)
     assert "at most" in (await shop.post(f"/runs/{run.id}/cancel", 413, reason="x" * 10_000_000)).text
     assert (await run.run()).state is aj.RunState.SCHEDULED
+
+
+@pytest.mark.parametrize(("length", "status", "lines"), [(b"100", 400, 1), (b"10000000", 413, 0)])
+async def test_a_body_that_never_comes(
+    shop: Shop, caplog: pytest.LogCaptureFixture, length: bytes, status: int, lines: int
+) -> None:
+    sent: list[Message] = []
+
+    async def receive() -> Message:
+        return {"type": "http.disconnect"}
+
+    async def send(message: Message) -> None:
+        sent.append(message)
+
+    headers = [(b"host", b"test"), (b"content-length", length)]
+    scope = {"type": "http", "method": "POST", "path": "/signin", "query_string": b"", "headers": headers}
+    await Dashboard(shop.runtime, authorize=Tokens(TOKENS))(scope, receive, send)
+    assert (sent[0]["status"], caplog.text.count("was aborted")) == (status, lines)
 
 
 @pytest.mark.parametrize(("host", "is_local"), [("127.0.0.1:8090", True), ("[::1]:1", True), ("evil.test", False)])
