@@ -19,6 +19,9 @@ from actorjobs.errors import InvalidOption
 DEFAULT_STORE = "sqlite:///actorjobs.db"
 EMBEDDED = "embedded"
 PREFIX = "ACTORJOBS_"
+FROM_FILES = ("store_url", "broker_url")
+"""They hold passwords. `ACTORJOBS_<NAME>_FILE` names a file with the value, and wins over `ACTORJOBS_<NAME>`."""
+_LONGEST_FILE = 8192
 _ALIKE = 0.7
 """Above this ratio of difflib, a variable is taken for a misspelled setting."""
 
@@ -107,7 +110,7 @@ class Settings(BaseSettings):
 @lru_cache
 def _tell_of_misspelled(variables: tuple[str, ...]) -> None:
     """Warn once of variables that look like a setting. Others may be there for good reasons: Kubernetes sets some."""
-    known = set(Settings.model_fields)
+    known = {*Settings.model_fields, *(f"{name}_file" for name in FROM_FILES)}
     for variable in variables:
         name = variable.removeprefix(PREFIX).lower()
         close = difflib.get_close_matches(name, known, 1, _ALIKE)
@@ -115,11 +118,28 @@ def _tell_of_misspelled(variables: tuple[str, ...]) -> None:
             logger.warning("%s is not a setting: did you mean %s%s?", variable, PREFIX, close[0].upper())
 
 
+def _read_address(variable: str) -> str:
+    """The line in the file that this variable names. Errors show neither: the variable may hold an address by
+    mistake."""
+    try:
+        with Path(os.environ[variable]).open(encoding="utf-8-sig") as file:
+            text = file.read(_LONGEST_FILE)
+    except (OSError, UnicodeDecodeError) as error:
+        why = error.strerror if isinstance(error, OSError) else "it is no UTF-8 text"
+        raise InvalidOption(f"{variable} must name a file that this user can read: {why}") from None
+    if len(text) == _LONGEST_FILE or len(text.strip().splitlines()) != 1:
+        raise InvalidOption(f"{variable} must name a file with one line: the address")
+    return text.strip()
+
+
 def load_settings(**given: Any) -> Settings:
     """The settings in force. `given` wins over everything else; None leaves a setting out. `InvalidOption` for a wrong
     value."""
     _tell_of_misspelled(tuple(sorted(name for name in os.environ if name.startswith(PREFIX))))
     code = {name: value for name, value in given.items() if value is not None}
+    for setting in FROM_FILES:
+        if setting not in code and os.environ.get(variable := f"{PREFIX}{setting.upper()}_FILE"):
+            code[setting] = _read_address(variable)
     try:
         return Settings(**code)
     except ValidationError as error:

@@ -54,7 +54,8 @@ def run_demo(*, with_dashboard: bool = False) -> int:
 
 async def _run(*, with_dashboard: bool) -> Sequence[str]:
     namespace = f"demo-{datetime.now(UTC):%Y%m%d-%H%M%S}"
-    store = None if "ACTORJOBS_STORE_URL" in os.environ else f"sqlite:///{Path.cwd() / DATABASE}"
+    is_given = "ACTORJOBS_STORE_URL" in os.environ or os.environ.get("ACTORJOBS_STORE_URL_FILE")
+    store = None if is_given else f"sqlite:///{Path.cwd() / DATABASE}"
     envelopes = read_signups()
     async with connected_store(load_settings(store_url=store)) as opened:
         await opened.migrate()
