@@ -103,5 +103,6 @@ nav:
       - benchmarks/README.md
       - docs/seeds.md
       - CONTRIBUTING.md
+      - docs/releasing.md
       - SECURITY.md
       - CHANGELOG.md
