@@ -105,7 +105,7 @@ def _envelope(
         run_at=_aware(task.run_after),
         meta={key: value for key, value in chosen.items() if value},
     )
-    arguments = {"args": normalize_json(args), "kwargs": normalize_json(kwargs)}
+    arguments: dict[str, Any] = {"args": normalize_json(args), "kwargs": normalize_json(kwargs)}
     if getattr(task.func, OPTIONS, {}).get("unique"):
         arguments = {"args": [], "kwargs": by_name(task.func, task.takes_context, **arguments)}
     return job.envelope(task=task.module_path, **arguments)
