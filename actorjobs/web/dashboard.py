@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from datetime import datetime
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
-from urllib.parse import parse_qs, urlsplit, urlunsplit
+from urllib.parse import parse_qs, unquote, urlsplit, urlunsplit
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined, pass_context
 from jinja2.runtime import Context
 from starlette.applications import Starlette
 from starlette.datastructures import MutableHeaders
 from starlette.exceptions import HTTPException
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
@@ -110,7 +111,9 @@ class Dashboard:
             *(Route(path, self._page(handler), methods=[*methods]) for path, (handler, methods) in PAGES.items()),
             *(Route(api.PREFIX + one.path, self._call(one.handler), methods=[one.method]) for one in api.ENDPOINTS),
         ]
-        self._app: ASGIApp = Starlette(routes=routes, exception_handlers={HTTPException: _unknown})
+        self._app: ASGIApp = Starlette(
+            routes=routes, exception_handlers={HTTPException: _unknown, ClientDisconnect: _aborted}
+        )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def with_headers(message: Message) -> None:
@@ -121,6 +124,8 @@ class Dashboard:
                         headers[name] = value
             await send(message)
 
+        if scope["type"] == "http" and "litestar_app" in scope:
+            scope = _from_litestar(scope)
         await self._app(scope, receive, with_headers if scope["type"] == "http" else send)
 
     def hang_up(self) -> None:
@@ -243,12 +248,27 @@ class Dashboard:
         return StreamingResponse(visit.site.pulse.stream(), media_type="text/event-stream", headers=headers)
 
 
+def _from_litestar(scope: Scope) -> Scope:
+    """Litestar cuts the prefix off the path without adding it to `root_path`, and appends a slash. Undo that."""
+    root, whole = scope.get("root_path", ""), unquote(scope["raw_path"].decode("latin-1").partition("?")[0])
+    whole = (whole if whole.startswith(root) else root + whole).rstrip("/")
+    rest = scope["path"].rstrip("/")
+    prefix = re.sub("/+", "/", whole).removesuffix(rest)
+    return {**scope, "root_path": prefix, "path": prefix + (rest or "/")}
+
+
 def _unknown(request: Request, error: Exception) -> Response:
     """There is no such page, or it does not take this method."""
     assert isinstance(error, HTTPException)
     if api.PREFIX in request.url.path:
         return api.problem(error.status_code, error.detail)
     return PlainTextResponse(error.detail, error.status_code, error.headers)
+
+
+def _aborted(request: Request, _error: Exception) -> Response:
+    """The client has hung up before its body was whole. Without this, the server logs a traceback."""
+    logger.warning("a request to %a was aborted before its end: nothing was done", request.url.path[:200])
+    return PlainTextResponse("the request was aborted", 400)
 
 
 def _joined(root: str, path: str) -> str:

@@ -11,11 +11,12 @@ import pytest
 from fastapi import FastAPI
 from sqlalchemy import text
 from starlette.requests import Request
+from starlette.types import Message, Receive, Scope, Send
 
 import actorjobs as aj
 from actorjobs.web import Dashboard, Tokens, User, dashboard
 from actorjobs.web.access import local_user
-from tests.web.conftest import SECRET, Order, Shop, order, slow
+from tests.web.conftest import SECRET, TOKENS, Order, Shop, order, slow
 
 HTMX = "a0abb04f2f45a1f89d1d4844023245537e5e6014c87b144553e0607b4cc32130"
 """Of dist/htmx.min.js in htmx.org 4.0.1 on npm."""
@@ -136,6 +137,24 @@ async def test_a_request_has_a_largest_size(shop: Shop) -> None:
     assert (await run.run()).state is aj.RunState.SCHEDULED
 
 
+@pytest.mark.parametrize(("length", "status", "lines"), [(b"100", 400, 1), (b"10000000", 413, 0)])
+async def test_a_body_that_never_comes(
+    shop: Shop, caplog: pytest.LogCaptureFixture, length: bytes, status: int, lines: int
+) -> None:
+    sent: list[Message] = []
+
+    async def receive() -> Message:
+        return {"type": "http.disconnect"}
+
+    async def send(message: Message) -> None:
+        sent.append(message)
+
+    headers = [(b"host", b"test"), (b"content-length", length)]
+    scope = {"type": "http", "method": "POST", "path": "/signin", "query_string": b"", "headers": headers}
+    await Dashboard(shop.runtime, authorize=Tokens(TOKENS))(scope, receive, send)
+    assert (sent[0]["status"], caplog.text.count("was aborted")) == (status, lines)
+
+
 @pytest.mark.parametrize(("host", "is_local"), [("127.0.0.1:8090", True), ("[::1]:1", True), ("evil.test", False)])
 def test_on_this_machine_the_name_of_the_host_counts(host: str, is_local: bool) -> None:
     headers = [(b"host", host.encode())]
@@ -206,3 +225,15 @@ def test_the_assets_are_small_and_htmx_is_the_one_that_was_released() -> None:
     folder = Path(dashboard.__file__).with_name("static")
     assert sum(path.stat().st_size for path in folder.iterdir()) < 100_000
     assert sha256((folder / "htmx-4.0.1.min.js").read_bytes()).hexdigest() == HTMX
+
+
+async def test_below_a_mount_of_litestar(shop: Shop) -> None:
+    mounted = Dashboard(shop.runtime, authorize=lambda request: User(name="ann"))
+
+    async def as_litestar_calls_it(scope: Scope, receive: Receive, send: Send) -> None:
+        path = scope["path"].removeprefix("/ops/jobs").rstrip("/") + "/"
+        await mounted({**scope, "path": path, "litestar_app": None}, receive, send)
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(as_litestar_calls_it), base_url="http://test") as http:
+        for path in ("/ops/jobs", "/ops/jobs/runs?state=queued"):
+            assert 'href="/ops/jobs/runs"' in (await http.get(path)).text

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from anyio.from_thread import start_blocking_portal
 from asgiref.sync import async_to_sync, sync_to_async
+from django.core.management import CommandError, call_command
 from django.db import connections, transaction
 from django.test import TestCase, TransactionTestCase, override_settings
 
@@ -21,6 +22,7 @@ from tests.integrations.django.shop.jobs import (
     add_up,
     count,
     count_isolated,
+    count_logged,
     count_open,
     double,
     has_begun,
@@ -145,6 +147,13 @@ class Connections(TransactionTestCase):
             time.sleep(0.01)
 
 
+class UnderDebug(TransactionTestCase):
+    @override_settings(DEBUG=True)
+    def test_the_query_log_does_not_grow(self) -> None:
+        with start_blocking_portal() as portal, portal.wrap_async_context_manager(runtime):
+            assert [portal.call(count_logged.dispatch_sync().result, 300) for _ in range(3)] == [0, 0, 0]
+
+
 class InTests(TestCase):
     """Django rolls back what a `TestCase` has done."""
 
@@ -154,6 +163,10 @@ class InTests(TestCase):
             assert await (await add_up.dispatch()).result() == 3
         await order(4)
         assert await add_up() == 7
+
+    def test_no_command_reaches_the_real_database(self) -> None:
+        with pytest.raises(CommandError, match="real database"):
+            call_command("actorjobs", "runs", "list")
 
     def test_a_run_can_be_read(self) -> None:
         assert state_of(double.dispatch_sync(1).id) == RunState.QUEUED

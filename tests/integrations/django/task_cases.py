@@ -7,17 +7,33 @@ from datetime import timedelta
 
 import pytest
 from anyio.from_thread import start_blocking_portal
-from django.db import transaction
+from django.db import connection, transaction
 from django.tasks import TaskResult, TaskResultStatus, task
 from django.tasks.exceptions import TaskResultDoesNotExist
-from django.test import TransactionTestCase
+from django.tasks.signals import task_finished
+from django.test import TransactionTestCase, override_settings
 from django.utils import timezone
 
-from actorjobs.errors import InvalidOption
+import actorjobs as aj
+from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.integrations.django import job_options
 from actorjobs.integrations.django.runtime import runtime
 from actorjobs.integrations.django.task_jobs import ANY_TASK
-from tests.integrations.django.errands.tasks import Declined, add, fail, number, process_id
+from actorjobs.jobs.schedule import run_for
+from tests.integrations.django.errands.tasks import (
+    Declined,
+    add,
+    bill,
+    fail,
+    give_up,
+    has_begun,
+    linger,
+    number,
+    process_id,
+    remind,
+    snooze_once,
+    synchronize,
+)
 from tests.integrations.django.shop.jobs import double
 
 
@@ -58,6 +74,27 @@ class Tasks(TransactionTestCase):
         jobs = [runtime.guest.read(result.id)[0].job for result in (added, found)]
         assert jobs == [add.module_path, ANY_TASK]
 
+    def test_the_signal_comes_when_the_run_is_over(self) -> None:
+        finished: list[TaskResult] = []
+
+        def note(task_result: TaskResult, **_: object) -> None:
+            finished.append(task_result)
+
+        task_finished.connect(note)
+        self.addCleanup(task_finished.disconnect, note)
+        results = [snooze_once.enqueue(), fail.enqueue(), give_up.enqueue()]
+        linger.enqueue()
+        with self.assertLogs("actorjobs"), start_blocking_portal() as portal:
+            portal.call(runtime.open)
+            for result in results:
+                portal.call(runtime.runs.wait, result.id, 300)
+            assert has_begun.wait(300)
+            portal.call(runtime.hurry)  # a deploy
+            portal.call(runtime.close)
+        statuses = sorted((one.task.name, one.status) for one in finished)
+        assert statuses == [("fail", "FAILED"), ("give_up", "FAILED"), ("snooze_once", "SUCCESSFUL")]
+        assert [one.return_value for one in finished if one.status == "SUCCESSFUL"] == ["awake"]
+
     def test_a_child_process(self) -> None:
         result = process_id.enqueue()
         performed(result)
@@ -74,6 +111,57 @@ class Tasks(TransactionTestCase):
             for wanted in (-100, -1, 0, 1, 100)
         ]
         assert priorities == [0, 3, 4, 5, 9]
+
+    def test_times_without_a_zone(self) -> None:
+        self.addCleanup(connection.close)  # a connection keeps the zone that it was opened with
+        with override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo"):
+            connection.close()
+            before = timezone.now()
+            later = add.using(run_after=before + timedelta(days=1)).enqueue(1, 2)
+            assert runtime.guest.read(later.id)[0].available_at == timezone.make_aware(later.task.run_after)
+            result = add.enqueue(1, 2)
+            performed(result)
+            slack = timedelta(hours=1)  # the database has its own clock; the zone would make it nine hours
+            assert before - slack < result.enqueued_at <= result.started_at <= result.finished_at < before + slack
+
+    def test_unique_compares_arguments_by_name(self) -> None:
+        first = synchronize.enqueue(1)
+        assert first.id == synchronize.enqueue(customer_id=1).id == synchronize.enqueue(1, False).id
+        assert first.id != synchronize.enqueue(1, True).id
+        reminder = remind.enqueue(1, "please")
+        assert reminder.id == remind.enqueue(customer_id=1).id != remind.enqueue(2).id
+        with pytest.raises(PayloadInvalid, match="missing a required argument"):
+            remind.enqueue()
+        performed(reminder)
+        assert reminder.return_value == 1
+
+    def test_limits_count_by_arguments(self) -> None:
+        first, second, other = bill.enqueue(1), bill.enqueue(customer_id=1), bill.enqueue(2)
+        performed(first, other)
+        second.refresh()
+        assert (first.status, second.status, other.status) == ("SUCCESSFUL", "READY", "SUCCESSFUL")
+
+    def test_options_that_cannot_work_are_refused_at_import(self) -> None:
+        for options, advice in (
+            ({"queue": "queue_1"}, "queue_name="),
+            ({"priority": 9}, "priority="),
+            ({"unique": aj.Unique(by=["n"])}, "the task has a, b"),
+            ({"limits": aj.Concurrency(1, by="n")}, "the task has a, b"),
+            ({"limits": aj.Concurrency(1, by=("tenant", "a"))}, "not both"),
+        ):
+            with pytest.raises(InvalidOption, match=advice):
+                job_options(**options)(add.func)
+
+    def test_a_task_in_a_schedule(self) -> None:
+        schedule = aj.Schedule("sums", job=add.using(priority=100), payload={"a": 1, "b": 2}, every=3600)
+        [accepted] = runtime.guest.accept([run_for(timezone.now(), schedule.name, schedule.timing, schedule.envelope)])
+        result = add.get_result(accepted.run_id)
+        performed(result)
+        assert (result.return_value, result.task.priority) == (3, 100)
+        with pytest.raises(PayloadInvalid, match="missing a required argument"):
+            aj.Schedule("sums", job=add, every=3600)
+        with pytest.raises(InvalidOption, match="move it"):
+            aj.Schedule("sums", job=elsewhere, payload={"n": 1}, every=3600)
 
     def test_options_that_no_worker_would_find(self) -> None:
         with pytest.raises(InvalidOption, match="move it"):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import threading
 
 from django.tasks import TaskContext, task
 
@@ -33,3 +35,41 @@ class Declined(Exception): ...
 @job_options(retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
 def fail() -> None:
     raise Declined("no such order")
+
+
+@task(takes_context=True)
+def snooze_once(context: TaskContext) -> str:
+    if context.attempt == 1:
+        raise aj.Snooze(0)
+    return "awake"
+
+
+@task
+@job_options(retry=aj.Retry(attempts=5, never=(Declined,)))
+def give_up() -> None:
+    raise Declined("no such order")
+
+
+has_begun = threading.Event()
+
+
+@task
+async def linger() -> None:
+    has_begun.set()
+    await asyncio.Event().wait()
+
+
+@task
+@job_options(unique=aj.Unique())
+def synchronize(customer_id: int, is_full: bool = False) -> None: ...
+
+
+@task(takes_context=True)
+@job_options(unique=aj.Unique(by=["customer_id"]))
+def remind(context: TaskContext, customer_id: int, text: str = "") -> int:
+    return customer_id
+
+
+@task
+@job_options(limits=aj.Rate(1, per=86400, by="customer_id"))
+def bill(customer_id: int) -> None: ...
