@@ -179,15 +179,16 @@ async def writers(trial: Trial) -> str:
     async with aj.Runtime(store=trial.url, jobs=[lone]).client():
         await commits(64, seconds=3)
         for count in (32, 64):
-            ratios: list[float] = []
+            pairs: list[tuple[float, float]] = []
             for _ in range(7):
                 with ExitStack() as stack:
                     stack.enter_context(patch.object(Store, "notify", create=True))
                     # Older builds notify inside the transaction.
                     stack.enter_context(patch.object(dialect.PostgresDialect, "notify_on_commit", create=True))
                     without = await commits(count)
-                ratios.append(await commits(count) / without)
-            told.append(f"{count} writers: {statistics.median(ratios):.0%} of {without:,.0f} commits/s")
+                pairs.append((await commits(count), without))
+            ratio = statistics.median(one / other for one, other in pairs)
+            told.append(f"{count} writers: {ratio:.0%} of {pairs[-1][1]:,.0f} commits/s")
     await engine.dispose()
     return ", ".join(told)
 

@@ -80,8 +80,12 @@ class MysqlDatabase(PooledDatabase):
 
 def _engine(address: URL, options: dict[str, Any], pool: dict[str, Any]) -> Engine:
     engine = create_engine(address, isolation_level="READ COMMITTED", connect_args=options, **pool)
-    event.listen(engine, "connect", lambda connection, _: end_when_silent(connection.driver_connection))
+    event.listen(engine, "connect", _on_connect)
     return engine
+
+
+def _on_connect(connection: Any, _record: object) -> None:
+    end_when_silent(connection.driver_connection)
 
 
 def _is_autocommit(pooled: Any) -> bool:

@@ -229,6 +229,9 @@ class PostgresDatabase(PooledDatabase):
         """A connection of the pool that leads to the server itself goes back there: it listens between transactions."""
         ended, heard = asyncio.Event(), asyncio.Event()
 
+        def on_end(_connection: Any) -> None:
+            ended.set()
+
         def on_notify(_connection: Any, _pid: int, _channel: str, text: str) -> None:
             heard.set()
             if text != _ECHO and not ended.is_set():
@@ -239,7 +242,7 @@ class PostgresDatabase(PooledDatabase):
             async with self._turns:
                 pooled = await greenlet_spawn(self._listening.pool.connect)
                 raw = pooled.driver_connection
-                raw.add_termination_listener(lambda _: ended.set())
+                raw.add_termination_listener(on_end)
                 await raw.add_listener(CHANNEL, on_notify)
                 if self._listening is self._engine and await raw.execute(_if_direct(raw, "")) == "SELECT 1":
                     pooled.info[LISTENS] = True
