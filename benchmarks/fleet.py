@@ -7,7 +7,7 @@ lone     what one run costs, if ten come in a second, and how soon it starts
 busy     one worker that performs many runs: its connections, the write-ahead log, HOT updates
 writers  commits with `tx=` by 32 and 64 writers, against those without a notification. Each flush takes 5 ms more:
          with 1 ms, one Python process is too slow to notice commits that wait for each other
-old      an empty claim after 300,000 runs came and went beside an old transaction
+old      an empty claim each second, after 300,000 runs came and went beside an old transaction
 claims   200 clients that claim from one queue, against 10. It needs pgbench, and 210 connections
 pause    runs a second after a tenant was paused while 125,000 wait, against before
 
@@ -28,6 +28,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from functools import wraps
 from importlib import import_module
+from inspect import signature
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -52,7 +53,6 @@ SELECT '00000000-0000-7000-8000-' || lpad(g::text, 12, '0'), 'default', 't' || g
   5, '{"sent_at": 0}', clock_timestamp(), clock_timestamp() FROM generate_series(1, $1::int) g"""
 _CONNECTIONS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = $1"
 _WAL = "SELECT pg_current_wal_insert_lsn() - '0/0'"
-REQUEST = ClaimRequest(queue="q0", jobs={"lone": 1}, limit=5)
 
 delays: list[float] = []
 """For each run that has started, the seconds since its dispatch."""
@@ -200,18 +200,20 @@ async def old(trial: Trial, runs: int = 300_000) -> str:
     await trial.admin.execute("UPDATE actorjobs_runs SET state = 'running', claimed_by = 'gone'")
     await trial.admin.execute("UPDATE actorjobs_runs SET state = 'succeeded', finished_at = now()")
     took: list[float] = []
+    as_workers_do: dict[str, Any] = {"asks_next": False} if "asks_next" in signature(ClaimRequest).parameters else {}
+    request = ClaimRequest(queue="q0", jobs={"lone": 1}, limit=5, **as_workers_do)
     async with aj.Runtime(store=trial.url, jobs=[lone]).client() as client:
-        for _ in range(100):
+        for _ in range(20):
             began = time.perf_counter()
-            await client.store.attempts.claim_due([REQUEST], "bench")
+            await client.store.attempts.claim_due([request], "bench")
             took.append(1000 * (time.perf_counter() - began))
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(1.1)
     async with aj.Runtime(store=trial.url, jobs=[lone]):
         await asyncio.sleep(trial.asked.settle)
         load = await load_during(asyncio.sleep(trial.asked.seconds))
     await holder.close()
     return (
-        f"an empty claim takes {statistics.median(took):.1f} ms, {statistics.mean(took):.1f} on average; "
+        f"an empty claim takes {statistics.median(took[7:]):.1f} ms, the first {took[0]:.0f} ms; "
         f"an idle worker {load.cpu:.1f} ms a second"
     )
 

@@ -50,19 +50,20 @@ class ScanCursor:
         self._monotonic = monotonic
         self._everything = [EPOCH] * bands
         self._reached = [EPOCH + SLACK] * bands
-        self.is_slow = False
-        """Whether the last whole search took long."""
+        self._is_slow = False
         self._next_whole = 0.0
 
-    def begin(self) -> Search:
+    def begin(self, *, may_be_whole: bool = True) -> Search:
+        """Without `may_be_whole` it does not repeat a slow search: somebody else finds what lies before the cursor."""
         now = self._monotonic()
-        if self.is_slow and now < self._next_whole:
+        if self._is_slow and (now < self._next_whole or not may_be_whole):
             return Search([moment - SLACK for moment in self._reached], is_whole=False, began=now)
         return Search(self._everything, is_whole=True, began=now)
 
-    def end(self, search: Search, found: Iterable[tuple[int, datetime]], now: datetime | None = None) -> None:
+    def end(self, search: Search, found: Iterable[tuple[int, datetime]], now: datetime | None = None) -> bool:
         """`found` has the band and the time of each run that the search found. `now` is the store's time if it found
-        all there were: the next search need not look at anything that was due when this one began."""
+        all there were: the next search need not look at anything that was due when this one began. Returns whether
+        it was slow."""
         took = self._monotonic() - search.began
         last = dict(sorted(found))
         for band, moment in last.items():
@@ -72,8 +73,9 @@ class ScanCursor:
         if now is not None:
             self._reached = [max(moment, now - timedelta(seconds=took)) for moment in self._reached]
         if search.is_whole:
-            self.is_slow = took > self._slow_seconds
+            self._is_slow = took > self._slow_seconds
             self._next_whole = search.began + max(WHOLE_EVERY_SECONDS, took / self._whole_share)
+        return took > self._slow_seconds
 
 
 def scan_cursor(clock: Clock, *, bands: int = 1, whole_share: float = WHOLE_SHARE) -> ScanCursor:

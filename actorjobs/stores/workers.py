@@ -24,6 +24,7 @@ _ALIVE = "id = :owner AND died_at IS NULL"
 _ELDERS = f"""(SELECT count(*) FROM (
   SELECT 1 AS one FROM actorjobs_workers me JOIN actorjobs_workers w ON w.namespace = me.namespace
     AND w.started_at <= me.started_at AND (w.started_at < me.started_at OR w.id < me.id)
+    AND (me.schedules IS NULL OR w.schedules = me.schedules)
   WHERE me.id = :owner AND {ANSWERS_SQL} AND w.beat_at BETWEEN {{now}} - {{fresh}} AND {{now}} + {{fresh}}
   LIMIT {WATCHERS}) elders)"""
 
@@ -51,7 +52,8 @@ class Workers(Duty):
 
     async def beat(self, owner: str, *, loop_lag: float = 0.0) -> int | None:
         """Renew the lease. Returns how many living workers have started before this one, or None when it has been
-        declared dead. It counts up to `WATCHERS`, and leaves out those whose event loop stands still.
+        declared dead. It counts up to `WATCHERS`, and leaves out those whose event loop stands still, and those with
+        other schedules: only workers that declare a schedule make its runs, so each release needs watchers of its own.
 
         A change of `beat_at` is how others see that the worker lives. While it cannot beat, its open connection shows
         that: see `without_connection`. So spare connections are closed just before a beat."""
@@ -101,7 +103,7 @@ class Workers(Duty):
     @writes
     def serve(self, connection: Connection, owner: str, serves: Serves) -> None:
         """Note what this worker serves, so that others can tell why a run does not start."""
-        values = {"serves": serves_text(serves), "queues": f" {' '.join(serves.queues)} "}
+        values = {"serves": serves_text(serves), "schedules": serves.release, "queues": f" {' '.join(serves.queues)} "}
         connection.execute(update(workers).where(workers.c.id == owner).values(values))
 
     @writes

@@ -108,6 +108,14 @@ async def test_a_run_with_limits_is_found_without_a_notification(every_url: str)
         await untold.result(timeout=PATIENCE_SECONDS)
 
 
+async def test_a_young_worker_with_other_schedules_watches_too(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As the first worker of a release with a new schedule does. The old ones do not make its runs."""
+    monkeypatch.setattr(heartbeat, "BEAT_SECONDS", 0.2)
+    new = aj.Runtime(store=every_url, jobs=[echo], schedules=[aj.Schedule("new", job=echo.envelope(1), every=1)])
+    async with one(every_url, "near"), one(every_url, "near"), one(every_url, "near"), new:
+        await until(lambda: new.statistics()["far"].performed)
+
+
 async def test_only_watchers_look_while_nothing_happens(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     looks, look = Counter[bool](), QueueStore.look
 

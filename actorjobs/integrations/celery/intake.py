@@ -213,13 +213,18 @@ class Intake:
                 _declare_refused(channel, name)
             queue = Queue(name, channel=channel, no_declare=True)
 
-            def received(message: Message) -> None:
+            def received(message: Message, _error: Exception | None = None) -> None:
                 own = {"id": uuid4().hex, "broker": connection.transport.driver_type, "is_guest": self._is_guest}
                 message.delivery_info = {**message.delivery_info, **own}
                 self._loop.call_soon_threadsafe(self._receive, name, message)
 
             consumer = Consumer(
-                channel, [queue], on_message=received, auto_declare=False, prefetch_count=self._prefetch
+                channel,
+                [queue],
+                on_message=received,
+                on_decode_error=received,
+                auto_declare=False,
+                prefetch_count=self._prefetch,
             )
             consumer.consume()
         except NotFound as error:
@@ -254,7 +259,8 @@ def _declare_refused(channel: Any, name: str) -> None:
 
 def _publish(connection: Any, name: str, message: Message, headers: dict[str, Any]) -> None:
     """Publish it again. Returns when the broker has confirmed it, if it does so."""
-    headers.pop("compression", None)  # the body was unpacked
+    if not message.errors:
+        headers.pop("compression", None)  # the body was unpacked
     # Without its expiration: it would be deleted while it waits for a person.
     kept = {key: message.properties.get(key) for key in ("priority", "correlation_id", "reply_to")}
     Producer(connection.default_channel).publish(

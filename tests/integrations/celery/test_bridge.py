@@ -156,9 +156,10 @@ async def test_a_value_that_would_become_text_is_refused(
         report.delay({"days": [datetime.now(UTC)]}, pages=1)
         fetch.apply_async(("x",), link=report.si(UUID(int=7)))
         chain(add.s(1), send_all.s(Decimal(1))).apply_async()
+        add.apply_async((1,), headers={"compression": "application/x-not-installed"})  # kombu cannot read it at all
     """)
     async with bridged(shop, sqlite_url) as runtime:
-        await until(lambda: caplog.text.count("was moved to queue") == 4)
+        await until(lambda: caplog.text.count("was moved to queue") == 5)
         assert not (await runtime.runs.list()).runs
     for words in (
         "payload.form has a value of type Decimal, which would become text: give the parameter 'form' of job "
