@@ -332,9 +332,10 @@ class Periodic:
     async def _repeat(self) -> None:
         while True:
             self._is_due.clear()
-            again = await self._call()
-            pause = 0.0 if again is True else min(self._pause(), again or math.inf)
-            timer = self._clock.call_later(pause, self._is_due.set)
+            if (again := await self._call()) is True:
+                await asyncio.sleep(0)
+                continue
+            timer = self._clock.call_later(min(self._pause(), again or math.inf), self._is_due.set)
             try:
                 await self._background.idle(self._is_due.wait)
             finally:

@@ -223,7 +223,7 @@ class PostgresDatabase(PooledDatabase):
         while True:
             await self._listen_once(on_news, works)
             on_news(None)
-            await asyncio.sleep(random.uniform(0.5, 2.0))
+            await asyncio.sleep(random.uniform(0.02, 0.2))  # soon: a canceled statement may have closed it
 
     async def _listen_once(self, on_news: OnNews, works: Works) -> None:
         """A connection of the pool that leads to the server itself goes back there: it listens between transactions."""
