@@ -5,9 +5,7 @@ Nothing here connects, commits or rolls back. Each transaction is a part of the 
 
 from __future__ import annotations
 
-import math
 import threading
-import time
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from functools import partial
@@ -77,8 +75,8 @@ class BorrowedDatabase:
         self._atomic = atomic
         self._renew = renew
         self._after_commit = after_commit
-        self._told = threading.local()
-        """When this thread has last told of a topic."""
+        self._untold = threading.local()
+        """For each topic, how many runs this thread has not told of yet. After a rollback these are too many."""
 
     @property
     def engine(self) -> AsyncEngine:
@@ -129,15 +127,15 @@ class BorrowedDatabase:
 
     def notify(self, topic: str, count: float) -> None:
         """After the commit, because PostgreSQL commits transactions with a notification one at a time. If there were
-        several in the transaction, one is sent."""
+        several in the transaction, one is sent for all."""
         if self.url.get_backend_name() == "postgresql":
-            self._after_commit(partial(self._tell, topic, count, time.monotonic()))
+            self._untold.__dict__[topic] = self._untold.__dict__.get(topic, 0) + count
+            self._after_commit(partial(self._tell, topic))
 
-    def _tell(self, topic: str, count: float, asked_at: float) -> None:
-        if self._told.__dict__.get(topic, -math.inf) < asked_at:
+    def _tell(self, topic: str) -> None:
+        if count := self._untold.__dict__.pop(topic, 0):
             with suppress(ActorJobsError):  # workers find the run by polling
                 self.write_here(lambda connection: connection.execute(NOTIFY, notified({topic: count})))
-                self._told.__dict__[topic] = time.monotonic()
 
     def has_rolled_back(self, error: DBAPIError) -> bool:
         return error_code(error) in TRY_AGAIN

@@ -19,7 +19,7 @@ from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 from actorjobs.errors import InvalidOption
 from actorjobs.stores.database import Only, OnNews, Problem, error_code
 from actorjobs.stores.mysql_dialect import LOCK_WAIT_SECONDS, STRICT
-from actorjobs.stores.pooled import PooledDatabase, end_when_silent, pool_options
+from actorjobs.stores.pooled import ABANDONED_SECONDS, PooledDatabase, end_when_silent, pool_options
 
 T = TypeVar("T")
 
@@ -30,6 +30,7 @@ _ABOUT_VALUES = frozenset({1118, 1406, 3140, 3141, 4025})
 
 _SSL_MODES = ("off", "require", "verify")
 _SESSION = f"SET SESSION sql_mode = '{STRICT}', time_zone = '+00:00', innodb_lock_wait_timeout = {LOCK_WAIT_SECONDS}"
+_OWN_SESSION = f"{_SESSION} /*M! , idle_transaction_timeout = {ABANDONED_SECONDS} */"  # MySQL has no such setting
 
 
 class MysqlDatabase(PooledDatabase):
@@ -42,7 +43,7 @@ class MysqlDatabase(PooledDatabase):
         address, options, pool = _driver_settings(url)
         import_module("asyncmy")
         # Transactions are rolled back where they end. A second rollback would only cost a round trip.
-        engine = _engine(address, options, pool | {"pool_reset_on_return": None})
+        engine = _engine(address, options | {"init_command": _OWN_SESSION}, pool | {"pool_reset_on_return": None})
         for name in ("do_commit", "do_rollback"):  # `skip_autocommit_rollback` does this since SQLAlchemy 2.0.43
             setattr(engine.dialect, name, partial(_end_transaction, getattr(engine.dialect, name)))
         for_application = partial(_engine, address, options, pool)

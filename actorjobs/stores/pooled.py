@@ -31,7 +31,7 @@ POOL_SIZE = 10
 POOL_TIMEOUT_SECONDS = 10.0
 RETRIES = 8
 SLOW_SECONDS = 1.0
-"""A transaction that takes longer gives up its turn, so that another connection is opened for the others."""
+"""If no transaction has ended for so long, one gives up its turn: another connection is opened for the others."""
 SPARE_SECONDS = 8.0
 """`close_spare` closes the connections that were not needed for so long."""
 FEW_OVERLAPS, MANY_OVERLAPS, BRIEF_SECONDS = 10, 40, 0.05
@@ -39,6 +39,9 @@ FEW_OVERLAPS, MANY_OVERLAPS, BRIEF_SECONDS = 10, 40, 0.05
 they wait briefly for an open connection."""
 QUIET_SECONDS = 60.0
 """If nobody has called it for so long, the next transaction does."""
+ABANDONED_SECONDS = 60
+"""The server ends a transaction of ours that is idle for so long: a frozen process must not keep its locks. No less,
+because for a minute an open connection shows that a silent worker lives."""
 LISTENS = "listens"
 """In the `info` of a connection that gets notifications."""
 DISTRUST_SECONDS = 1.0
@@ -94,6 +97,8 @@ class PooledDatabase:
         self._most, self._overlaps, self._counted_since = 1, 0, time.monotonic()
         """Since then: the most connections that were in use at once, and how often more than one were."""
         self._has_ended = asyncio.Event()
+        self._moved_at = 0.0
+        """When a turn was last given back."""
         event.listen(engine, "do_connect", self._connect)
         event.listen(engine, "connect", self._note_connection)
         event.listen(engine, "checkout", self._check)
@@ -122,7 +127,7 @@ class PooledDatabase:
                 if not has_turn:
                     await self._turns.acquire()
                     turn.callback(self._turns.release)
-                    timers.append(loop.call_later(SLOW_SECONDS, turn.close))
+                    timers.append(loop.call_later(SLOW_SECONDS, self._give_up, turn, timers))
                 if self._pool.checkedout():
                     self._overlaps += 1
                     if self._overlaps <= MANY_OVERLAPS:
@@ -138,11 +143,20 @@ class PooledDatabase:
             finally:
                 self.at_work -= 1
                 self._has_ended.set()
+                self._moved_at = time.monotonic()
                 turn.close()
                 for timer in timers:
                     timer.cancel()
             await asyncio.sleep(random.uniform(0.001, 0.01 * 2**attempt))
         raise AssertionError("unreachable")
+
+    def _give_up(self, turn: ExitStack, timers: list[asyncio.TimerHandle]) -> None:
+        """Not while others move on: more connections would only harm a server that is slow for all."""
+        if (left := self._moved_at + SLOW_SECONDS - time.monotonic()) > 0:
+            timers.append(asyncio.get_running_loop().call_later(left, self._give_up, turn, timers))
+        else:
+            self._moved_at = time.monotonic()
+            turn.close()
 
     @property
     def _open(self) -> int:

@@ -28,7 +28,7 @@ from actorjobs.background import is_set_within, start_task
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
 from actorjobs.stores.columns import EARLIEST, LATEST, MICROSECOND
 from actorjobs.stores.database import Only, OnNews, Problem, Works, error_code, in_background
-from actorjobs.stores.pooled import LISTENS, Connected, PooledDatabase, pool_options
+from actorjobs.stores.pooled import ABANDONED_SECONDS, LISTENS, Connected, PooledDatabase, pool_options
 from actorjobs.stores.postgres_dialect import CHANNEL, NOTIFY, notified
 from actorjobs.stores.postgres_hosts import HOST_TIMEOUT_SECONDS, connect, end_frozen
 
@@ -41,6 +41,7 @@ ECHO_SECONDS = 5.0
 ECHO_TRIES = 5
 LISTEN_CHECK_SECONDS = 20.0
 """How often a connection that hears nothing is checked."""
+_SESSION = {"enable_seqscan": "off", "jit": "off", "idle_in_transaction_session_timeout": f"{ABANDONED_SECONDS}s"}
 _ECHO = "-/"
 """A topic in no namespace."""
 _LOST_STATEMENT = frozenset({"26000", "42P05"})
@@ -142,9 +143,8 @@ async def _connected(**options: Any) -> Any:
         await connection.set_type_codec(
             "timestamptz", schema="pg_catalog", format="tuple", encoder=_time_written, decoder=_time_read
         )
-        await connection.execute(
-            _if_direct(connection, "set_config('enable_seqscan', 'off', false), set_config('jit', 'off', false)")
-        )
+        settings = ", ".join(f"set_config('{name}', '{value}', false)" for name, value in _SESSION.items())
+        await connection.execute(_if_direct(connection, settings))
     except BaseException:
         connection.terminate()
         raise

@@ -260,8 +260,9 @@ class Look:
 
 
 class News(NamedTuple):
-    """A notification. `queue` is None if anything may have happened. It is for the `workers` with these ids, of which
-    the last one is named in case that another does not answer. If none is named, it is for all."""
+    """A notification. `queue` is None if anything may have happened, and "" if settings have changed. It is for the
+    `workers` with these ids, of which the last one is named in case that another does not answer. If none is named, it
+    is for all."""
 
     queue: str | None
     workers: Sequence[str]

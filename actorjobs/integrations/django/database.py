@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from urllib.parse import quote, urlencode
@@ -53,8 +55,14 @@ def borrowed(alias: str) -> BorrowedDatabase:
         partial(_opened, alias),
         partial(transaction.atomic, using=alias),
         partial(_renew, alias),
-        partial(transaction.on_commit, using=alias),
+        partial(_after_commit, alias),
     )
+
+
+def _after_commit(alias: str, call: Callable[[], object]) -> None:
+    """With autocommit off, Django does not tell of a commit. Then workers find the run by polling."""
+    with suppress(transaction.TransactionManagementError):
+        transaction.on_commit(call, using=alias)
 
 
 def _renew(alias: str) -> bool:

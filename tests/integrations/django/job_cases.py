@@ -120,6 +120,16 @@ class Connections(TransactionTestCase):
         Order.objects.bulk_create([Order(total=3), Order(total=4)])
         assert self.results(walk.dispatch_sync()) == [[0, 3, 0, 4]]
 
+    def test_a_dispatch_while_autocommit_is_off(self) -> None:
+        transaction.set_autocommit(False)
+        try:
+            run = double.dispatch_sync(2)
+            transaction.commit()
+        finally:
+            transaction.rollback()
+            transaction.set_autocommit(True)
+        assert self.results(run) == [4]
+
     def test_other_runs_do_not_roll_it_back(self) -> None:
         self.results(undo.dispatch_sync())
         assert [one.total for one in Order.objects.all()] == [5]
