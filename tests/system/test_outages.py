@@ -111,11 +111,13 @@ async def test_a_server_without_room_for_us_is_waited_for(server: PostgresServer
         await asyncio.sleep(0.5)
         others = admin_engine(server.url, pool_size=40, isolation_level="AUTOCOMMIT")
         taken = [await others.connect()]
-        await taken[0].execute(text(TERMINATE_OTHERS))
-        with suppress(Exception):  # until the server says that it has too many clients
-            while True:
-                taken.append(await others.connect())
-        await is_unwell(runtime)
+        while not runtime.health:  # the worker may connect again before the server is full
+            await taken[0].execute(text(f"{TERMINATE_OTHERS} AND application_name = 'actorjobs'"))
+            await taken[0].execute(text("SELECT pg_sleep(0.01)"))
+            with suppress(Exception):  # until the server says that it has too many clients
+                while True:
+                    taken.append(await others.connect())
+            await asyncio.sleep(0.5)
         await asyncio.sleep(3)
         for connection in taken:
             await connection.close()
