@@ -28,14 +28,16 @@ SUPERSEDED = "a newer run has taken its place"
 """The reason of a run if a newer one has its unique place, maybe with another payload."""
 
 
-def holder_of(core: StoreCore, connection: Connection, run_id: str, *, of_same: bool = False) -> Row | None:
+def holder_of(
+    core: StoreCore, connection: Connection, run_id: str, *, of_same: bool = False, lock: bool = False
+) -> Row | None:
     """The run that has the place of this one: itself, unless it has failed and another one took over. None if there is
-    no such run. `of_same`: with the same payload."""
+    no such run. `of_same`: with the same payload. With `lock`, nobody takes its place until the transaction ends."""
     found: dict[str, Row] = {}
     after: str | None = run_id
     while after is not None and after not in found:
-        query = core.dialect.of_now(select(*PLACE).where(runs.c.id == after))
-        row = connection.execute(query).mappings().first()
+        query = select(*PLACE).where(runs.c.id == after)
+        row = connection.execute(query.with_for_update() if lock else core.dialect.of_now(query)).mappings().first()
         if row is None:
             break
         found[after] = row

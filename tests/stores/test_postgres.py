@@ -755,6 +755,23 @@ async def test_canceled_callers_leave_no_connection_behind(store: Store, admin: 
                 break
 
 
+async def test_a_key_waits_for_a_replay_that_is_not_committed_yet(store: Store, admin: AsyncEngine) -> None:
+    failed = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k", payload=1)
+    replay = await store.runs.envelope(failed.id)
+    async with store.engine.begin() as tx:
+        await store.dispatches.insert_all([replay], tx)
+        again = envelope(idempotency_key="k", payload=1)
+        dispatching = asyncio.create_task(answered(lambda: store.dispatches.insert_all([again])))
+        waiting = (
+            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        )
+        async for _ in until():
+            async with admin.connect() as connection:
+                if await connection.scalar(text(waiting)):
+                    break
+    assert await dispatching == [Accepted(run_id=replay.id, existing=True)]
+
+
 # --- the ways of the planner -----------------------------------------------------------------------------------------
 
 

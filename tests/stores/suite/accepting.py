@@ -177,6 +177,13 @@ class Accepting(StoreSetting):
         await store.runs.cancel(replay.id, None, None)
         assert await store.dispatches.insert([again]) == [Accepted(run_id=again.id, existing=False)]
 
+    @pytest.mark.parametrize("order", [1, -1])
+    async def test_a_key_protects_a_replay_of_the_same_group(self, store: Store, order: int) -> None:
+        failed = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k", payload=1)
+        replay, again = await store.runs.envelope(failed.id), envelope(idempotency_key="k", payload=1)
+        answers = await store.dispatches.insert([replay, again][::order])
+        assert answers[::order] == [Accepted(run_id=replay.id, existing=is_so) for is_so in (False, True)]
+
     @pytest.mark.core
     async def test_a_replay_marks_the_run_and_has_its_key_for_receivers(self, store: Store) -> None:
         for key in (None, "k"):
