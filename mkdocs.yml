@@ -79,6 +79,8 @@ nav:
       - docs/runbooks.md
       - docs/rabbitmq.md
       - docs/dashboard.md
+      - docs/security.md
+      - docs/encryption.md
       - docs/metrics.md
       - docs/telemetry.md
       - docs/scaling.md

@@ -11,7 +11,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Literal
 
-from pydantic import Field, ValidationError, field_validator
+from pydantic import Field, SecretStr, ValidationError, field_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from actorjobs.errors import InvalidOption
@@ -19,8 +19,8 @@ from actorjobs.errors import InvalidOption
 DEFAULT_STORE = "sqlite:///actorjobs.db"
 EMBEDDED = "embedded"
 PREFIX = "ACTORJOBS_"
-FROM_FILES = ("store_url", "broker_url")
-"""They hold passwords. `ACTORJOBS_<NAME>_FILE` names a file with the value, and wins over `ACTORJOBS_<NAME>`."""
+FROM_FILES = ("store_url", "broker_url", "encryption_keys")
+"""They hold secrets. `ACTORJOBS_<NAME>_FILE` names a file with the value, and wins over `ACTORJOBS_<NAME>`."""
 _LONGEST_FILE = 8192
 _ALIKE = 0.7
 """Above this ratio of difflib, a variable is taken for a misspelled setting."""
@@ -77,6 +77,8 @@ class Settings(BaseSettings):
     configure."""
     broker_on_mismatch: Literal["use", "error"] = "use"
     """What to do with a RabbitMQ queue that has other arguments: use it and warn, or refuse to start."""
+    encryption_keys: SecretStr | None = None
+    """The keys that encrypt payloads, results and errors, with commas between them. The first one encrypts."""
     namespace: str = Field(default="default", pattern=r"^[a-z0-9][a-z0-9_.-]{0,63}$")
     """Separates applications that share a store."""
     grace: float = Field(default=25.0, ge=0, le=86400)
@@ -118,8 +120,8 @@ def _tell_of_misspelled(variables: tuple[str, ...]) -> None:
             logger.warning("%s is not a setting: did you mean %s%s?", variable, PREFIX, close[0].upper())
 
 
-def _read_address(variable: str) -> str:
-    """The line in the file that this variable names. Errors show neither: the variable may hold an address by
+def _read_secret(variable: str) -> str:
+    """The line in the file that this variable names. Errors show neither: the variable may hold the secret by
     mistake."""
     try:
         with Path(os.environ[variable]).open(encoding="utf-8-sig") as file:
@@ -128,7 +130,7 @@ def _read_address(variable: str) -> str:
         why = error.strerror if isinstance(error, OSError) else "it is no UTF-8 text"
         raise InvalidOption(f"{variable} must name a file that this user can read: {why}") from None
     if len(text) == _LONGEST_FILE or len(text.strip().splitlines()) != 1:
-        raise InvalidOption(f"{variable} must name a file with one line: the address")
+        raise InvalidOption(f"{variable} must name a file with one line")
     return text.strip()
 
 
@@ -139,7 +141,7 @@ def load_settings(**given: Any) -> Settings:
     code = {name: value for name, value in given.items() if value is not None}
     for setting in FROM_FILES:
         if setting not in code and os.environ.get(variable := f"{PREFIX}{setting.upper()}_FILE"):
-            code[setting] = _read_address(variable)
+            code[setting] = _read_secret(variable)
     try:
         return Settings(**code)
     except ValidationError as error:

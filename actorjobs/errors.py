@@ -123,6 +123,10 @@ class ValueRefused(ActorJobsError, ValueError):
     """The database cannot store a value, for example because it is too long. Trying again does not help."""
 
 
+class EncryptionKeyMissing(ActorJobsError):
+    """A stored value is encrypted with a key that this process does not have."""
+
+
 class SchemaOutdated(ActorJobsError):
     """The schema of the database does not fit this version of the library."""
 

@@ -1,12 +1,14 @@
 """Is this build slower than an older one? `python -m benchmarks.beside COMMIT [--store sqlite|postgresql] [--turns 40]`
 
 Each build has a process, and both take turns of some tenths of a second. So both see the same machine, however its
-speed changes. The figures are the medians of the ratios: 1.05 is 5 % faster than the older build."""
+speed changes. The figures are the medians of the ratios: 1.05 is 5 % faster than the older build. With `encryption`
+in the place of a commit, this build with encryption is compared with itself without."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import statistics
 import subprocess
 import sys
@@ -20,6 +22,7 @@ from benchmarks import servers
 from benchmarks.builds import folder_of
 from benchmarks.command import at_least_one, parse
 
+ENCRYPTION = "encryption"
 SIZES = {"single": 200, "bulk": 5_000, "drain": 1_000}
 """What is measured, and the runs in one turn: dispatches one after the other, many in one transaction, and how long a
 worker takes from the first to the last of some runs that were dispatched together."""
@@ -63,15 +66,18 @@ async def answer(url: str, kind: str) -> None:
 def compare(commit: str, store: str, turns: int) -> None:
     for name in SIZES:
         with ExitStack() as stack:
-            processes = [stack.enter_context(_process(build, store, name)) for build in (None, commit)]
+            with_key = {"ACTORJOBS_ENCRYPTION_KEYS": aj.Keys.generate()} if commit == ENCRYPTION else {}
+            builds = (None, with_key), (None if with_key else commit, {})
+            processes = [stack.enter_context(_process(build, store, name, variables)) for build, variables in builds]
             pairs = [[_seconds(one, name) for one in processes] for _ in range(turns + 3)][3:]
             ratios = [theirs / ours for ours, theirs in pairs]
             low, _, high = statistics.quantiles(ratios, n=4)
-            print(f"{store} {name:7} {statistics.median(ratios):5.2f} x {commit} ({low:.2f} to {high:.2f})", flush=True)
+            other = "without it" if with_key else commit
+            print(f"{store} {name:7} {statistics.median(ratios):5.2f} x {other} ({low:.2f} to {high:.2f})", flush=True)
 
 
 @contextmanager
-def _process(build: str | None, store: str, name: str) -> Generator[subprocess.Popen[str]]:
+def _process(build: str | None, store: str, name: str, variables: dict[str, str]) -> Generator[subprocess.Popen[str]]:
     """A process of this build, with a store of its own."""
     with tempfile.TemporaryDirectory() as folder:
         url = f"sqlite:///{folder}/runs.db" if store == "sqlite" else asyncio.run(servers.create_database(store))
@@ -79,7 +85,7 @@ def _process(build: str | None, store: str, name: str) -> Generator[subprocess.P
             command = [sys.executable, "-m", "benchmarks.beside", "--answer", str(url), name]
             migrate = [sys.executable, "-m", "actorjobs", "db", "upgrade", "--store", str(url)]
             subprocess.run(migrate, cwd=folder_of(build), check=True, capture_output=True)
-            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "env": os.environ | variables}
             with subprocess.Popen(command, cwd=folder_of(build), **pipes) as process:  # type: ignore[call-overload]
                 yield process
                 process.communicate()

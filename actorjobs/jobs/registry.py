@@ -15,6 +15,7 @@ from actorjobs.jobs.collect import definition_of, definitions_in
 from actorjobs.jobs.defaults import JobDefaults
 from actorjobs.jobs.definition import Definition
 from actorjobs.jobs.lanes import Lanes
+from actorjobs.jobs.limits import names_in
 from actorjobs.jobs.options import check_queue_name
 from actorjobs.jobs.queue import Queue
 
@@ -57,6 +58,22 @@ class Registry:
                 )
             self.jobs[name] = definition
         self.queue_names = dict.fromkeys([*(known.queue for known in self.jobs.values()), *self._declared])
+
+    def check_readable(self) -> None:
+        """`InvalidOption` if a job would store a field as plain text without saying so, or a secret: the store has the
+        key of each limit as plain text, or as a digest if the field is secret."""
+        for job in self.definitions:
+            queue, hidden = self.queues[job.queue], job.hidden_fields
+            counted = {*names_in(queue.fair_by)}.union(*(limit.fields for limit in (*job.limits, *queue.limits)))
+            counted &= {*(job.payload.fields or counted)} - {"tenant"}
+            counted -= hidden.intersection(name for limit in job.limits for name in limit.fields)
+            if job.encrypt and (plain := counted - {*job.readable}):
+                raise InvalidOption(
+                    f"job {job.name!r}: a limit or fair_by counts by {min(plain)!r}, so that cannot be encrypted: "
+                    f"say readable={sorted({*job.readable, *plain})}"
+                )
+            if secret := hidden.intersection(name for path in job.readable for name in path.split(".")):
+                raise InvalidOption(f"job {job.name!r}: {min(secret)!r} is secret: take it out of readable=")
 
     def close(self) -> None:
         self._is_closed = True

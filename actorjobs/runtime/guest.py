@@ -13,7 +13,7 @@ from actorjobs.jobs.current import Dispatcher
 from actorjobs.model import Accepted, Attempt, Envelope, Run
 from actorjobs.runtime.acceptance import Acceptance, telling
 from actorjobs.runtime.broker import destination_of
-from actorjobs.runtime.session import SessionOptions, new_core
+from actorjobs.runtime.session import SessionOptions, new_cipher, new_core
 from actorjobs.stores import Store
 from actorjobs.stores.borrowed import BorrowedDatabase, answer
 from actorjobs.telemetry.metrics_meters import meters_of
@@ -30,7 +30,11 @@ class Guest:
         """`SchemaOutdated` if the database lacks our tables, or has those of another version."""
         self._database = database
         self.store = Store(
-            database=database, namespace=settings.namespace, clock=options.clock, requests_at_once=sys.maxsize
+            database=database,
+            namespace=settings.namespace,
+            clock=options.clock,
+            requests_at_once=sys.maxsize,
+            cipher=new_cipher(settings, options),
         )
         answer(self.store.open(migrate=False))
         notifier = Notifier(store=self.store, clock=options.clock, random=options.random)

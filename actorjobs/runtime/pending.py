@@ -8,6 +8,7 @@ from functools import cache
 from typing import Final
 
 from actorjobs.codec import encode
+from actorjobs.encryption import ENCRYPTED, key_id_of, key_missing
 from actorjobs.errors import PayloadInvalid
 from actorjobs.jobs.registry import Registry
 from actorjobs.jobs.step_names import has_own_value
@@ -69,6 +70,8 @@ async def check_pending(
     async for run, steps in _pending(store):
         reason = why_not(registry, run)
         for step in filter(has_own_value, steps if reason is None else ()):
+            if step.result is not None and step.result.startswith(ENCRYPTED):
+                reason = str(key_missing(key_id_of(step.result)))
             reason = reason or types_of(run.job).misfit(step)
             if not types_of(run.job).of(step):
                 unchecked[run.job] = sorted({*unchecked.get(run.job, ()), step.name.partition("#")[0]})[:MOST_UNCHECKED]
@@ -109,6 +112,8 @@ def why_not(registry: Registry, run: Run) -> str | None:
     definition = registry.jobs[run.job]
     if run.version > definition.version:
         return f"newer version: this code knows it up to {definition.version}"
+    if run.missing_key is not None:
+        return str(key_missing(run.missing_key))
     if run.waits_for_others:
         return None  # its payload may be incomplete until then
     constructor_args = encode(dict(run.constructor_args)) if run.constructor_args else None

@@ -22,6 +22,7 @@ from actorjobs.background import run_on_loop, start_task
 from actorjobs.brokers.notifier import Notifier
 from actorjobs.clock import Clock, SystemClock
 from actorjobs.config import Settings, load_settings
+from actorjobs.encryption import Keys
 from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StoreRefused, StoreUnavailable
 from actorjobs.jobs import (
     ArgsDispatchable,
@@ -72,6 +73,7 @@ from actorjobs.runtime.schedules import Schedules
 from actorjobs.runtime.session import RuntimeSession, SessionOptions
 from actorjobs.runtime.unserved import unserved
 from actorjobs.stores import Store
+from actorjobs.stores.rotation import Rotation
 from actorjobs.telemetry.metrics_meters import MeterProvider
 from actorjobs.worker.isolation.inside import refuse_in_child
 from actorjobs.worker.perform_here import perform_here
@@ -118,6 +120,7 @@ class Runtime(Dispatcher):
         context: AppFactory | None = None,
         defaults: JobDefaults | None = None,
         policy: Policy | None = None,
+        encryption: Keys | None = None,
         middleware: Sequence[Middleware] = (),
         dispatch_middleware: Sequence[DispatchMiddleware] = (),
         observers: Sequence[Observer] = (),
@@ -130,11 +133,12 @@ class Runtime(Dispatcher):
     ) -> None:
         """`jobs` are definitions, modules, or names of modules and packages. `queues` maps a name to the number of runs
         that a process performs at once. `schedules` run jobs again and again. `context` creates the application's own
-        async context manager, which each process enters once: `ctx.app`. `policy` decides who may do what. `middleware`
-        runs around every attempt and `dispatch_middleware` around every dispatch, the first one outermost. `observers`
-        get everything that happens here. `grace` is seconds. `tracer_provider` and `meter_provider` are
-        OpenTelemetry's, by default the global ones. Metrics name only the tenants in `metric_tenants`. Everything else
-        comes from `ACTORJOBS_*` variables or the defaults."""
+        async context manager, which each process enters once: `ctx.app`. `policy` decides who may do what. With
+        `encryption`, payloads, results and errors are stored encrypted. `middleware` runs around every attempt and
+        `dispatch_middleware` around every dispatch, the first one outermost. `observers` get everything that happens
+        here. `grace` is seconds. `tracer_provider` and `meter_provider` are OpenTelemetry's, by default the global
+        ones. Metrics name only the tenants in `metric_tenants`. Everything else comes from `ACTORJOBS_*` variables or
+        the defaults."""
         self._given = {"broker_url": broker, "store_url": store, "namespace": namespace, "grace": grace}
         check_is_list("jobs", jobs)
         check_is_list("middleware", middleware)
@@ -145,6 +149,8 @@ class Runtime(Dispatcher):
             check_context(context)
         check_schedules(schedules)
         check_is_names("metric_tenants", metric_tenants)
+        if not isinstance(encryption, Keys | None):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise InvalidOption("encryption= takes Keys(...), as in encryption=Keys(new_key, old_key)")
         self._registry = Registry(queues or {}, defaults)
         self._registry.add(jobs)
         self._guard = Guard(policy)
@@ -162,6 +168,7 @@ class Runtime(Dispatcher):
             tracer_provider=tracer_provider,
             app=context,
             schedules=tuple(schedules),
+            encryption=encryption,
         )
         self._opened: RuntimeSession | None = None
         self._closing: RuntimeSession | None = None
@@ -491,6 +498,13 @@ class Runtime(Dispatcher):
         payloads. It reads all of them; use it before a deployment."""
         await self._guard.runs()
         return await check_pending(self._open_one.store, self._registry)
+
+    async def rotate_keys(self, *, dry_run: bool = False, decrypt: bool = False) -> Rotation:
+        """Store all values of the namespace as they would be stored now: with the first key, and as `encrypt=` and
+        `readable=` of their jobs say. With `decrypt`, as plain text. Workers may go on meanwhile, and it can be
+        repeated. `InvalidOption` without keys."""
+        await self._guard.runs()
+        return await self._open_one.store.rotate_keys(decrypts=decrypt, is_dry=dry_run)
 
     async def examine(self, *, is_repairing: bool = False) -> list[Finding]:
         """The findings of `actorjobs doctor`. `is_repairing` first takes back the runs of dead workers."""

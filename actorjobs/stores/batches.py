@@ -27,6 +27,7 @@ from sqlalchemy import (
 )
 
 from actorjobs.codec import encode
+from actorjobs.encryption import ENCRYPTED
 from actorjobs.errors import ActorJobsError, RunNotFound, RunStateConflict
 from actorjobs.lifecycle import TERMINAL, WAITING
 from actorjobs.model import AFTER_OTHERS, BatchInfo, BatchState, Envelope, RunState, batch_id_of, is_run_id, new_id
@@ -108,6 +109,7 @@ class BatchStore(Duty):
         for word, envelopes in callbacks.items():
             calls = batches.c[f"{word}_calls"]
             new = encode([one.model_dump(mode="json") for one in envelopes], what=f"the callbacks of {word}")
+            new = self._core.cipher.encrypt_calls({one.job for one in envelopes}, new)
             may_come = or_(calls.is_(None), calls != CALLED)
             connection.execute(update(batches).where(*is_open, may_come).values({calls: new}))
 
@@ -186,7 +188,9 @@ class BatchStore(Duty):
         noted = connection.execute(calls).first() or ()
         return BatchFlow(
             runs=[(job, state) for job, state in connection.execute(members)],
-            callbacks={word: _jobs_in(text) for word, text in zip(CALLBACKS, noted, strict=False)},
+            callbacks={
+                word: jobs_called(self._core.cipher.decrypt(text)) for word, text in zip(CALLBACKS, noted, strict=False)
+            },
         )
 
     @reads
@@ -231,11 +235,11 @@ class BatchStore(Duty):
         mine = select(batches).where(batches.c.namespace == self._core.namespace, *conditions)
         rows = connection.execute(mine.order_by(batches.c.id.desc()).limit(limit)).mappings().all()
         counts = _counts(connection, [row["id"] for row in rows])
-        return [_info_of(row, counts[row["id"]]) for row in rows]
+        return [_info_of(self._core.cipher.decrypt_row(row), counts[row["id"]]) for row in rows]
 
 
-def _jobs_in(calls: str | None) -> Sequence[str]:
-    """The jobs of noted callbacks. None if the row is damaged."""
+def jobs_called(calls: str | None) -> Sequence[str]:
+    """The jobs of noted callbacks. None if the row is damaged, or a key is missing."""
     with suppress(ValueError, TypeError, KeyError):
         return [str(one["job"]) for one in orjson.loads(calls or "[]")]
     return ()
@@ -259,7 +263,8 @@ def _counts(connection: Connection, ids: Sequence[str]) -> dict[str, dict[str, i
 def _info_of(row: Row, counts: Mapping[str, int]) -> BatchInfo:
     row, damage = readable(batches, row)
     for word in CALLBACKS:
-        json_in(row, f"{word}_calls", list, damage)
+        if not (row[f"{word}_calls"] or "").startswith(ENCRYPTED):
+            json_in(row, f"{word}_calls", list, damage)
     same = ("id", "name", "key", "parent", "created_at", "sealed_at", "ended_at")
     return BatchInfo(
         **{name: row[name] for name in same},
@@ -420,15 +425,19 @@ def lock_batches(connection: Connection, ids: Collection[str]) -> None:
         connection.execute(select(batches.c.id).where(batches.c.id.in_(ids)).order_by(batches.c.id).with_for_update())
 
 
-def take_steps(core: StoreCore, connection: Connection, steps: Mapping[str, NextStep]) -> list[Envelope]:
-    """End these batches, or call their callbacks. Returns the runs that this makes."""
-    called: list[Envelope] = []
+def take_steps(core: StoreCore, connection: Connection, steps: Mapping[str, NextStep]) -> tuple[int, list[Envelope]]:
+    """End these batches, or call their callbacks. Returns how many steps were taken, and the runs that this makes."""
+    taken, called = len(steps), list[Envelope]()
     for batch_id, step in steps.items():
         mine, now = batches.c.id == batch_id, core.now(connection)
         if isinstance(step, BatchState):
             connection.execute(update(batches).where(mine).values(state=step.value, ended_at=now))
             continue
         calls, ended_at = connection.execute(select(batches.c[f"{step}_calls"], batches.c.ended_at).where(mine)).one()
+        calls = core.cipher.decrypt(calls)
+        if str(calls).startswith(ENCRYPTED):
+            taken -= 1  # a process that has the key will call them
+            continue
         if ended_at is not None:  # what had failed in it was deleted
             go_on(connection, [batch_id])
         values: dict[str, Any] = {"finally_at": now} if step == "finally" else {f"{step}_calls": CALLED}
@@ -438,10 +447,10 @@ def take_steps(core: StoreCore, connection: Connection, steps: Mapping[str, Next
         except (TypeError, ValueError, ActorJobsError):
             values = {"finally_at": now, "canceled_at": now}  # damaged, which the batch says
         else:
-            core.dialect.add_runs(connection, core.namespace, rows)
+            core.add_runs(connection, rows)
             called += new
         connection.execute(update(batches).where(mine).values(**values))
-    return called
+    return taken, called
 
 
 def batches_around(connection: Connection, ids: Collection[str]) -> set[str]:

@@ -9,6 +9,7 @@ from typing import Any
 from sqlalchemy import Connection, select, text, update
 
 from actorjobs.codec import decode
+from actorjobs.encryption import check_decrypted
 from actorjobs.errors import DuplicateRun
 from actorjobs.jobs.unique import Unique
 from actorjobs.lifecycle import WAITING, advance
@@ -100,6 +101,7 @@ def _change_all(connection: Connection, rows: Sequence[Row], **values: Any) -> N
 
 def take_own_place(connection: Connection, row: Row, **values: Any) -> DuplicateRun | None:
     """Change a unique run so that it has its place again, or say which run has that."""
+    check_decrypted(row["payload"], row["constructor_args"])
     config = decode(row["uniqueness_config"])
     same = Unique.from_json(config).digest(decode(row["payload"]), from_json(row["constructor_args"]) or {})
     digest = digest_at(same, config, row["inserted_at"])

@@ -27,6 +27,7 @@ from sqlalchemy.engine import URL
 from actorjobs.claims import ClaimedBatch, ClaimRequest, Settlement
 from actorjobs.clock import Clock
 from actorjobs.model import RunState
+from actorjobs.stores.cipher import Cipher
 from actorjobs.stores.columns import EPOCH, MICROSECOND, MYSQL, UtcDateTime, among
 from actorjobs.stores.lane_sql import Words
 from actorjobs.stores.new_rows import New
@@ -50,6 +51,9 @@ class Dialect(ABC):
     """How many runs one transaction may insert, where all others wait for it."""
     insert_into: Any
     """SQLAlchemy's INSERT for this database."""
+
+    cipher = Cipher()
+    """What encrypts results and errors. The store sets it."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -141,7 +145,11 @@ class Dialect(ABC):
 
     def contains(self, column: ColumnElement[Any], words: str) -> ColumnElement[bool]:
         """Whether these very characters are in the text. (LIKE ignores upper and lower case on some databases.)"""
-        return func.instr(column, words) > 0
+        return self.position(column, words) > 0
+
+    def position(self, column: ColumnElement[Any], words: str) -> ColumnElement[int]:
+        """Where these characters begin in the text, from 1 on. 0 if they are not in it."""
+        return func.instr(column, words)
 
     def mentions(self, column: ColumnElement[Any], words: str) -> ColumnElement[bool]:
         """The same, but the text may have A to Z in upper or lower case. In `words` they are in lower case."""

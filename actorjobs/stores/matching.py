@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import UTC
+from typing import Any
 
 import orjson
 from sqlalchemy import ColumnElement, and_, false, func, not_, or_, select, true
 
+from actorjobs.encryption import ENCRYPTED
 from actorjobs.jobs.step_names import DISPATCH
 from actorjobs.model import RunFilter, RunState
 from actorjobs.stores.core import StoreCore
@@ -60,6 +63,13 @@ def matching(core: StoreCore, where: RunFilter) -> ColumnElement[bool]:
     return and_(true(), *conditions)
 
 
+def _in_payload(dialect: Dialect, has: Callable[[Any, str], ColumnElement[bool]], text: str) -> ColumnElement[bool]:
+    """Whether the payload has the text, but not among its encrypted bytes: short words are there by chance."""
+    is_plain = func.substr(runs.c.payload, 1, len(ENCRYPTED)) != ENCRYPTED
+    rest = func.substr(runs.c.payload, len(ENCRYPTED) + 1)
+    return and_(has(runs.c.payload, text), or_(is_plain, has(func.substr(rest, dialect.position(rest, '"') + 1), text)))
+
+
 def _has_word(dialect: Dialect, word: Term) -> ColumnElement[bool]:
     """The condition for runs that have this word in their job, payload, key, tags or last error. See `has_words`."""
     found: list[ColumnElement[bool]] = []
@@ -67,13 +77,13 @@ def _has_word(dialect: Dialect, word: Term) -> ColumnElement[bool]:
     is_own_key = not_(dialect.contains(runs.c.idempotency_key, DISPATCH))  # keys that we make have random ids in them
     for text in spellings(word.text):
         quoted, has = in_json(text), dialect.mentions
-        found += [has(runs.c.payload, quoted), has(runs.c.job, text)]
+        found += [_in_payload(dialect, has, quoted), has(runs.c.job, text)]
         found += [and_(has(runs.c.idempotency_key, text), is_own_key), has(runs.c.tags, quoted)]
         parts = (dialect.json_text(attempts.c.error, [name]) for name in ("name", "message"))
         # Parsing takes long, so at first the whole text is looked at, which has the traceback, too.
         failed.append(and_(has(attempts.c.error, quoted), or_(*(has(part, text) for part in parts))))
     if word.is_field:
-        found += [dialect.contains(runs.c.payload, text) for text in field_texts(word)]
+        found += [_in_payload(dialect, dialect.contains, text) for text in field_texts(word)]
     if word.run_id is not None:
         found.append(runs.c.id.endswith(word.run_id))
     last = select(or_(*failed)).where(attempts.c.run_id == runs.c.id, attempts.c.error.is_not(None))

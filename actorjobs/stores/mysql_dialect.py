@@ -133,7 +133,7 @@ class MysqlDialect(Dialect):
         self, connection: Connection, settlements: Sequence[Settlement], *, skips_locked: bool = False
     ) -> list[RunState | None]:
         now = to_naive(self._clock.now()) if self._clock.is_virtual else None
-        rows = [settled_row(settlement) for settlement in settlements]
+        rows = [settled_row(settlement, self.cipher) for settlement in settlements]
         in_order = sorted(rows, key=lambda row: row["run_id"])
         for part in _parts(in_order, lambda row: len(row["result"] or "") + len(row["error"] or "")):
             ids = sorted({row["run_id"] for row in part})

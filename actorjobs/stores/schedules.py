@@ -14,6 +14,7 @@ from pydantic import ValidationError
 from sqlalchemy import Connection, bindparam, delete, func, select, update
 
 from actorjobs.codec import decode, encode
+from actorjobs.encryption import check_decrypted
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, PayloadInvalid, StoreUnavailable, UnknownSchedule
 from actorjobs.jobs import Schedule
 from actorjobs.jobs.lanes import key_of
@@ -110,7 +111,9 @@ class ScheduleStore(Duty):
             older = [] if row is None else [one for one in (*_older(row), row["release"]) if one not in (None, release)]
             values: dict[str, Any] = {
                 "timing": encode(asdict(schedule.timing), what="timing"),
-                "envelope": schedule.envelope.model_dump_json(exclude=_OF_ONE_RUN),
+                "envelope": self._core.cipher.encrypt(
+                    schedule.envelope.job, schedule.envelope.model_dump_json(exclude=_OF_ONE_RUN)
+                ),
                 "is_declared": release is not None,
                 "release": release,
                 "older_releases": " ".join(older[-RELEASES_KNOWN:]) or None,
@@ -148,7 +151,7 @@ class ScheduleStore(Duty):
     @reads
     def envelope(self, connection: Connection, name: str) -> Envelope:
         """What each run of the schedule asks for."""
-        return _envelope_of(self._row(connection, name))
+        return _envelope_of(self._core.cipher.decrypt_row(self._row(connection, name)))
 
     @writes
     def pause(self, connection: Connection, name: str, reason: str | None) -> ScheduleInfo:
@@ -240,7 +243,7 @@ class ScheduleStore(Duty):
         until = time.monotonic() + LONGEST_SECONDS
         steps: list[_Step] = []
         for row in rows:
-            steps.append(_step(row, now, paused, is_active=row["last_run"] in active))
+            steps.append(_step(self._core.cipher.decrypt_row(row), now, paused, is_active=row["last_run"] in active))
             if time.monotonic() >= until:
                 break
         canceled = self._cancel(connection, [step.row["last_run"] for step in steps if step.cancels], now)
@@ -285,6 +288,7 @@ class ScheduleStore(Duty):
         served = set[str]()
         if any(row["is_declared"] for row in rows):
             served = {name for one in self._fleet(connection) for name in one.schedules}
+        rows = [self._core.cipher.decrypt_row(row) for row in rows]
         return [_info_of(row, is_served=not row["is_declared"] or row["name"] in served) for row in rows]
 
 
@@ -372,10 +376,19 @@ def _times_of(timing: str) -> list[Any] | None:
 
 def _envelope_of(row: Row) -> Envelope:
     """`PayloadInvalid` for a damaged row. (The error of pydantic would repeat the payload.)"""
+    check_decrypted(str(row["envelope"]))
     try:
         return Envelope.model_validate_json(row["envelope"])
     except ValidationError:
         raise PayloadInvalid("its envelope cannot be read: delete it, or restart a worker that declares it") from None
+
+
+def job_scheduled(envelope: str) -> str:
+    """The job of a stored envelope. Empty if that is damaged."""
+    try:
+        return _envelope_of({"envelope": envelope}).job
+    except PayloadInvalid:
+        return ""
 
 
 def _info_of(row: Row, *, is_served: bool) -> ScheduleInfo:

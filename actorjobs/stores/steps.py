@@ -14,7 +14,8 @@ from sqlalchemy import Connection, delete, exists, insert, or_, select, update
 from sqlalchemy.exc import IntegrityError
 
 from actorjobs.claims import Fence, Settlement
-from actorjobs.codec import decode, encode
+from actorjobs.codec import encode
+from actorjobs.encryption import ENCRYPTED, check_decrypted
 from actorjobs.errors import RunStateConflict
 from actorjobs.frozen import frozen
 from actorjobs.jobs.current import Transaction
@@ -37,12 +38,13 @@ from actorjobs.lifecycle import TERMINAL
 from actorjobs.model import AFTER_OTHERS, Run, RunState, StepRecord
 from actorjobs.stores.batches import left_around, make_anew
 from actorjobs.stores.caller import CallerTransactions
+from actorjobs.stores.cipher import Cipher
 from actorjobs.stores.columns import EPOCH, MICROSECOND, among
 from actorjobs.stores.core import Duty, StoreCore, holds, reads, writes
 from actorjobs.stores.database import RowLocked
 from actorjobs.stores.dependencies import AT_ONCE
 from actorjobs.stores.new_rows import may_be_id
-from actorjobs.stores.rows import MessageRow, Row, StepRow, readable, run_of
+from actorjobs.stores.rows import MessageRow, Row, StepRow, json_in, readable, run_of
 from actorjobs.stores.schema import SENT, runs, steps, waits
 
 TELLS = "its end"
@@ -86,11 +88,11 @@ class Steps(Duty):
         asked = [one for one in items if one[1].name.startswith(RUN_WAIT) and one[1].error is None]
         for fence, step in items:
             if step.error == GIVEN_UP and is_wait(step.name):
-                _make_way(connection, fence, step.name)
+                _make_way(self._core, connection, fence, step.name)
         for fence, step in asked:  # who asks again, wants to know how that run is now
             told = steps.c.run_id == fence.run_id, steps.c.name == step.name, exists().where(*holds(fence))
             connection.execute(update(steps).where(*told).values(attempt=0))
-        rows = [_row_of(fence, step) for fence, step in items]
+        rows = [_row_of(fence, step, self._core.cipher) for fence, step in items]
         saved = self._core.dialect.save_steps(connection, rows) if rows else set[tuple[str, str]]()
         if asked:
             self._await_runs(connection, [(run_waited_for(step.name), fence.run_id) for fence, step in asked])
@@ -109,7 +111,8 @@ class Steps(Duty):
         def work(connection: Connection) -> bool:
             if connection.execute(select(runs.c.id).where(*holds(fence))).first() is None:
                 return False
-            row = {"run_id": fence.run_id, "name": step.name, "attempt": fence.attempt, "result": step.result}
+            result = self._core.cipher.encrypt(fence.job, step.result)
+            row = {"run_id": fence.run_id, "name": step.name, "attempt": fence.attempt, "result": result}
             try:
                 with connection.begin_nested():
                     connection.execute(insert(steps).values(**row, at=self._core.now(connection)))
@@ -125,7 +128,7 @@ class Steps(Duty):
         found: dict[str, dict[str, StepRecord]] = defaultdict(dict)
         query = select(steps.c.run_id, *_COLUMNS).where(among(steps.c.run_id, run_ids))
         for row in connection.execute(query.order_by(steps.c.at, steps.c.name)).mappings():
-            sound, _ = readable(steps, row)
+            sound, _ = readable(steps, self._core.cipher.decrypt_row(row))
             found[row["run_id"]][row["name"]] = StepRecord(**{column.name: sound[column.name] for column in _COLUMNS})
         return [found[run_id] for run_id in run_ids]
 
@@ -205,6 +208,7 @@ def send(
             answers.append(RunStateConflict(f"run {one.run_id} is {state}: nobody will read the message"))
         else:
             added = inbox.put(one, now)
+            added["result"] = core.cipher.encrypt(run["job"], one.value)
             is_awaited = added["name"] in inbox.open
             (awaited if is_awaited else new).append(added)
             is_due = is_awaited and state is RunState.SCHEDULED
@@ -233,9 +237,9 @@ def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, ne
         kept = {name for name in names[:begin] if not name.startswith(f"{step}/")}
         before = [row for row in rows if row["name"] in kept]
         after = [row for row in rows if row["name"] not in kept]
-        made = _made_by(after)
+        made = _made_by(core, after)
         left = left_around(connection, made)
-        blocks = [names.index(row["name"]) for row in before if left.intersection(_made_by([row]))]
+        blocks = [names.index(row["name"]) for row in before if left.intersection(_made_by(core, [row]))]
         if not blocks:
             break
         begin = min(blocks)
@@ -258,9 +262,11 @@ def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, ne
     send(core, connection, sent)
 
 
-def _made_by(rows: Sequence[Row]) -> list[str]:
+def _made_by(core: StoreCore, rows: Sequence[Row]) -> list[str]:
     """The runs and batches that these steps have made."""
-    return [made for row in rows if DISPATCH in row["name"] for made in made_by(row["result"])]
+    results = [core.cipher.decrypt(row["result"]) for row in rows if DISPATCH in row["name"]]
+    check_decrypted(*results)
+    return [made for result in results for made in made_by(result)]
 
 
 def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) -> None:
@@ -282,10 +288,12 @@ def tell_ends(
     query = query.where(or_(other.c.state.is_(None), other.c.state.in_([*TERMINAL])))
     if ended is not None:
         query = query.where(among(waits.c.after_id, ended))
-    found, messages, untold = connection.execute(query).all(), list[Message](), set[str]()
+    # A result whose key is missing here is left to other processes.
+    found = [one for one in connection.execute(query) if not str(core.cipher.decrypt(one.result)).startswith(ENCRYPTED)]
+    messages, untold = list[Message](), set[str]()
     for after_id, waiter_id, state, result, reason, replayed_as in found:
         told = {"state": state or "deleted", "reason": reason, "replayed_as": replayed_as}
-        told["result"] = decode(result or "null")
+        told["result"] = json_in({"result": core.cipher.decrypt(result)}, "result", object, [])
         messages.append(Message(run_id=waiter_id, name=run_message(after_id), value=encode(told)))
     answers = send(core, connection, messages, skips_locked=True) if messages else []
     for (after_id, waiter_id, *_), answer in zip(found, answers, strict=True):
@@ -309,12 +317,13 @@ def wake_sent(core: StoreCore, connection: Connection, asleep: Sequence[Settleme
     return woken
 
 
-def _make_way(connection: Connection, fence: Fence, name: str) -> None:
+def _make_way(core: StoreCore, connection: Connection, fence: Fence, name: str) -> None:
     """The handler has canceled this wait. Messages that have come belong to the next ones."""
     mine = steps.c.run_id == fence.run_id
     query = select(*_COLUMNS).where(mine, steps.c.name.startswith(WAIT, autoescape=True), exists().where(*holds(fence)))
     known = {
-        row.name: StepRecord(name=row.name, result=row.result, error=row.error) for row in connection.execute(query)
+        row.name: StepRecord(name=row.name, result=row.result, error=core.cipher.decrypt(row.error))
+        for row in connection.execute(query)
     }
     for old, new in moved_on(known, name):
         if new in known and not known[new].is_over:
@@ -327,20 +336,20 @@ def _lock(
 ) -> tuple[dict[str, Row], set[str]]:
     """The rows of these runs, locked in the order of their ids, and the ids of those that were skipped."""
     mine = runs.c.namespace == core.namespace, among(runs.c.id, sorted(filter(may_be_id, run_ids)))
-    query = select(runs.c.id, runs.c.state, runs.c.queue).where(*mine)
+    query = select(runs.c.id, runs.c.state, runs.c.queue, runs.c.job).where(*mine)
     rows = connection.execute(query.order_by(runs.c.id).with_for_update(skip_locked=skips_locked)).mappings()
     locked: dict[str, Row] = {row["id"]: row for row in rows}
     there = connection.execute(query).scalars() if skips_locked and len(locked) < len(run_ids) else ()
     return locked, {*there}.difference(locked)
 
 
-def _row_of(fence: Fence, step: StepRecord) -> StepRow:
+def _row_of(fence: Fence, step: StepRecord, cipher: Cipher) -> StepRow:
     return StepRow(
         run_id=fence.run_id,
         attempt=fence.attempt,
         owner=fence.owner,
         name=step.name,
-        result=step.result,
-        error=step.error,
+        result=cipher.encrypt(fence.job, step.result),
+        error=cipher.encrypt(fence.job, step.error),
         due_at=step.due_at,
     )

@@ -85,7 +85,7 @@ def replace(core: StoreCore, connection: Connection, twin: Row, new: New) -> Non
     if max_wait is not None and not new[0].after:
         content["available_at"] = min(content["available_at"], max(now, first + timedelta(seconds=max_wait)))
     content |= {"state": state.value, "failures": 0, "losses": 0, "seq": runs.c.seq + 1, "first_inserted_at": first}
-    change_run(connection, twin, **content)
+    change_run(connection, twin, **core.cipher.encrypt_row(new[0].job, content))
     connection.execute(delete(waits).where(waits.c.waiter_id == twin["id"]))
     if twin["attempt"]:
         # An attempt without a trace id was made in its run's trace, and the run now gets another one.
@@ -111,10 +111,11 @@ def takes_place(connection: Connection, row: Row, digest: str | None, **values: 
 
 
 def start_unique(core: StoreCore, connection: Connection, row: Row, payload: str, now: datetime) -> Row | None:
-    """Let a unique run start that has waited for others, with its whole payload. If another run has its place, that is
-    returned, and does what this one should have done. `PayloadInvalid` or `InvalidOption` if it cannot start."""
-    rule = decode(row["uniqueness_config"])
-    whole: Any = decode(payload)
+    """Let a unique run start that has waited for others, with its whole payload as it is stored. If another run has its
+    place, that is returned, and does what this one should have done. `PayloadInvalid` or `InvalidOption` if it cannot
+    start."""
+    rule, row = decode(row["uniqueness_config"]), core.cipher.decrypt_row(row)
+    whole: Any = decode(core.cipher.decrypt(payload))
     if isinstance(whole, dict):  # a step has not stored the defaults of what it could take from the one before
         whole = {**rule.get("defaults", {}), **cast("Row", whole)}
     own = {"id": row["id"], "lane": row["lane"], "replay_of": None, "unique": rule, "payload": whole}

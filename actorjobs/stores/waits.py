@@ -18,10 +18,12 @@ from typing import Any, TypeAlias, cast
 import orjson
 from sqlalchemy import Connection, bindparam, delete, or_, select, text, update
 
+from actorjobs.encryption import ENCRYPTED
 from actorjobs.errors import ActorJobsError
 from actorjobs.model import BatchState, RunState, is_run_id
 from actorjobs.stores import changes
 from actorjobs.stores.batches import batches_around, go_on, lock_batches, next_steps, overdue_batches, take_steps
+from actorjobs.stores.cipher import Cipher
 from actorjobs.stores.columns import among
 from actorjobs.stores.core import Duty, StoreCore, reads, writes
 from actorjobs.stores.dependencies import AT_ONCE, IS_HELD, after_runs, batches_behind, stopped
@@ -129,7 +131,8 @@ class Waits(Duty):
                 for run_id in in_vain:
                     del judged[run_id]
                 judged |= _judged(connection, in_vain)
-            payloads = _payloads(connection, [run_id for run_id, reason in judged.items() if reason is None])
+            payloads, for_others = _payloads(connection, self._core.cipher, [one for one in judged if not judged[one]])
+            judged = {run_id: reason for run_id, reason in judged.items() if run_id not in for_others}
             judged |= {run_id: UNREADABLE for run_id, payload in payloads.items() if payload is None}
             now = self._core.now(connection)  # only now, because what was just seen is not later than that
             free = [run_id for run_id, reason in judged.items() if reason is None]
@@ -137,13 +140,16 @@ class Waits(Duty):
             canceled = _start_unique(self._core, connection, free, payloads, now)
             queues = _start(connection, free, payloads, now)
             canceled += _cancel(connection, {run_id: reason for run_id, reason in judged.items() if reason}, now)
+            taken, called = take_steps(self._core, connection, steps)
+            if not (judged or taken):  # all is left to other processes
+                return Released()
             return Released(
                 queues=queues,
                 canceled=canceled,
-                called=take_steps(self._core, connection, steps),
+                called=called,
                 ended=ended,
                 batches=[*batches_around(connection, ended)],
-                has_more=len(run_ids) >= AT_ONCE,
+                has_more=len(run_ids) >= AT_ONCE and not for_others,
             )
 
         return await self._core.database.write(work) if await self._core.database.read(has_work) else Released()
@@ -261,22 +267,26 @@ def _start_unique(
     return canceled
 
 
-def _payloads(connection: Connection, run_ids: Sequence[str]) -> dict[str, str | None]:
-    """The payloads of those runs that take something from the result of the run before. None where one of both is
-    damaged."""
+def _payloads(connection: Connection, cipher: Cipher, run_ids: Sequence[str]) -> tuple[dict[str, str | None], set[str]]:
+    """The payloads of those runs that take something from the result of the run before, as they are stored; None where
+    one of both is damaged. And the runs that are left to other processes, because this one lacks a key."""
     query = (
-        select(waits.c.waiter_id, waits.c.takes, runs.c.payload, after_runs.c.result)
+        select(waits.c.waiter_id, waits.c.takes, runs.c.job, runs.c.payload, after_runs.c.result)
         .join(runs, runs.c.id == waits.c.waiter_id)
         .join(after_runs, after_runs.c.id == waits.c.after_id)
-        .where(waits.c.waiter_id.in_(run_ids), waits.c.takes.is_not(None))
+        .where(waits.c.waiter_id.in_(run_ids), or_(waits.c.takes.is_not(None), runs.c.uniqueness_config.is_not(None)))
     )
-    found: dict[str, str | None] = {}
-    for run_id, takes, payload, result in connection.execute(query) if run_ids else ():
-        try:
-            found[run_id] = completed(payload, orjson.loads(takes), result)
-        except (TypeError, ValueError):
-            found[run_id] = None
-    return found
+    found, for_others = dict[str, str | None](), set[str]()
+    for run_id, takes, job, *stored in connection.execute(query) if run_ids else ():
+        payload, result = cipher.decrypt(stored[0]), takes and cipher.decrypt(stored[1])
+        if any(str(text).startswith(ENCRYPTED) for text in (payload, result)):
+            for_others.add(run_id)
+        elif takes is not None:
+            try:
+                found[run_id] = cipher.encrypt(job, completed(payload, orjson.loads(takes), result), "payload")
+            except (TypeError, ValueError):
+                found[run_id] = None
+    return found, for_others
 
 
 def completed(payload: str, takes: Sequence[str] | str, result: str | None) -> str:
