@@ -19,6 +19,7 @@ from kombu import Consumer, Producer, Queue
 from actorjobs.background import ProblemLog, start_task
 from actorjobs.errors import BrokerUnavailable, NoRuntime, StoreUnavailable
 from actorjobs.integrations.celery import redis_lists
+from actorjobs.integrations.celery.compression import leave_packed
 
 logger = logging.getLogger("actorjobs.broker")
 
@@ -38,7 +39,7 @@ HEARTBEAT_SECONDS: Final = 20
 
 Message: TypeAlias = Any
 """A message of kombu, whose types say less than is true. Its `delivery_info` also has an `id`, which is new at each
-delivery, the kind of the `broker`, and `is_guest` of the intake."""
+delivery, the kind of the `broker`, and `is_guest` of the intake. Its body is still compressed, if it was."""
 Take = Callable[[Message], Awaitable[object]]
 """Deals with a message. After an error that is not one of `LATER`, the message is refused."""
 
@@ -206,14 +207,14 @@ class Intake:
 
     def _consumer(self, connection: Any, name: str) -> Consumer | None:
         """None while the queue is missing, which does not stop the others."""
-        channel: Any = connection.channel()
+        channel = leave_packed(connection.channel())
         try:
             if not self._is_guest:
                 # Before the first message: one that could neither be taken nor kept would come again and again.
                 _declare_refused(channel, name)
             queue = Queue(name, channel=channel, no_declare=True)
 
-            def received(message: Message, _error: Exception | None = None) -> None:
+            def received(message: Message) -> None:
                 own = {"id": uuid4().hex, "broker": connection.transport.driver_type, "is_guest": self._is_guest}
                 message.delivery_info = {**message.delivery_info, **own}
                 self._loop.call_soon_threadsafe(self._receive, name, message)
@@ -222,7 +223,6 @@ class Intake:
                 channel,
                 [queue],
                 on_message=received,
-                on_decode_error=received,
                 auto_declare=False,
                 prefetch_count=self._prefetch,
             )
@@ -259,8 +259,6 @@ def _declare_refused(channel: Any, name: str) -> None:
 
 def _publish(connection: Any, name: str, message: Message, headers: dict[str, Any]) -> None:
     """Publish it again. Returns when the broker has confirmed it, if it does so."""
-    if not message.errors:
-        headers.pop("compression", None)  # the body was unpacked
     # Without its expiration: it would be deleted while it waits for a person.
     kept = {key: message.properties.get(key) for key in ("priority", "correlation_id", "reply_to")}
     Producer(connection.default_channel).publish(
@@ -285,7 +283,7 @@ def _opened(connection: Any, **options: Any) -> Any:
 
 
 def _return(connection: Any, name: str) -> int:
-    channel: Any = connection.channel()
+    channel = leave_packed(connection.channel())
     queue: Any = Queue(name + REFUSED, channel=channel, no_declare=True)
     try:
         waiting: int = queue.queue_declare(passive=True).message_count

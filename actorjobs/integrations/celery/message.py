@@ -13,6 +13,7 @@ from pydantic_core import to_jsonable_python
 
 from actorjobs.errors import PayloadInvalid
 from actorjobs.frozen import frozen
+from actorjobs.integrations.celery.compression import unpacked
 from actorjobs.integrations.celery.intake import Message
 from actorjobs.integrations.celery.redis_lists import PUBLISHED_AS
 
@@ -86,9 +87,8 @@ def read_message(message: Message) -> tuple[Call, str]:
     headers = message.headers
     if "task" not in headers:
         raise PayloadInvalid("this is no message of Celery's protocol 2: its headers name no task")
-    if message.errors:
-        message._reraise_error()
-    args, kwargs, embed = loads(message.body, message.content_type, message.content_encoding, accept=ACCEPTED)
+    body = unpacked(message.body, headers.get("compression"))
+    args, kwargs, embed = loads(body, message.content_type, message.content_encoding, accept=ACCEPTED)
     broker = message.delivery_info["broker"]
     call = Call(
         broker=broker,
