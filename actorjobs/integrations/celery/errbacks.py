@@ -8,6 +8,7 @@ from typing import Any
 from celery.app.task import Context
 
 from actorjobs.errors import ContextMissing
+from actorjobs.integrations.celery.backend import prepare_backend
 from actorjobs.jobs import JobContext
 from actorjobs.model import ErrorInfo
 
@@ -24,4 +25,5 @@ async def call_errback(task: Any, ctx: JobContext[Any], request: dict[str, Any],
     error = failed[0].errors[-1] if failed[0].errors else unknown
     module, _, name = error.path.rpartition(".")
     told = {"exc_type": name, "exc_module": module, "exc_message": [error.message]}
+    await asyncio.to_thread(prepare_backend, task.app)
     await asyncio.to_thread(task, Context(request), task.backend.exception_to_python(told), error.stack, *args)

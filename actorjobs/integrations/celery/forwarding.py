@@ -8,6 +8,7 @@ from typing import Any
 from celery import Celery
 from kombu.pools import producers
 
+from actorjobs.integrations.celery.backend import prepare_backend
 from actorjobs.jobs.current import current_context
 
 
@@ -17,6 +18,7 @@ async def forward(app: Celery, task: str, /, *args: Any, **kwargs: Any) -> None:
     task_id = current_context().run_id
 
     def send() -> None:
+        prepare_backend(app)
         connection = app.connection_for_write(transport_options={"confirm_publish": True})
         with producers[connection].acquire(block=True) as producer:
             app.send_task(task, args, kwargs, task_id=task_id, producer=producer)

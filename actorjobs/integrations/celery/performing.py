@@ -20,6 +20,7 @@ from celery.utils.saferepr import saferepr
 from kombu.utils.json import dumps, object_hook
 
 from actorjobs.errors import Cancel, Fail, Snooze
+from actorjobs.integrations.celery.backend import prepare_backend
 from actorjobs.integrations.celery.message import IN_REQUEST, left_of, moment_of, read_json, soft_limit
 from actorjobs.jobs import Definition, JobContext
 from actorjobs.jobs.current import current_context
@@ -29,6 +30,8 @@ _RETRY: Final = "celery_retry"
 """The key of the checkpoint with the arguments and the number of the retry that `self.retry()` has asked for."""
 _retries = ContextVar[list[Any] | None]("celery_retries")
 """The signatures that `self.retry()` would have published."""
+_preparing = threading.Lock()
+"""`@cache` alone would let several threads do what has to be done once."""
 
 
 def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -52,8 +55,10 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     wanted = list[Any]()
     _retries.set(None if facts.get("is_trial") else wanted)  # a trial may be over before the retry is due
     seconds = soft_limit(facts) or task.soft_time_limit or task.app.conf.task_soft_time_limit
+    with _preparing:
+        tracer = _tracer(task)
     with _time_limit(seconds if has_time_limits(task.app) else None):
-        result, info, *_ = _tracer(task)(task_id, args, kwargs, request)
+        result, info, *_ = tracer(task_id, args, kwargs, request)
     if wanted:  # also if the task has caught `Retry`
         raise _later(ctx, wanted[-1])
     if info is None:
@@ -141,6 +146,7 @@ def _prepare(app: Any) -> None:
     """What Celery does once in each of its processes."""
     setup_worker_optimizations(app)
     signals.worker_process_init.send(sender=None)
+    prepare_backend(app)
 
 
 @cache

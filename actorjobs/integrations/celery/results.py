@@ -11,6 +11,7 @@ from celery import Celery
 from celery.app.task import Context
 
 from actorjobs.errors import Cancel, ProcessDied
+from actorjobs.integrations.celery.backend import prepare_backend
 from actorjobs.integrations.celery.message import left_of
 from actorjobs.jobs.current import find_dispatcher
 from actorjobs.model import Observation, Outcome, RunState
@@ -43,6 +44,7 @@ class CeleryObserver:
         request = Context({**facts, "task": run.job, "delivery_info": {}, **left_of(facts)})
 
         def report() -> None:
+            prepare_backend(self._app)
             backend = self._app.backend  # each thread has its own
             if seen.state in _REVOKED:
                 backend.mark_as_revoked(facts["id"], run.reason or str(run.state), request=request)

@@ -61,7 +61,3 @@ if os.environ.get("SHOP_QUORUM"):
 app.autodiscover_tasks(["shop"])
 app.autodiscover_tasks(["shop"], related_name="mails")
 app.autodiscover_tasks(["shop"], related_name="habits")
-
-
-# The result backend imports it at its first use. Two threads that did so at once saw half a module.
-__import__("sqlalchemy.orm")
