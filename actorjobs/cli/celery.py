@@ -9,7 +9,6 @@ import signal
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from types import ModuleType
 from typing import Annotated, Any
 
@@ -19,7 +18,7 @@ from actorjobs.background import start_task
 from actorjobs.cli.app_loader import import_failed, load_app, look_here, service_name_of
 from actorjobs.cli.connection import AppArgument
 from actorjobs.cli.dashboard import DEFAULT_PORT, serve
-from actorjobs.cli.output import print_line
+from actorjobs.cli.output import print_error, print_line
 from actorjobs.cli.scaffold.files import write_new
 from actorjobs.config import EMBEDDED
 from actorjobs.errors import InvalidOption
@@ -109,8 +108,12 @@ def try_celery(
         meant = [one for one in names if task and task in one] or names
         raise InvalidOption(f"which task? Give --task one of these: {', '.join(meant)}")
     configure_logs(logging.WARNING, "text")
-    with TemporaryDirectory(prefix="actorjobs-try-", ignore_cleanup_errors=True) as folder:
-        bridge = _integration().TrialBridge(app, place=place, task=task, folder=Path(folder))
+    from actorjobs.integrations.celery.trial_folders import cut_off_tasks, trial_folder
+
+    for line in asyncio.run(cut_off_tasks()):
+        print_error(line)
+    with trial_folder() as folder:
+        bridge = _integration().TrialBridge(app, place=place, task=task, folder=folder)
         counts = asyncio.run(_try(bridge.runtime, bridge, port))
     print_line(f"{task}: {', '.join(f'{count} {state}' for state, count in counts.items() if count) or 'no messages'}")
 

@@ -22,6 +22,7 @@ from actorjobs.integrations.celery.migration import migrate
 from actorjobs.integrations.celery.migration.tasks import queue_of
 from actorjobs.integrations.celery.names import job_name
 from actorjobs.integrations.celery.results import CeleryObserver
+from actorjobs.integrations.celery.trial_folders import ACKS_LATE, NAMESPACE, STORE
 from actorjobs.jobs import Definition, JobContext
 from actorjobs.jobs.collect import definitions_in
 from actorjobs.jobs.hooks import CallNext
@@ -54,6 +55,8 @@ class TrialBridge:
         job = _written_job(app, place, task, folder)
         self._name = task
         self._task: Any = app.tasks[task]
+        if self._task.acks_late:
+            (folder / ACKS_LATE).touch()
         self._concurrency = _concurrency(app)
         self._in_hand = dict[str, Message]()
         """The messages that have a run, by the id of their delivery."""
@@ -62,7 +65,8 @@ class TrialBridge:
         self._closes = asyncio.Event()
         self._tell_celery = CeleryObserver(app)
         self.runtime = Runtime(
-            store=f"sqlite:///{folder}/trial.db",
+            store=f"sqlite:///{folder / STORE}",
+            namespace=NAMESPACE,
             jobs=[job],
             queues={job.queue: self._concurrency},
             middleware=[self._begin],

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import shutil
 import signal
+import tempfile
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
+from actorjobs.integrations.celery.trial_folders import STORE, cut_off_tasks, trial_folder
 from tests.integrations.celery.conftest import Shop
 from tests.patience import PATIENCE_SECONDS, until
 
@@ -44,9 +48,9 @@ async def test_nothing_is_lost_when_it_ends(shop: Shop, broker: str, tmp_path: P
         assert max(Counter(shop.log).values()) <= 2  # what it had not acknowledged yet
 
 
-async def test_a_task_without_acks_late_does_not_begin_again_after_a_kill(shop: Shop) -> None:
+async def test_a_task_that_a_kill_cuts_off_does_not_begin_again_and_is_named(shop: Shop, tmp_path: Path) -> None:
     shop.environment["SHOP_SETTINGS"] = '{"worker_concurrency": 1, "worker_pool": "threads"}'
-    await shop.produce("from shop.habits import hold; hold.delay(1); hold.delay(2)")
+    sent = await shop.produce("from shop.habits import hold; sent = {number: hold.delay(number) for number in (1, 2)}")
     trial = shop.start("actorjobs", "try", "celery", "shop", "--task=shop.habits.hold", "--port=0")
     await until(lambda: shop.log)
     trial.kill()
@@ -54,6 +58,25 @@ async def test_a_task_without_acks_late_does_not_begin_again_after_a_kill(shop: 
     while not (waiting := await shop.count(shop.queue)):  # until RabbitMQ has noticed
         await asyncio.sleep(0.02)
     assert (len(shop.log), waiting) == (1, 1)
+    cut_off = sent[shop.log[0].removeprefix("hold ")]
+    output = tmp_path / "output"
+    with output.open("wb") as file:
+        shop.start("actorjobs", "try", "celery", "shop", "--task=shop.habits.hold", "--port=0", stderr=file)
+    await until(lambda: len(shop.log) == 2)
+    [told] = [line for line in output.read_text(encoding="utf-8").splitlines() if "cut off" in line]
+    assert f"shop.habits.hold[{cut_off}]" in told
+    assert "may not be performed again" in told
+
+
+async def test_a_folder_stays_while_its_trial_lives_and_goes_if_nothing_was_cut_off(
+    sqlite_template: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with trial_folder() as living:
+        shutil.copy(sqlite_template, living / STORE)
+        shutil.copytree(living, f"{living}-killed")
+        assert await cut_off_tasks() == []
+        assert os.listdir(tmp_path) == [living.name]
 
 
 async def test_what_it_cannot_perform_stays_with_the_workers(shop: Shop, tmp_path: Path) -> None:
