@@ -43,7 +43,8 @@ def _is_number(value: object) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def _spellings(value: str) -> Iterator[str]:
+def spellings(value: str) -> Iterator[str]:
+    """The value, also as Python, JSON and addresses quote it."""
     raw = value.encode(errors="replace")
     yield from (value, quote(raw), quote(raw, safe=""), quote_plus(raw), repr(raw)[2:-1])
     yield from (repr(value)[1:-1], repr(value + '"')[1:-2])  # beside a ", repr() escapes a '
@@ -75,7 +76,7 @@ class Mask:
     @cached_property
     def _longest_first(self) -> Sequence[str]:
         """The secrets, also as Python, JSON and addresses quote them. One may be a part of another."""
-        return sorted({one for value in self._values for one in _spellings(value)}, key=len, reverse=True)
+        return sorted({one for value in self._values for one in spellings(value)}, key=len, reverse=True)
 
     def _secrets(self, value: Any, *, is_marked: bool = False, is_telling_name: bool = False) -> Iterator[str]:
         if isinstance(value, Mapping):

@@ -23,14 +23,14 @@ async def exported(core: Core, where: RunFilter) -> AsyncIterator[dict[str, Any]
         page = await store.runs.list(where, limit=AT_ONCE, cursor=cursor, is_oldest_first=True)
         shown = [run for run in page if await guard.may_read(run)]
         for start in range(0, len(shown), TOGETHER):
-            for one in await asyncio.gather(*(_with_record(store, run) for run in shown[start : start + TOGETHER])):
+            for one in await asyncio.gather(*(with_record(store, run) for run in shown[start : start + TOGETHER])):
                 yield one
         cursor = page.cursor
         if cursor is None:
             return
 
 
-async def _with_record(store: Store, run: Run) -> dict[str, Any]:
+async def with_record(store: Store, run: Run) -> dict[str, Any]:
     attempts, history, [steps] = await asyncio.gather(
         store.runs.attempts(run.id), store.runs.history(run.id), store.steps.of([run.id])
     )

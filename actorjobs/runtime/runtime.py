@@ -66,6 +66,7 @@ from actorjobs.runtime.errors import Errors
 from actorjobs.runtime.limits import Limits
 from actorjobs.runtime.notebook import replaced_by
 from actorjobs.runtime.pending import PendingReport, check_pending
+from actorjobs.runtime.privacy import Privacy
 from actorjobs.runtime.queues import Queues
 from actorjobs.runtime.runs import Runs
 from actorjobs.runtime.schedules import Schedules
@@ -425,6 +426,11 @@ class Runtime(Dispatcher):
     def errors(self) -> Errors:
         """Groups failed runs by cause."""
         return self._open_one.errors
+
+    @property
+    def privacy(self) -> Privacy:
+        """Finds, exports and erases the data of one person."""
+        return self._open_one.privacy
 
     @property
     def schedules(self) -> Schedules:

@@ -49,6 +49,8 @@ LOCK_TIMEOUT_SECONDS = 4.0
 """Short enough that a heartbeat fails before its lease is too old: see `CANCEL_AFTER_SECONDS`."""
 POLL_SECONDS = 0.025
 LOCK_PAUSE_SECONDS = 0.001
+MOST_REBUILT_BYTES = 64 << 20
+"""Writers wait while the file is rebuilt, which has to take less than `LOCK_TIMEOUT_SECONDS`."""
 NETWORK_FILE_SYSTEMS = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "fuse.sshfs", "afs", "ceph", "glusterfs"}
 )
@@ -185,6 +187,25 @@ class SqliteDatabase:
     def notify(self, topic: str, count: float) -> None:
         """Other processes poll the version of the file."""
 
+    async def wipe(self, *, has_erased: bool) -> str | None:
+        """Remove from the files what was deleted. Returns why some of it may be left; None if nothing is. That
+        a file is too large is said only if the caller `has_erased` something."""
+
+        def work(connection: Connection) -> str | None:
+            raw: Any = connection.connection.driver_connection
+            raw.execute("COMMIT")  # neither statement works in a transaction
+            # In spite of `secure_delete`, a row that has moved to another page may leave a copy in the old one.
+            is_small = os.path.getsize(str(self.url.database)) <= MOST_REBUILT_BYTES
+            if is_small:
+                raw.execute("VACUUM")
+            if raw.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
+                return "a long transaction keeps erased text in SQLite's write-ahead log: erase again when it has ended"
+            if has_erased and not is_small:
+                return "the file is too large to rebuild now, and may keep fragments: stop the workers, and VACUUM it"
+            return None
+
+        return None if self._in_memory else await self.write(work)
+
     async def close_spare(self) -> None: ...
 
     def has_rolled_back(self, error: DBAPIError) -> bool:
@@ -232,7 +253,8 @@ def _engine(url: URL, lock_timeout: float, *, is_writer: bool = True, is_durable
         connection.text_factory = _text
         connection.row_factory = _row
         _use_wal(connection, lock_timeout)
-        for pragma in (f"synchronous={'FULL' if is_durable else 'OFF'}", "temp_store=MEMORY"):
+        # Whether deleted text is overwritten by default depends on how SQLite was built.
+        for pragma in (f"synchronous={'FULL' if is_durable else 'OFF'}", "temp_store=MEMORY", "secure_delete=ON"):
             connection.execute(f"PRAGMA {pragma}")
         if is_writer and not is_in_memory(url):
             record.info["file"] = _identity(url)

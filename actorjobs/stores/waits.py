@@ -232,7 +232,9 @@ def _start(
         return {}
     if complete := [{"of_run": run_id, "completed": payloads[run_id]} for run_id in run_ids if run_id in payloads]:
         is_it = runs.c.id == bindparam("of_run")
-        connection.execute(update(runs).where(is_it, *IS_HELD).values(payload=bindparam("completed")), complete)
+        giver = select(waits.c.after_id).where(waits.c.waiter_id == runs.c.id, waits.c.takes.is_not(None)).limit(1)
+        taken: dict[str, Any] = {"payload": bindparam("completed"), "input_from": giver.scalar_subquery()}
+        connection.execute(update(runs).where(is_it, *IS_HELD).values(taken), complete)
     mine = runs.c.id.in_(run_ids)
     connection.execute(update(runs).where(mine, *IS_HELD).values(available_at=now, seq=runs.c.seq + 1))
     connection.execute(delete(waits).where(waits.c.waiter_id.in_(run_ids)))
