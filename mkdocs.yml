@@ -81,6 +81,7 @@ nav:
       - docs/dashboard.md
       - docs/security.md
       - docs/encryption.md
+      - docs/privacy.md
       - docs/metrics.md
       - docs/telemetry.md
       - docs/scaling.md
