@@ -2,7 +2,8 @@
 
 An encrypted value is JSON text: `{"$encrypted": "<base64>"}`, maybe with readable fields after the first one. The bytes
 are the id of the key (4), a salt (12), a nonce (12), and the text under AES-256-GCM with its tag. The AES key is
-derived from the key and the salt by HKDF-SHA256.
+derived from the key and the salt by HKDF-SHA256. The associated data is the value's owner, such as the id of its run:
+so nobody can move a value to another run, and read it there.
 """
 
 from __future__ import annotations
@@ -63,25 +64,27 @@ class Keys:
     def __repr__(self) -> str:
         return f"<Keys {', '.join(self.ids)}>"
 
-    def encrypt(self, text: str, readable: str = "{}") -> str:
+    def encrypt(self, text: str, owner: str, readable: str = "{}") -> str:
         """The stored form of this text. `readable` is a JSON object, whose fields stand beside it."""
         if self._uses_left <= 0:
             self._header = next(iter(self._secrets)) + os.urandom(_HEADER_BYTES - _ID_BYTES)
             self._uses_left = _USES_OF_A_SALT
         self._uses_left -= 1
         header, nonce = self._header, os.urandom(_NONCE_BYTES)
-        stored = header + nonce + self._aes(header).encrypt(nonce, text.encode(), None)
+        stored = header + nonce + self._aes(header).encrypt(nonce, text.encode(), owner.encode())
         rest = "}" if readable == "{}" else f",{readable[1:]}"
         return f'{ENCRYPTED}{b2a_base64(stored, newline=False).decode()}"{rest}'
 
-    def decrypt(self, stored: str) -> str | None:
-        """The text of an encrypted value; None if the value is damaged. Without its key it stays as it is."""
+    def decrypt(self, stored: str, owner: str) -> str | None:
+        """The text of an encrypted value; None if the value is damaged, or has another owner. Without its key it stays
+        as it is."""
         try:
             raw = a2b_base64(stored[len(ENCRYPTED) : stored.index('"', len(ENCRYPTED))])
             if len(raw) > _HEADER_BYTES and raw[:_ID_BYTES] not in self._secrets:
                 return stored
             begin = _HEADER_BYTES + _NONCE_BYTES
-            return self._aes(raw[:_HEADER_BYTES]).decrypt(raw[_HEADER_BYTES:begin], raw[begin:], None).decode()
+            header, nonce, rest = raw[:_HEADER_BYTES], raw[_HEADER_BYTES:begin], raw[begin:]
+            return self._aes(header).decrypt(nonce, rest, owner.encode()).decode()
         except (*self._damaged, KeyError):
             return None
 

@@ -12,8 +12,9 @@ from actorjobs.codec import encode
 from actorjobs.encryption import ENCRYPTED, key_id_of
 
 OLD, NEW = "A" * 43 + "=", "B" * 42 + "A="
+RUN = "the id of a run"
 STORED = (
-    '{"$encrypted": "HXbkjnvTkMmxKqrHnvmnX2Uz5fZTYIfGfmyY9e54yCg3krmAWF1JEE1hpQR/XJE1sq7gGl9vFHXnEO2Rdnh5IUGr5sL67Ro="}'
+    '{"$encrypted": "HXbkjiLu3pqA+WCZ4Lti4J3wdUMvBdzptHMiVBN7dOocjnPW1Q66FLAmowX1eUZPRKfHqdlcixYDULRTcUomdbaBLXNVrqY="}'
 )
 """Written by the first release: all later ones have to read it."""
 
@@ -21,18 +22,18 @@ STORED = (
 @given(st.text(min_size=1))
 def test_the_first_key_encrypts_and_all_decrypt(text: str) -> None:
     old, both, new = aj.Keys(OLD), aj.Keys(NEW, OLD), aj.Keys(NEW)
-    assert both.decrypt(old.encrypt(text)) == new.decrypt(both.encrypt(text)) == text
-    stored = both.encrypt(text)
-    assert (old.decrypt(stored), key_id_of(stored)) == (stored, new.ids[0])
-    assert stored != both.encrypt(text)
+    assert both.decrypt(old.encrypt(text, RUN), RUN) == new.decrypt(both.encrypt(text, RUN), RUN) == text
+    stored = both.encrypt(text, RUN)
+    assert (old.decrypt(stored, RUN), key_id_of(stored)) == (stored, new.ids[0])
+    assert stored != both.encrypt(text, RUN)
 
 
 def test_what_was_stored_stays_readable() -> None:
-    assert aj.Keys(OLD).decrypt(STORED) == '{"email":"ada@example.com"}'
+    assert aj.Keys(OLD).decrypt(STORED, RUN) == '{"email":"ada@example.com"}'
 
 
 def test_a_stored_value_is_json_with_its_readable_fields() -> None:
-    assert orjson.loads(aj.Keys(OLD).encrypt("1", '{"id":7}')).keys() == {"$encrypted", "id"}
+    assert orjson.loads(aj.Keys(OLD).encrypt("1", RUN, '{"id":7}')).keys() == {"$encrypted", "id"}
 
 
 def test_no_payload_passes_for_an_encrypted_value() -> None:
@@ -41,9 +42,10 @@ def test_no_payload_passes_for_an_encrypted_value() -> None:
 
 def test_a_changed_value_is_not_read() -> None:
     keys = aj.Keys(OLD)
+    assert keys.decrypt(STORED, "another run") is None
     other = "B" if STORED[70] == "A" else "A"
     for changed in (STORED[:70] + other + STORED[71:], STORED[:60], STORED[:56] + '"}', ENCRYPTED + '"}'):
-        assert keys.decrypt(changed) is None
+        assert keys.decrypt(changed, RUN) is None
 
 
 @pytest.mark.parametrize("wrong", ["", "correct horse", OLD[:-5], OLD[:-1] + "AAAAA", b"x" * 32, [OLD], None])

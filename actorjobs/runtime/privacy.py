@@ -55,7 +55,7 @@ class Privacy:
 
     Each call reads the whole store, in short transactions. `InvalidOption` for a wrong condition. `PolicyDenied` unless
     the policy allows `read`, and `delete` for an erasure, both for the runs as a whole and for each that is found.
-    The run whose handler makes the call is left out.
+    `EncryptionKeyMissing` if something cannot be searched. The run whose handler makes the call is left out.
     """
 
     def __init__(self, core: Core) -> None:

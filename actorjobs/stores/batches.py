@@ -109,7 +109,7 @@ class BatchStore(Duty):
         for word, envelopes in callbacks.items():
             calls = batches.c[f"{word}_calls"]
             new = encode([one.model_dump(mode="json") for one in envelopes], what=f"the callbacks of {word}")
-            new = self._core.cipher.encrypt_calls({one.job for one in envelopes}, new)
+            new = self._core.cipher.encrypt_calls({one.job for one in envelopes}, batch_id, new)
             may_come = or_(calls.is_(None), calls != CALLED)
             connection.execute(update(batches).where(*is_open, may_come).values({calls: new}))
 
@@ -189,7 +189,8 @@ class BatchStore(Duty):
         return BatchFlow(
             runs=[(job, state) for job, state in connection.execute(members)],
             callbacks={
-                word: jobs_called(self._core.cipher.decrypt(text)) for word, text in zip(CALLBACKS, noted, strict=False)
+                word: jobs_called(self._core.cipher.decrypt(batch_id, text))
+                for word, text in zip(CALLBACKS, noted, strict=False)
             },
         )
 
@@ -434,7 +435,7 @@ def take_steps(core: StoreCore, connection: Connection, steps: Mapping[str, Next
             connection.execute(update(batches).where(mine).values(state=step.value, ended_at=now))
             continue
         calls, ended_at = connection.execute(select(batches.c[f"{step}_calls"], batches.c.ended_at).where(mine)).one()
-        calls = core.cipher.decrypt(calls)
+        calls = core.cipher.decrypt(batch_id, calls)
         if str(calls).startswith(ENCRYPTED):
             taken -= 1  # a process that has the key will call them
             continue

@@ -2,6 +2,8 @@
 
 Encrypted and plain values may stand side by side: each says itself what it is. A value whose key this process lacks
 stays encrypted, and who needs its content finds that out by `check_decrypted`.
+
+The `owner` of a value is the id of its run or batch, or the name of its schedule.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ COLUMNS: Final[Mapping[str, Sequence[str]]] = {
     "actorjobs_batches": ("then_calls", "catch_calls", "finally_calls"),
 }
 """All that is encrypted, by table."""
-_NAMES: Final = tuple(dict.fromkeys(name for names in COLUMNS.values() for name in names))
+ENCRYPTABLE: Final = tuple(dict.fromkeys(name for names in COLUMNS.values() for name in names))
 
 DAMAGED: Final = "it cannot be decrypted"
 """Read in the place of a value that somebody has changed. It is no JSON, so the row counts as damaged."""
@@ -39,7 +41,7 @@ class Cipher:
         self.keys = keys
         self.jobs: Mapping[str, Definition] = {} if jobs is None else jobs
 
-    def encrypt(self, job: str, text: T, column: str = "") -> T:
+    def encrypt(self, job: str, owner: str, text: T, column: str = "") -> T:
         """The text as it is stored for a run of this job. For a job that is unknown here all of it is encrypted."""
         if self.keys is None or not text or text.startswith(ENCRYPTED):
             return text
@@ -47,37 +49,38 @@ class Cipher:
         if definition is not None and not definition.encrypt:
             return text
         paths = ("name",) if column == "error" else definition.readable if definition and column == "payload" else ()
-        return self.keys.encrypt(text, _picked(text, paths) if paths else "{}")
+        return self.keys.encrypt(text, owner, _picked(text, paths) if paths else "{}")
 
-    def encrypt_row(self, job: str, row: R) -> R:
+    def encrypt_row(self, job: str, owner: str, row: R) -> R:
         """A copy of the row as it is stored."""
-        encrypted = {name: self.encrypt(job, row[name], name) for name in _NAMES if row.get(name)}
+        encrypted = {name: self.encrypt(job, owner, row[name], name) for name in ENCRYPTABLE if row.get(name)}
         return cast("R", {**row, **encrypted})
 
-    def encrypt_calls(self, jobs: Collection[str], text: str) -> str:
+    def encrypt_calls(self, jobs: Collection[str], owner: str, text: str) -> str:
         """The same for the callbacks of a batch, which are of these jobs."""
         for job in jobs:
-            text = self.encrypt(job, text)
+            text = self.encrypt(job, owner, text)
         return text
 
-    def decrypt(self, text: T) -> T:
+    def decrypt(self, owner: str, text: T) -> T:
         """The text as it was before it was stored, if this process has the key."""
         stored: object = text  # in a damaged row of SQLite it may be anything
         if self.keys is not None and isinstance(stored, str) and stored.startswith(ENCRYPTED):
-            return self.keys.decrypt(stored) or DAMAGED
+            return self.keys.decrypt(stored, owner) or DAMAGED
         return text
 
     def decrypt_row(self, row: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """The same for a row of any table."""
         if self.keys is None:
             return row
-        return {**row, **{name: self.decrypt(row[name]) for name in _NAMES if row.get(name)}}
+        owner = str(row.get("run_id") or row.get("id") or row.get("name"))
+        return {**row, **{name: self.decrypt(owner, row[name]) for name in ENCRYPTABLE if row.get(name)}}
 
     def decrypt_claim(self, claim: Claim) -> None:
         """The same in place: a copy would take longer than the decryption."""
         for name in ("payload", "constructor_args", "meta", "checkpoint"):
             if text := getattr(claim, name):
-                setattr(claim, name, self.decrypt(text))
+                setattr(claim, name, self.decrypt(claim.run_id, text))
 
 
 def _picked(text: str, paths: Sequence[str]) -> str:

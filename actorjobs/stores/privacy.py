@@ -13,7 +13,10 @@ from typing import Any, Final, Literal, TypeAlias
 import orjson
 from sqlalchemy import Column, ColumnElement, Connection, Table, delete, select, update
 
+from actorjobs.encryption import check_decrypted
 from actorjobs.errors import ActorJobsError
+from actorjobs.stores.batches import jobs_called
+from actorjobs.stores.cipher import ENCRYPTABLE
 from actorjobs.stores.columns import among
 from actorjobs.stores.core import Duty, reads, writes
 from actorjobs.stores.person import Person, parsed
@@ -194,9 +197,12 @@ class PrivacyStore(Duty):
 
     def _texts(self, row: Row, names: Sequence[str], prefix: str = "") -> Iterator[tuple[str, str]]:
         """The texts in these columns. All that is searched is read here."""
+        row = self._core.cipher.decrypt_row(row)
         for name in names:
             if row[name]:
                 text = str(row[name])
+                if name in ENCRYPTABLE:
+                    check_decrypted(text)  # else the answer would be that nothing is stored
                 yield prefix + name, _without_operator(text) if name == "detail" else text
 
     @reads
@@ -220,7 +226,8 @@ class PrivacyStore(Duty):
                 values = {name: instead for name in found if name not in _CALLS}
                 for name, text in texts:
                     if name in _CALLS and (others := search.others_calls(text)) is not None:
-                        values[name] = orjson.dumps(others).decode()
+                        calls = orjson.dumps(others).decode()
+                        values[name] = self._core.cipher.encrypt_calls(jobs_called(calls), place.id, calls)
                 if values:
                     connection.execute(update(table).where(*it).values(values))
 

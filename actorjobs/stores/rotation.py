@@ -65,13 +65,13 @@ class Rotator:
         else:
             query = query.add_columns(runs.c.job).join(runs, runs.c.id == table.c.run_id)
             query = query.where(runs.c.namespace == self._core.namespace)
-        page = query
+        page, owner = query, int(key[0].name == "namespace")
         while rows := await self._core.database.read(partial(_read, page)):
             changes = [
                 _Change(tuple(row[: len(key)]), name, old, new)
                 for row in rows
                 for name, old in zip(names, row[len(key) :], strict=False)
-                if (new := self._anew(row[-1], name, old)) is not None
+                if (new := self._anew(row[-1], row[owner], name, old)) is not None
             ]
             written = len(changes)
             if changes and not self._is_dry:
@@ -82,11 +82,11 @@ class Rotator:
             first, last = rows[-1][0], rows[-1][len(key) - 1]
             page = query.where(key[0] >= first, or_(key[0] > first, key[-1] > last))
 
-    def _anew(self, job: str, column: str, stored: object) -> str | None:
+    def _anew(self, job: str, owner: str, column: str, stored: object) -> str | None:
         """What the value has to become. None if it stays."""
         if not isinstance(stored, str) or not stored:
             return None
-        text, is_encrypted = self._cipher.decrypt(stored), stored.startswith(ENCRYPTED)
+        text, is_encrypted = self._cipher.decrypt(owner, stored), stored.startswith(ENCRYPTED)
         if text.startswith(ENCRYPTED):
             self._found.missing_keys[key_id_of(text)] += 1
             return None
@@ -100,9 +100,11 @@ class Rotator:
             if not is_encrypted:
                 self._found.unknown_jobs[unknown[0]] += 1
                 return None
-            new = self._keys.encrypt(text).removesuffix("}") + _readable_part(stored)
+            new = self._keys.encrypt(text, owner).removesuffix("}") + _readable_part(stored)
+        elif job:
+            new = self._cipher.encrypt(job, owner, text, column)
         else:
-            new = self._cipher.encrypt(jobs[0], text, column) if job else self._cipher.encrypt_calls(jobs, text)
+            new = self._cipher.encrypt_calls(jobs, owner, text)
         return None if _form(new) == _form(stored) else new
 
 

@@ -109,11 +109,10 @@ class ScheduleStore(Duty):
             if row is not None and row["release"] in newer:
                 continue
             older = [] if row is None else [one for one in (*_older(row), row["release"]) if one not in (None, release)]
+            envelope = schedule.envelope.model_dump_json(exclude=_OF_ONE_RUN)
             values: dict[str, Any] = {
                 "timing": encode(asdict(schedule.timing), what="timing"),
-                "envelope": self._core.cipher.encrypt(
-                    schedule.envelope.job, schedule.envelope.model_dump_json(exclude=_OF_ONE_RUN)
-                ),
+                "envelope": self._core.cipher.encrypt(schedule.envelope.job, name, envelope),
                 "is_declared": release is not None,
                 "release": release,
                 "older_releases": " ".join(older[-RELEASES_KNOWN:]) or None,

@@ -111,7 +111,7 @@ class Steps(Duty):
         def work(connection: Connection) -> bool:
             if connection.execute(select(runs.c.id).where(*holds(fence))).first() is None:
                 return False
-            result = self._core.cipher.encrypt(fence.job, step.result)
+            result = self._core.cipher.encrypt(fence.job, fence.run_id, step.result)
             row = {"run_id": fence.run_id, "name": step.name, "attempt": fence.attempt, "result": result}
             try:
                 with connection.begin_nested():
@@ -208,7 +208,7 @@ def send(
             answers.append(RunStateConflict(f"run {one.run_id} is {state}: nobody will read the message"))
         else:
             added = inbox.put(one, now)
-            added["result"] = core.cipher.encrypt(run["job"], one.value)
+            added["result"] = core.cipher.encrypt(run["job"], one.run_id, one.value)
             is_awaited = added["name"] in inbox.open
             (awaited if is_awaited else new).append(added)
             is_due = is_awaited and state is RunState.SCHEDULED
@@ -230,16 +230,17 @@ def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, ne
     run begins at the step that made this batch.
     """
     query = select(steps).where(steps.c.run_id == old_id).order_by(steps.c.at, steps.c.name)
-    rows = [dict(readable(steps, row)[0]) for row in connection.execute(query).mappings()]
+    rows = [dict(readable(steps, core.cipher.decrypt_row(row))[0]) for row in connection.execute(query).mappings()]
+    check_decrypted(*(row[name] for row in rows for name in ("result", "error")))
     names = [row["name"] for row in rows]
     begin = [*names, step].index(step)
     while True:
         kept = {name for name in names[:begin] if not name.startswith(f"{step}/")}
         before = [row for row in rows if row["name"] in kept]
         after = [row for row in rows if row["name"] not in kept]
-        made = _made_by(core, after)
+        made = _made_by(after)
         left = left_around(connection, made)
-        blocks = [names.index(row["name"]) for row in before if left.intersection(_made_by(core, [row]))]
+        blocks = [names.index(row["name"]) for row in before if left.intersection(_made_by([row]))]
         if not blocks:
             break
         begin = min(blocks)
@@ -253,7 +254,8 @@ def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, ne
             connection.execute(update(runs).where(*own).values(idempotency_key=None, key_expires_at=None))
     elif before:
         copies = [row | {"run_id": new_id, "attempt": SENT if row["attempt"] == SENT else 0} for row in before]
-        connection.execute(insert(steps), copies)
+        job = core.row(connection, new_id)["job"]
+        connection.execute(insert(steps), [core.cipher.encrypt_row(job, new_id, row) for row in copies])
     sent = [
         Message(run_id=new_id, name=message_name(row["name"]), value=row["result"], key=row["key"])
         for row in after
@@ -262,11 +264,9 @@ def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, ne
     send(core, connection, sent)
 
 
-def _made_by(core: StoreCore, rows: Sequence[Row]) -> list[str]:
+def _made_by(rows: Sequence[Row]) -> list[str]:
     """The runs and batches that these steps have made."""
-    results = [core.cipher.decrypt(row["result"]) for row in rows if DISPATCH in row["name"]]
-    check_decrypted(*results)
-    return [made for result in results for made in made_by(result)]
+    return [made for row in rows if DISPATCH in row["name"] for made in made_by(row["result"])]
 
 
 def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) -> None:
@@ -288,12 +288,13 @@ def tell_ends(
     query = query.where(or_(other.c.state.is_(None), other.c.state.in_([*TERMINAL])))
     if ended is not None:
         query = query.where(among(waits.c.after_id, ended))
-    # A result whose key is missing here is left to other processes.
-    found = [one for one in connection.execute(query) if not str(core.cipher.decrypt(one.result)).startswith(ENCRYPTED)]
+    found = connection.execute(query).all()
+    results = {one.after_id: core.cipher.decrypt(one.after_id, one.result) for one in found}
+    found = [one for one in found if not str(results[one.after_id]).startswith(ENCRYPTED)]  # others have that key
     messages, untold = list[Message](), set[str]()
-    for after_id, waiter_id, state, result, reason, replayed_as in found:
+    for after_id, waiter_id, state, _, reason, replayed_as in found:
         told = {"state": state or "deleted", "reason": reason, "replayed_as": replayed_as}
-        told["result"] = json_in({"result": core.cipher.decrypt(result)}, "result", object, [])
+        told["result"] = json_in({"result": results[after_id]}, "result", object, [])
         messages.append(Message(run_id=waiter_id, name=run_message(after_id), value=encode(told)))
     answers = send(core, connection, messages, skips_locked=True) if messages else []
     for (after_id, waiter_id, *_), answer in zip(found, answers, strict=True):
@@ -322,7 +323,7 @@ def _make_way(core: StoreCore, connection: Connection, fence: Fence, name: str) 
     mine = steps.c.run_id == fence.run_id
     query = select(*_COLUMNS).where(mine, steps.c.name.startswith(WAIT, autoescape=True), exists().where(*holds(fence)))
     known = {
-        row.name: StepRecord(name=row.name, result=row.result, error=core.cipher.decrypt(row.error))
+        row.name: StepRecord(name=row.name, result=row.result, error=core.cipher.decrypt(fence.run_id, row.error))
         for row in connection.execute(query)
     }
     for old, new in moved_on(known, name):
@@ -349,7 +350,7 @@ def _row_of(fence: Fence, step: StepRecord, cipher: Cipher) -> StepRow:
         attempt=fence.attempt,
         owner=fence.owner,
         name=step.name,
-        result=cipher.encrypt(fence.job, step.result),
-        error=cipher.encrypt(fence.job, step.error),
+        result=cipher.encrypt(fence.job, fence.run_id, step.result),
+        error=cipher.encrypt(fence.job, fence.run_id, step.error),
         due_at=step.due_at,
     )

@@ -85,7 +85,7 @@ def replace(core: StoreCore, connection: Connection, twin: Row, new: New) -> Non
     if max_wait is not None and not new[0].after:
         content["available_at"] = min(content["available_at"], max(now, first + timedelta(seconds=max_wait)))
     content |= {"state": state.value, "failures": 0, "losses": 0, "seq": runs.c.seq + 1, "first_inserted_at": first}
-    change_run(connection, twin, **core.cipher.encrypt_row(new[0].job, content))
+    change_run(connection, twin, **core.cipher.encrypt_row(new[0].job, twin["id"], content))
     connection.execute(delete(waits).where(waits.c.waiter_id == twin["id"]))
     if twin["attempt"]:
         # An attempt without a trace id was made in its run's trace, and the run now gets another one.
@@ -115,7 +115,7 @@ def start_unique(core: StoreCore, connection: Connection, row: Row, payload: str
     place, that is returned, and does what this one should have done. `PayloadInvalid` or `InvalidOption` if it cannot
     start."""
     rule, row = decode(row["uniqueness_config"]), core.cipher.decrypt_row(row)
-    whole: Any = decode(core.cipher.decrypt(payload))
+    whole: Any = decode(core.cipher.decrypt(row["id"], payload))
     if isinstance(whole, dict):  # a step has not stored the defaults of what it could take from the one before
         whole = {**rule.get("defaults", {}), **cast("Row", whole)}
     own = {"id": row["id"], "lane": row["lane"], "replay_of": None, "unique": rule, "payload": whole}

@@ -273,19 +273,19 @@ def _payloads(connection: Connection, cipher: Cipher, run_ids: Sequence[str]) ->
     """The payloads of those runs that take something from the result of the run before, as they are stored; None where
     one of both is damaged. And the runs that are left to other processes, because this one lacks a key."""
     query = (
-        select(waits.c.waiter_id, waits.c.takes, runs.c.job, runs.c.payload, after_runs.c.result)
+        select(waits.c.waiter_id, waits.c.after_id, waits.c.takes, runs.c.job, runs.c.payload, after_runs.c.result)
         .join(runs, runs.c.id == waits.c.waiter_id)
         .join(after_runs, after_runs.c.id == waits.c.after_id)
         .where(waits.c.waiter_id.in_(run_ids), or_(waits.c.takes.is_not(None), runs.c.uniqueness_config.is_not(None)))
     )
     found, for_others = dict[str, str | None](), set[str]()
-    for run_id, takes, job, *stored in connection.execute(query) if run_ids else ():
-        payload, result = cipher.decrypt(stored[0]), takes and cipher.decrypt(stored[1])
+    for run_id, after_id, takes, job, *stored in connection.execute(query) if run_ids else ():
+        payload, result = cipher.decrypt(run_id, stored[0]), takes and cipher.decrypt(after_id, stored[1])
         if any(str(text).startswith(ENCRYPTED) for text in (payload, result)):
             for_others.add(run_id)
         elif takes is not None:
             try:
-                found[run_id] = cipher.encrypt(job, completed(payload, orjson.loads(takes), result), "payload")
+                found[run_id] = cipher.encrypt(job, run_id, completed(payload, orjson.loads(takes), result), "payload")
             except (TypeError, ValueError):
                 found[run_id] = None
     return found, for_others

@@ -230,11 +230,38 @@ async def test_a_worker_without_the_key_loses_nothing(
         assert (await runtime.runs.get(waiting.id)).result == f"{EMAIL} yes"
 
 
-async def test_a_changed_payload_makes_a_dead_letter(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
-    run = await mail.options(delay=5).dispatch(EMAIL)
+async def test_privacy_finds_and_erases_what_is_encrypted(with_keys: Open, clock: aj.VirtualClock) -> None:
+    where = f"payload.email={EMAIL}"
+    async with with_keys(OLD) as runtime:
+        await do_everything(runtime, clock)
+        async with runtime.batch("two", then=[mail.envelope(EMAIL), mail.envelope("grace@example.com")]) as batch:
+            await batch.dispatch(public.options(delay=60), "later")
+    async with with_keys(NEW).client() as runtime:
+        with pytest.raises(aj.EncryptionKeyMissing):
+            await runtime.privacy.find(where)
+    async with with_keys(OLD) as runtime:
+        erased = await runtime.privacy.erase(where, confirm=True)
+        assert (erased.is_erased, erased.counts.keys()) == (True, {"run", "batch", "schedule"})
+        assert not await shows(runtime, "grace@")
+        await clock.advance(minutes=2)
+        await runtime.rotate_keys(decrypt=True)
+        assert (seen[-1], await shows(runtime, EMAIL)) == ("grace@example.com", False)
+
+
+async def test_many_runs_share_their_meta(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+    await runtime.dispatch_many(
+        order.options(meta={"of": EMAIL}).envelopes([{"order_id": number, "email": "x"} for number in (1, 2)])
+    )
+    await clock.advance(minutes=1)
+    assert seen == [("x", EMAIL)] * 2
+
+
+async def test_the_payload_of_another_run_makes_a_dead_letter(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+    await mail.options(delay=3600).dispatch(EMAIL)
+    run = await mail.options(delay=5).dispatch("other")
     async with runtime.store.engine.begin() as connection:
-        payload: str = await connection.scalar(select(runs.c.payload))
-        await connection.execute(update(runs).values(payload=payload[:70] + payload[74:]))
+        payload = await connection.scalar(select(runs.c.payload).where(runs.c.id != run.id))
+        await connection.execute(update(runs).values(payload=payload))
     await clock.advance(minutes=1)
     ended = await runtime.runs.get(run.id)
     assert (ended.state, ended.damage, seen) == ("dead_lettered", "payload is not JSON", [])
