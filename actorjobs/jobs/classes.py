@@ -74,6 +74,8 @@ class Job(Generic[P, R, C]):
     aliases: ClassVar[Sequence[str]] = ()
     title: ClassVar[str | None] = None
     shows: ClassVar[Sequence[str]] = ()
+    encrypt: ClassVar[bool] = True
+    readable: ClassVar[Sequence[str]] = ()
     version: ClassVar[int] = 1
     messages: ClassVar[Mapping[str, Any] | None] = None
     isolation: ClassVar[Isolation | None] = None

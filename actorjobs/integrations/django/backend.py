@@ -24,6 +24,7 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
+from actorjobs.encryption import key_missing
 from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.integrations.django.arguments import by_name
 from actorjobs.integrations.django.options import MODULES, OPTIONS
@@ -69,13 +70,15 @@ class TaskBackend(BaseTaskBackend):
         return result
 
     def get_result(self, result_id: str) -> TaskResult[..., Any]:
-        """The result as it is now. `TaskResultDoesNotExist`."""
+        """The result as it is now. `TaskResultDoesNotExist`, `EncryptionKeyMissing`."""
         from actorjobs.integrations.django.runtime import runtime
 
         try:
             run, attempts = runtime.guest.read(result_id)
         except RunNotFound:
             raise TaskResultDoesNotExist(result_id) from None
+        if run.missing_key is not None:
+            raise key_missing(run.missing_key)
         if run.meta.get("backend") != self.alias:
             raise TaskResultDoesNotExist(result_id)
         return _result_of(run, attempts)
@@ -106,7 +109,7 @@ def _envelope(
         meta={key: value for key, value in chosen.items() if value},
     )
     arguments: dict[str, Any] = {"args": normalize_json(args), "kwargs": normalize_json(kwargs)}
-    if getattr(task.func, OPTIONS, {}).get("unique"):
+    if any(map(getattr(task.func, OPTIONS, {}).get, ("unique", "readable"))):
         arguments = {"args": [], "kwargs": by_name(task.func, task.takes_context, **arguments)}
     return job.envelope(task=task.module_path, **arguments)
 

@@ -30,8 +30,8 @@ def job_options(**options: Unpack[JobOptions]) -> Callable[[F], F]:
         @job_options(retry=aj.Retry(attempts=5), timeout=30)
         def send_receipt(order_id): ...
 
-    `by=` of `unique` and `limits` names parameters of the task. `InvalidOption` if it is not directly above the
-    function, and for options that cannot work.
+    `readable=`, and `by=` of `unique` and `limits`, name parameters of the task. `InvalidOption` if it is not directly
+    above the function, and for options that cannot work.
     """
 
     def keep(function: F) -> F:
@@ -53,6 +53,8 @@ def _check(function: Callable[..., Any], options: JobOptions) -> None:
             raise InvalidOption(f"Django has its own option for {ours}=: write @task({djangos}=...)")
     if unique := checked.get("unique"):
         check_names(function, "unique", unique.by or ())
+    if readable := checked.get("readable"):
+        check_names(function, "readable", [path.partition(".")[0] for path in readable])
     for limit in checked.get("limits", ()):
         if "tenant" in limit.fields and len(limit.fields) > 1:
             raise InvalidOption("limits: a task counts by 'tenant' or by parameters, not both at once: use a job")

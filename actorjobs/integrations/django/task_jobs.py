@@ -78,6 +78,7 @@ def job_of_task(task: Task[..., Any]) -> Definition:
     chosen: JobOptions = getattr(task.func, OPTIONS, JobOptions())
     options: JobOptions = {"queue": task.queue_name, "retry": ONCE, **chosen}
     unique, limits = options.pop("unique", None), check_limits(options.pop("limits", None) or (), "limits")
+    options["readable"] = [f"kwargs.{name}" for name in chosen.get("readable", ())]
     made = job(task.module_path, **options)(perform_async if iscoroutinefunction(task.func) else perform).definition
     return replace(
         made,

@@ -141,6 +141,14 @@ class Tasks(TransactionTestCase):
         second.refresh()
         assert (first.status, second.status, other.status) == ("SUCCESSFUL", "READY", "SUCCESSFUL")
 
+    def test_with_keys_only_what_is_named_is_readable(self) -> None:
+        bill.enqueue(1042)
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT payload FROM actorjobs_runs")
+            [(payload,)] = cursor.fetchall()
+        assert '"kwargs":{"customer_id":1042}' in payload
+        assert ("errands" in payload) != ("ACTORJOBS_ENCRYPTION_KEYS" in os.environ)
+
     def test_options_that_cannot_work_are_refused_at_import(self) -> None:
         for options, advice in (
             ({"queue": "queue_1"}, "queue_name="),

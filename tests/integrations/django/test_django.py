@@ -14,6 +14,7 @@ from pathlib import Path
 import django
 import pytest
 
+import actorjobs as aj
 from tests.stores.databases import create_database, drop_database
 
 HERE = __package__
@@ -99,6 +100,11 @@ def test_djangos_own_cases(tmp_path: Path, djangos_tests: Path) -> None:
 @pytest.mark.core
 def test_tasks_on_a_server(server_url: str) -> None:
     run_cases(server_url, "task_cases")
+
+
+@needs_tasks
+def test_tasks_with_encryption(tmp_path: Path) -> None:
+    run_cases(f"sqlite:///{tmp_path}/django.db", "task_cases", ACTORJOBS_ENCRYPTION_KEYS=aj.Keys.generate())
 
 
 def test_mistakes_in_settings_are_named(tmp_path: Path) -> None:
