@@ -79,6 +79,7 @@ nav:
       - docs/runbooks.md
       - docs/rabbitmq.md
       - docs/dashboard.md
+      - docs/audit.md
       - docs/metrics.md
       - docs/telemetry.md
       - docs/scaling.md

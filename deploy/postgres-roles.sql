@@ -1,11 +1,13 @@
 -- Who may do what with the store on PostgreSQL. Run it as a superuser in the store's database, before the first
 -- `actorjobs db upgrade` and after each: it may be run again at any time. The roles have no passwords yet: \password.
 --
---   jobs_owner    owns the tables: `actorjobs db upgrade`, and nothing else
---   jobs_worker   workers, and operators on the command line: every row of every table
+--   jobs_owner    owns the tables: `actorjobs db upgrade` and `actorjobs audit purge`, and nothing else
+--   jobs_worker   workers, and operators on the command line: every row of every table, except for the audit trail
 --   jobs_client   web processes: dispatch, read, cancel, retry, replay, delete runs, schedules; no worker's rows,
 --                 and no pausing of queues or changing of limits
---   jobs_reader   dashboards: reads
+--   jobs_reader   dashboards: reads, and signs people in
+--
+-- The audit trail, actorjobs_acts, is append-only for all but jobs_owner.
 DO $$
 DECLARE
   role text;
@@ -49,7 +51,11 @@ BEGIN
     GRANT INSERT, DELETE ON public.actorjobs_events TO jobs_client;
     GRANT DELETE ON public.actorjobs_attempts TO jobs_client;
     GRANT INSERT ON public.actorjobs_queues TO jobs_client;
-    GRANT INSERT, UPDATE ON public.actorjobs_acts TO jobs_client;
+    GRANT INSERT, UPDATE ON public.actorjobs_operations TO jobs_client;
+    GRANT INSERT, DELETE ON public.actorjobs_sessions TO jobs_client, jobs_reader;
+    GRANT INSERT ON public.actorjobs_acts TO jobs_client, jobs_reader;
+    GRANT USAGE ON SEQUENCE public.actorjobs_acts_id_seq TO jobs_reader;
+    REVOKE UPDATE, DELETE, TRUNCATE ON public.actorjobs_acts FROM jobs_worker, jobs_client, jobs_reader;
     GRANT INSERT, UPDATE, DELETE ON public.actorjobs_schedules TO jobs_client;
   END IF;
 END $$;

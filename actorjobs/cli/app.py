@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from actorjobs.cli import batches, celery, db, errors, limits, make, queues, runs, schedules, tenants, topology
+from actorjobs.cli import audit, batches, celery, db, errors, limits, make, queues, runs, schedules, tenants, topology
 from actorjobs.cli.app_loader import load_app, service_name_of
 from actorjobs.cli.check import check
 from actorjobs.cli.connection import AppArgument
@@ -35,6 +35,7 @@ app.add_typer(limits.app, name="limits")
 app.add_typer(tenants.app, name="tenants")
 app.add_typer(schedules.app, name="schedules")
 app.add_typer(errors.app, name="errors")
+app.add_typer(audit.app, name="audit")
 app.add_typer(db.app, name="db")
 app.add_typer(topology.app, name="topology")
 app.add_typer(make.app, name="make")

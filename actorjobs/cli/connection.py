@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import getpass
+import os
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -13,6 +15,7 @@ import typer
 from actorjobs.cli.app_loader import load_app_if_any
 from actorjobs.clock import SystemClock
 from actorjobs.config import Settings
+from actorjobs.operators import acting_as
 from actorjobs.runtime import Runtime
 from actorjobs.stores import Store, masked, open_store
 from actorjobs.stores.database import file_of, parse_url
@@ -42,7 +45,22 @@ def with_client(app: str | None, work: Callable[[Runtime], Awaitable[T]]) -> T:
                 )
             return await work(runtime)
 
-    return asyncio.run(connected())
+    with acting_as(system_user(), via="cli"):
+        return asyncio.run(connected())
+
+
+def system_user() -> str:
+    """Who runs this command, for the audit trail. By the user id: anybody can set `$USER`."""
+    try:
+        import pwd
+
+        name = pwd.getpwuid(os.getuid()).pw_name
+    except ImportError:  # Windows
+        name = getpass.getuser()
+    except KeyError:  # as in many containers
+        name = f"uid {os.getuid()}"
+    before = os.environ.get("SUDO_USER")
+    return f"{name} (sudo by {before})" if before and before != name else name
 
 
 def with_run(app: str | None, ending: str, work: Callable[[Runtime, str], Awaitable[T]]) -> T:

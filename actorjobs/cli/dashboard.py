@@ -17,8 +17,8 @@ from typing import Annotated, Any
 
 import typer
 
-from actorjobs.cli.app_loader import load_app_if_any
-from actorjobs.cli.connection import AppOption
+from actorjobs.cli.app_loader import load_app_if_any, load_object
+from actorjobs.cli.connection import AppOption, system_user
 from actorjobs.cli.output import print_line
 from actorjobs.errors import InvalidOption
 from actorjobs.runtime import Runtime
@@ -33,12 +33,20 @@ STOP_SECONDS = 3
 def dashboard(
     app_name: AppOption = None,
     store: Annotated[str | None, typer.Option(help="The address of the store, if there is no application.")] = None,
-    host: Annotated[str, typer.Option(help="The address to listen at. Others than this machine need --tokens.")] = (
-        "127.0.0.1"
-    ),
+    host: Annotated[
+        str, typer.Option(help="The address to listen at. Others than this machine need --tokens or --authorize.")
+    ] = ("127.0.0.1"),
     port: Annotated[int, typer.Option(min=0, max=65535, help="The port.")] = DEFAULT_PORT,
     tokens: Annotated[
-        Path | None, typer.Option(help="A TOML file with a table for each user: token, may, tenant.")
+        Path | None,
+        typer.Option(help="A TOML file with a table for each user: token, role, may, queues, jobs, tenants."),
+    ] = None,
+    authorize: Annotated[
+        str | None,
+        typer.Option(help="A function that says who makes a request, like actorjobs.web.django:staff.", metavar="NAME"),
+    ] = None,
+    login_url: Annotated[
+        str | None, typer.Option(help="Where those people log in, like /admin/login/?next={next}")
     ] = None,
     no_token: Annotated[
         bool, typer.Option("--no-token", help="Let everybody in who reaches this port of the machine.")
@@ -54,29 +62,39 @@ def dashboard(
 ) -> None:
     """Show all runs in the browser, and serve the admin API.
 
-    The address that it prints has a token. It is a new one at each start, unless you give --tokens."""
+    The address that it prints has a token. It is a new one at each start, unless you give --tokens or --authorize."""
     if app_name is not None and store is not None:
         raise InvalidOption("give --app or --store, not both: the application has a store")
-    if tokens is None and not _is_loopback(host):
+    if tokens is None and authorize is None and not _is_loopback(host):
         raise InvalidOption(f"whoever reaches {host} could change every run: give --tokens, or leave out --host")
     configure_logs(logging.INFO, "text")
     if root_path and not (root_path.startswith("/") and root_path.strip("/")):
         raise InvalidOption(f"--root-path is a path like /ops/jobs, not {root_path!r}")
     runtime = load_app_if_any(app_name) if store is None else Runtime(store=store)
-    secret = None if tokens or no_token else secrets.token_urlsafe(SECRET_BYTES)
-    site = partial(make_site, tokens=tokens, secret=secret, trace_url=trace_url, name=name, environment=environment)
+    secret = None if tokens or authorize or no_token else secrets.token_urlsafe(SECRET_BYTES)
+    words = {"trace_url": trace_url, "login_url": login_url, "name": name, "environment": environment}
+    site = partial(make_site, tokens=tokens, authorize=authorize, secret=secret, **words)
     start = f"signin?token={secret}" if secret else ""
     asyncio.run(serve(runtime, host, port, site, root_path.rstrip("/"), start))
 
 
-def make_site(runtime: Runtime, *, tokens: Path | None = None, secret: str | None = None, **options: Any) -> Any:
-    """The dashboard, with the options of `Dashboard`, for those with one of the `tokens` or with this `secret`; without
-    both for everybody on this machine."""
+def make_site(
+    runtime: Runtime,
+    *,
+    tokens: Path | None = None,
+    authorize: str | None = None,
+    secret: str | None = None,
+    **options: Any,
+) -> Any:
+    """The dashboard, with the options of `Dashboard`, for those with one of the `tokens`, those whom the function
+    `authorize` knows, or with this `secret`; without any of these for everybody on this machine."""
     from actorjobs.web import Dashboard, Tokens, User
     from actorjobs.web.access import local_user
 
-    known = Tokens.read(tokens) if tokens else Tokens({secret: User(name="local")}) if secret else local_user
-    return Dashboard(runtime, authorize=known, **options)
+    ways: list[Any] = [Tokens.read(tokens)] if tokens else []
+    ways += [Tokens({secret: User(name=system_user(), role="admin")})] if secret else []
+    ways += [load_object(authorize, object)] if authorize else []
+    return Dashboard(runtime, authorize=ways or local_user, **options)
 
 
 async def serve(

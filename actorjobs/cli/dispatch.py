@@ -14,12 +14,14 @@ import typer
 
 from actorjobs import codec
 from actorjobs.cli.app_loader import load_app, service_name_of
-from actorjobs.cli.connection import AppOption, JsonOption
+from actorjobs.cli.connection import AppOption, JsonOption, system_user
 from actorjobs.cli.output import print_error, print_json, print_line, progress_bar
 from actorjobs.cli.stdout import OutputFailed
 from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.model import Envelope
+from actorjobs.operators import acting_as
 from actorjobs.runtime import Runtime
+from actorjobs.runtime.audit import dispatch_on_record
 from actorjobs.telemetry.setup import configure
 
 GROUP_ROWS = 500
@@ -49,22 +51,25 @@ def dispatch(
     runtime = load_app(app_name)
     telemetry = configure(service_name=service_name_of(app_name))
     try:
-        if file is None:
-            _dispatch_one(runtime, name, codec.parse(payload or ""), given, as_json)
-        else:
-            _dispatch_file(runtime, name, file, given, as_json)
+        with acting_as(system_user(), via="cli"):
+            if file is None:
+                _dispatch_one(runtime, name, codec.parse(payload or ""), given, as_json)
+            else:
+                _dispatch_file(runtime, name, file, given, as_json)
     finally:
         telemetry.close()
 
 
 def _dispatch_one(runtime: Runtime, name: str, payload: Any, options: dict[str, Any], as_json: bool) -> None:
     with runtime.client_sync():
-        accepted = runtime.accept_sync(runtime.envelope(name, payload, **options))
-    with _reported(f"run {accepted.run_id} is accepted"):
+        [accepted] = runtime.run_sync(
+            partial(dispatch_on_record, runtime, [runtime.envelope(name, payload, **options)])
+        )
+    with _reported(f"run {accepted.id} is accepted"):
         if as_json:
-            print_json({"id": accepted.run_id, "existing": accepted.existing})
+            print_json({"id": accepted.id, "existing": accepted.existing})
         else:
-            print_line(f"run {accepted.run_id}" + (" (existing)" if accepted.existing else ""))
+            print_line(f"run {accepted.id}" + (" (existing)" if accepted.existing else ""))
 
 
 @contextmanager
@@ -91,7 +96,7 @@ def _dispatch_file(runtime: Runtime, name: str, file: Path, options: dict[str, A
                     envelopes.append(runtime.envelope(name, codec.parse(line), **options))
                 except PayloadInvalid as error:
                     refused.append((number, str(error)))
-            runtime.run_sync(partial(runtime.dispatch_many, envelopes))
+            runtime.run_sync(partial(dispatch_on_record, runtime, envelopes))
             accepted += len(envelopes)
             bar.update(task, completed=accepted)
     _print(accepted, refused, as_json)

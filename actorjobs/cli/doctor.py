@@ -8,10 +8,11 @@ from typing import Annotated
 import typer
 
 from actorjobs.cli.app_loader import load_app_if_any
-from actorjobs.cli.connection import AppOption, JsonOption
+from actorjobs.cli.connection import AppOption, JsonOption, system_user
 from actorjobs.cli.output import cell, console, print_json
 from actorjobs.cli.schema import ADVICE, outdated
 from actorjobs.errors import ActorJobsError, BrokerUnavailable, InvalidOption, TopologyMismatch
+from actorjobs.operators import acting_as
 from actorjobs.runtime import Finding, Runtime
 
 MARKS = {"ok": "ok     ", "warning": "warning", "error": "error  "}
@@ -27,7 +28,8 @@ def doctor(
     """Check settings, store, workers and late runs. Exit with 1 if something is wrong."""
     runtime = load_app_if_any(app_name)
     settings = Finding(check="settings", level="ok", found=f"namespace {runtime.settings.namespace}")
-    findings = [settings, *asyncio.run(_examined(runtime, is_repairing=repair))]
+    with acting_as(system_user(), via="cli"):
+        findings = [settings, *asyncio.run(_examined(runtime, is_repairing=repair))]
     if as_json:
         print_json({"findings": findings})
     else:

@@ -120,6 +120,7 @@ def purge(
             for schedule in schedules:
                 await runtime.schedules.delete(schedule)
             await runtime.store.batches.forget(name)
+            await runtime.audit.done("delete", f"{batches} batches of tenant {name}", tenant=name)
         return what if schedules or batches else None
 
     if what := with_client(app_name, end_others):

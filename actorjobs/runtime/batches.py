@@ -25,6 +25,8 @@ from actorjobs.jobs.options import check_tenant
 from actorjobs.lifecycle import REOPENABLE, TERMINAL
 from actorjobs.model import Accepted, BatchInfo, Envelope, Outcome, Run, RunFilter, RunState, new_id
 from actorjobs.runtime.acceptance import Acceptance
+from actorjobs.runtime.audit import Audit, covered
+from actorjobs.runtime.filters import check_words
 from actorjobs.runtime.runs import LIST_LIMIT, Runs
 from actorjobs.stores import Store
 from actorjobs.stores.batches import callbacks_of
@@ -38,7 +40,8 @@ EVENT_POLL_SECONDS: Final = 0.2
 class Batches:
     """The batches of this namespace. `RunNotFound` for one that does not exist."""
 
-    def __init__(self, core: Core, *, runs: Runs, acceptance: Acceptance) -> None:
+    def __init__(self, core: Core, audit: Audit, *, runs: Runs, acceptance: Acceptance) -> None:
+        self._audit = audit
         self._store = core.store
         self._guard = core.guard
         self._dispatcher = core.dispatcher
@@ -158,8 +161,10 @@ class Batches:
 
     async def seal(self, batch_id: str) -> BatchInfo:
         """Let a batch end whose filling was given up: with the runs that it has."""
-        await self._guard.batch("cancel", (await self.get(batch_id)).tenant)
+        info = await self.get(batch_id)
+        await self._guard.batch("cancel", info.tenant)
         await self._seal(batch_id)
+        await self._audit.done("seal", f"batch {batch_id}", tenant=info.tenant)
         return await self.get(batch_id)
 
     async def _seal(self, batch_id: str) -> None:
@@ -212,31 +217,38 @@ class Batches:
         runs."""
         info = await self.get(batch_id)
         await self._guard.batch("cancel", info.tenant)
+        check_words(reason=reason, by=by)
+        await self._audit.begins("cancel", f"batch {batch_id}", reason=reason, by=by, tenant=info.tenant)
         if info.ended_at is None:
             await self._store.batches.cancel(batch_id)
             self._releases.look_after(batch_ids=[batch_id])
         why = f"it waited for {batch_id}, which was canceled" + (f": {reason}" if reason else "")
-        for run_id in await self._store.waits.after(batch_id):
-            await self._runs.cancel(run_id, reason=why, by=by)
-        for inner in await self._store.batches.inside(batch_id):
-            await self.cancel(inner, reason=reason, by=by)
-        for own in (batch_id, f"then:{batch_id}"):
-            await self._runs.cancel_many(batch=own, reason=reason, by=by)
+        with covered():
+            for run_id in await self._store.waits.after(batch_id):
+                await self._runs.cancel(run_id, reason=why, by=by)
+            for inner in await self._store.batches.inside(batch_id):
+                await self.cancel(inner, reason=reason, by=by)
+            for own in (batch_id, f"then:{batch_id}"):
+                await self._runs.cancel_many(batch=own, reason=reason, by=by)
         return await self.get(batch_id)
 
     async def retry(self, batch_id: str, *, reason: str | None = None, by: str | None = None) -> BatchInfo:
         """Retry what has failed or was canceled. Then the batch goes on."""
-        await self._guard.batch("retry", (await self.get(batch_id)).tenant)
+        info = await self.get(batch_id)
+        await self._guard.batch("retry", info.tenant)
+        check_words(reason=reason, by=by)
+        await self._audit.begins("retry", f"batch {batch_id}", reason=reason, by=by, tenant=info.tenant)
         async with self._runs.holding(batch_id):
             await self._store.waits.resume(batch_id)
-            for inner in await self._store.batches.inside(batch_id):
-                await self.retry(inner, reason=reason, by=by)
-            for own in (batch_id, *callbacks_of(batch_id)):
-                await self._runs.retry_many(batch=own, reason=reason, by=by)
-            for run_id in await self._store.batches.others(batch_id):
-                # It has not failed, is gone, has another run in its place, or belongs to somebody else.
-                with suppress(RunStateConflict, RunNotFound, DuplicateRun, PolicyDenied):
-                    await self._runs.retry(run_id, reason=reason, by=by)
+            with covered():
+                for inner in await self._store.batches.inside(batch_id):
+                    await self.retry(inner, reason=reason, by=by)
+                for own in (batch_id, *callbacks_of(batch_id)):
+                    await self._runs.retry_many(batch=own, reason=reason, by=by)
+                for run_id in await self._store.batches.others(batch_id):
+                    # It has not failed, is gone, has another run in its place, or belongs to somebody else.
+                    with suppress(RunStateConflict, RunNotFound, DuplicateRun, PolicyDenied):
+                        await self._runs.retry(run_id, reason=reason, by=by)
         return await self.get(batch_id)
 
 

@@ -15,6 +15,7 @@ from actorjobs.checks import check_integer, check_number
 from actorjobs.errors import InvalidOption, PolicyDenied
 from actorjobs.model import Run, RunFilter, RunState
 from actorjobs.policy import Action
+from actorjobs.runtime.audit import Audit, covered, described
 from actorjobs.runtime.filters import LOWEST_RATE, Criteria, chosen, has_criteria
 from actorjobs.stores.words import words_of
 from actorjobs.worker.core import Core
@@ -132,16 +133,34 @@ class _Tally:
 class Bulk:
     """Goes through the runs and calls a function for each group."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, audit: Audit) -> None:
+        self._audit = audit
         self._store = core.store
         self._guard = core.guard
         self._clock = core.clock
 
-    async def run(self, action: Action, plan: Plan, act: Act) -> BulkResult:
+    async def run(
+        self, action: Action, plan: Plan, act: Act, *, reason: str | None = None, by: str | None = None
+    ) -> BulkResult:
         """Do it. `PolicyDenied` unless these runs may be listed. Runs for which the policy denies `action` are
-        skipped."""
-        where = plan.where
+        skipped. The audit trail gets its beginning, as the process may die, and its end with the number of runs."""
+        where, tally = plan.where, _Tally()
         await self._guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
+        if plan.dry_run:
+            return await self._run(action, plan, act, tally)
+        target, early = described(where), "it ended early"
+        await self._audit.begins(action, target, reason=reason, by=by, tenant=where.tenant)
+        try:
+            with covered():
+                result = await self._run(action, plan, act, tally)
+            early = ""
+            return result
+        finally:
+            ended: dict[str, Any] = {"runs": tally.done, "reason": early or None, "by": by, "tenant": where.tenant}
+            await self._audit.done(f"{action} ended", target, **ended)
+
+    async def _run(self, action: Action, plan: Plan, act: Act, tally: _Tally) -> BulkResult:
+        where = plan.where
         newest = await self._store.runs.list(RunFilter(), limit=1, cursor=None)
         if not newest.runs:
             return BulkResult(matched=0)
@@ -151,14 +170,14 @@ class Bulk:
         bounded = replace(plan, where=replace(where, until=until))
         if plan.dry_run and not self._guard.is_on:
             return BulkResult(matched=await self._count(bounded))
-        return await self._through(action, bounded, act, last_id)
+        return await self._through(action, bounded, act, last_id, tally)
 
     async def _count(self, plan: Plan) -> int:
         counted = sum((await self._store.runs.count_by_state(plan.where)).values())
         return counted if plan.limit is None else min(counted, plan.limit)
 
-    async def _through(self, action: Action, plan: Plan, act: Act, last_id: str) -> BulkResult:
-        tally, cursor, began = _Tally(), None, self._clock.monotonic()
+    async def _through(self, action: Action, plan: Plan, act: Act, last_id: str, tally: _Tally) -> BulkResult:
+        cursor, began = None, self._clock.monotonic()
         total = 0 if plan.on_progress is None else await self._count(plan)
         while True:
             group_began = self._clock.monotonic()

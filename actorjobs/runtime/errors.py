@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 
+from typing_extensions import Unpack
+
 from actorjobs.errors import RunNotFound
-from actorjobs.model import Run
+from actorjobs.model import Run, RunFilter
+from actorjobs.runtime.filters import Criteria, chosen
 from actorjobs.stores.values import ErrorGroup
 from actorjobs.worker.core import Core
 
@@ -21,15 +24,13 @@ class Errors:
         self._store = core.store
         self._guard = core.guard
 
-    async def list(self) -> Sequence[ErrorGroup]:
-        """The 200 largest groups, the largest first."""
-        await self._guard.runs()
-        return await self._readable(await self._store.errors.list())
+    async def list(self, **criteria: Unpack[Criteria]) -> Sequence[ErrorGroup]:
+        """The 200 largest groups, the largest first. With the criteria of `runs.list`, only such runs count."""
+        return await self._readable(await self._store.errors.list(None, await self._listable(criteria)))
 
-    async def get(self, group_id: str) -> ErrorGroup:
+    async def get(self, group_id: str, **criteria: Unpack[Criteria]) -> ErrorGroup:
         """`RunNotFound` if no run fails for this cause any more."""
-        await self._guard.runs()
-        found = await self._readable(await self._store.errors.list(group_id))
+        found = await self._readable(await self._store.errors.list(group_id, await self._listable(criteria)))
         if not found:
             raise RunNotFound(f"no run fails with an error of group {group_id[:16]!r} any more")
         return found[0]
@@ -45,7 +46,11 @@ class Errors:
             if isinstance(run, Run) and await self._guard.may_read(run)
         ]
 
-    async def lately(self) -> Mapping[str, Mapping[datetime, int]]:
+    async def lately(self, **criteria: Unpack[Criteria]) -> Mapping[str, Mapping[datetime, int]]:
         """For each group, how many of the failing runs were accepted in each half hour of the last day."""
-        await self._guard.runs()
-        return await self._store.errors.lately()
+        return await self._store.errors.lately(await self._listable(criteria))
+
+    async def _listable(self, criteria: Criteria) -> RunFilter:
+        where = chosen(None, criteria)
+        await self._guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
+        return where

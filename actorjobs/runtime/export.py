@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from actorjobs.model import Run, RunFilter
+from actorjobs.runtime.audit import Audit, described
 from actorjobs.stores import Store
 from actorjobs.worker.core import Core
 
@@ -14,10 +15,11 @@ AT_ONCE = 200
 TOGETHER = 10
 
 
-async def exported(core: Core, where: RunFilter) -> AsyncIterator[dict[str, Any]]:
+async def exported(core: Core, audit: Audit, where: RunFilter) -> AsyncIterator[dict[str, Any]]:
     """Each run with its attempts, steps and history, the oldest first. `PolicyDenied` unless they may be listed."""
     store, guard = core.store, core.guard
     await guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
+    await audit.begins("export", described(where), tenant=where.tenant)  # nothing is masked here
     cursor = None
     while True:
         page = await store.runs.list(where, limit=AT_ONCE, cursor=cursor, is_oldest_first=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeAlias, TypedDict
@@ -26,13 +26,16 @@ class Criteria(TypedDict, total=False):
     quotes. Each has to be in the job, the payload, the idempotency key, a tag or the last error; upper and lower case
     are the same. `order_id:1042` also finds a field of the payload, at any depth. `payload` maps paths to texts:
     {"order.id": "1042"}. `since` and `until` limit the time of acceptance. `replayed` is True for runs that were
-    replayed, False for the others. `error` is the id of an error group, or several. `jobs` has whole names."""
+    replayed, False for the others. `error` is the id of an error group, or several. `jobs`, `queues` and `tenants`
+    have whole names."""
 
     state: States
     job: str | None
     jobs: Sequence[str] | None
     queue: str | None
+    queues: Sequence[str] | None
     tenant: str | None
+    tenants: Sequence[str] | None
     tag: str | None
     since: datetime | None
     until: datetime | None
@@ -50,14 +53,13 @@ class Criteria(TypedDict, total=False):
 def run_filter(
     *,
     state: States = None,
-    jobs: Sequence[str] | None = None,
     replayed: bool | None = None,
-    error: str | Sequence[str] | None = None,
     payload: Mapping[str, str] | None = None,
     **criteria: Any,
 ) -> RunFilter:
     """A checked filter. `InvalidOption` for an unknown state or a time without a time zone."""
     times: dict[str, Any] = {name: moment(name, criteria.pop(name, None)) for name in ("since", "until", "ended_since")}
+    lists: dict[str, Any] = {name: _names(name, criteria.pop(name, None)) for name in _LISTS}
     check_words(**criteria)
     if criteria.get("job") == "*":
         raise InvalidOption(
@@ -66,12 +68,22 @@ def run_filter(
     words_of(criteria.get("search"))
     if not (replayed is None or isinstance(replayed, bool)):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise InvalidOption("replayed is True, False or None")
-    groups, names = ((one,) if isinstance(one, str) else None if one is None else tuple(one) for one in (error, jobs))
-    for text in (*(names or ()), *(groups or ()), *(payload or {}), *(payload or {}).values()):
-        check_words(**{"jobs, error and payload": text})
-    return RunFilter(
-        state=_states(state), jobs=names, replayed=replayed, error=groups, payload=payload, **times, **criteria
-    )
+    for text in (*(payload or {}), *(payload or {}).values()):
+        check_words(payload=text)
+    return RunFilter(state=_states(state), replayed=replayed, payload=payload, **lists, **times, **criteria)
+
+
+_LISTS = ("jobs", "queues", "tenants", "error")
+
+
+def _names(criterion: str, given: Any) -> tuple[str, ...] | None:
+    """One name or several."""
+    if given is None:
+        return None
+    names: tuple[Any, ...] = tuple(given) if isinstance(given, Iterable) and not isinstance(given, str) else (given,)  # pyright: ignore[reportUnknownArgumentType]
+    for name in names:
+        check_words(**{criterion: name})
+    return names
 
 
 def check_words(**words: object) -> None:

@@ -12,6 +12,7 @@ from actorjobs.jobs import Rule, check_setting, key_of
 from actorjobs.jobs.lanes import DYNAMIC, name_of
 from actorjobs.jobs.limits import LONGEST_PERIOD, MOST
 from actorjobs.jobs.registry import nearest
+from actorjobs.runtime.audit import LEFT_OUT, Audit
 from actorjobs.runtime.filters import check_words
 from actorjobs.stores.values import LimitUse
 from actorjobs.worker.core import Core
@@ -24,7 +25,8 @@ class Limits:
     "tenant=acme", "queue=emails" and "job=mail:send" work even if nothing declares such a limit.
     """
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, audit: Audit) -> None:
+        self._audit = audit
         self._core = core
         self._store = core.store
 
@@ -52,22 +54,29 @@ class Limits:
             if rate is None
             else (check_integer(rate, "rate", low=1, high=MOST), seconds(per, "per", low=0.01, high=LONGEST_PERIOD)),
         )
-        return await self._change(key, lambda before: before.under(rule), reason)
+        return await self._change("set", key, lambda before: before.under(rule), reason, more=f" to {rule}")
 
     async def pause(self, key: str, *, reason: str | None = None) -> LimitUse:
         """Start no more runs with this key. Those at work go on."""
-        return await self._change(key, lambda before: replace(before, is_paused=True), reason)
+        return await self._change("pause", key, lambda before: replace(before, is_paused=True), reason)
 
     async def resume(self, key: str) -> LimitUse:
         """Start runs with this key again, also if a breaker has paused them. Its other limits hold as before."""
-        return await self._change(key, lambda before: replace(before, is_paused=None), None, ends_pause=True)
+        return await self._change("resume", key, lambda before: replace(before, is_paused=None), None, ends_pause=True)
 
     async def clear(self, key: str) -> LimitUse:
         """Go back to what the application declares. This ends the pause of a breaker, too."""
-        return await self._change(key, lambda before: Rule(), None, ends_pause=True)
+        return await self._change("clear", key, lambda before: Rule(), None, ends_pause=True)
 
     async def _change(
-        self, key: str, change: Callable[[Rule], Rule], reason: str | None, *, ends_pause: bool = False
+        self,
+        act: str,
+        key: str,
+        change: Callable[[Rule], Rule],
+        reason: str | None,
+        *,
+        ends_pause: bool = False,
+        more: str = "",
     ) -> LimitUse:
         """`InvalidOption` for a key that no run could have."""
         check_words(reason=reason)
@@ -80,6 +89,8 @@ class Limits:
         if name not in known:
             raise InvalidOption(f"nothing has a limit {name!r}{nearest(name, known)}")
         await self._store.limits.set(key, change, reason, ends_pause=ends_pause)
+        told = f"{name}={LEFT_OUT}" if has_value and name not in DYNAMIC else key  # such a value comes from payloads
+        await self._audit.done(act, f"limit {told}{more}", reason=reason, tenant=value if name == "tenant" else None)
         settings = {one.key: one.rule for one in await self._store.limits.settings()}
         self._store.limits.lanes.settings = settings  # at once here, and within a second elsewhere
         self._core.notifier.wake()

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from actorjobs.errors import UnknownQueue
 from actorjobs.jobs import check_concurrency, check_queue_name
 from actorjobs.jobs.registry import nearest
+from actorjobs.runtime.audit import Audit
 from actorjobs.runtime.filters import check_words
 from actorjobs.stores.values import QueueInfo
 from actorjobs.worker.core import Core
@@ -15,7 +16,8 @@ from actorjobs.worker.core import Core
 class Queues:
     """The queues of this namespace."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, audit: Audit) -> None:
+        self._audit = audit
         self._core = core
         self._store = core.store
 
@@ -42,6 +44,7 @@ class Queues:
         await self._check(name)
         await self._store.queues.set(name, is_paused=True, reason=reason)
         self._core.events.queue_changed("queue_paused", name, reason=reason)
+        await self._audit.done("pause", f"queue {name}", reason=reason)
         return await self._counted(name)
 
     async def resume(self, name: str) -> QueueInfo:
@@ -49,6 +52,7 @@ class Queues:
         await self._check(name)
         await self._store.queues.set(name, is_paused=False)
         self._core.events.queue_changed("queue_resumed", name)
+        await self._audit.done("resume", f"queue {name}")
         return await self._counted(name)
 
     async def scale(self, name: str, concurrency: int | None) -> QueueInfo:
@@ -58,6 +62,7 @@ class Queues:
             check_concurrency(concurrency)
         await self._store.queues.set(name, concurrency=concurrency or 0)
         self._core.events.queue_changed("queue_scaled", name, concurrency=concurrency)
+        await self._audit.done("scale", f"queue {name} to {concurrency or 'what is declared'}")
         return await self._counted(name)
 
     async def _counted(self, name: str) -> QueueInfo:

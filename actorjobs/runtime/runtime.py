@@ -53,6 +53,7 @@ from actorjobs.model import Accepted, Envelope
 from actorjobs.policy import Guard, Policy
 from actorjobs.runtime.acceptance import checked
 from actorjobs.runtime.app_context import AppFactory, check_context
+from actorjobs.runtime.audit import Audit
 from actorjobs.runtime.batches import Batches
 from actorjobs.runtime.doctor import Finding, examine, examine_broker, repair
 from actorjobs.runtime.envelope_checks import (
@@ -432,6 +433,11 @@ class Runtime(Dispatcher):
         return self._open_one.schedules
 
     @property
+    def audit(self) -> Audit:
+        """Reads the audit trail: who changed what."""
+        return self._open_one.audit
+
+    @property
     def store(self) -> Store:
         """The store; `runtime.store.engine` is a SQLAlchemy engine on its database."""
         return self._open_one.store
@@ -499,6 +505,7 @@ class Runtime(Dispatcher):
         repaired: list[Finding] = []
         if is_repairing:
             repaired = await repair(opened.core, count_losses=opened.settings.count_losses)
+            await opened.audit.done("repair", "the runs of dead workers")
         return [
             *repaired,
             *await examine(opened.store, self.unserved),

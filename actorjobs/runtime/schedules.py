@@ -11,6 +11,7 @@ from actorjobs.errors import InvalidOption, UnknownSchedule
 from actorjobs.jobs import RunHandle, Schedule
 from actorjobs.jobs.schedule import meta_of
 from actorjobs.runtime.acceptance import Acceptance, prepared
+from actorjobs.runtime.audit import Audit
 from actorjobs.runtime.filters import check_words
 from actorjobs.runtime.ticker import tell_dropped
 from actorjobs.stores.schedules import Declaration, declared
@@ -25,7 +26,8 @@ class MakeHandle(Protocol):
 class Schedules:
     """The schedules of this namespace. `UnknownSchedule` for a name that does not exist."""
 
-    def __init__(self, core: Core, *, acceptance: Acceptance, handle: MakeHandle) -> None:
+    def __init__(self, core: Core, audit: Audit, *, acceptance: Acceptance, handle: MakeHandle) -> None:
+        self._audit = audit
         self._store = core.store
         self._guard = core.guard
         self._clock = core.clock
@@ -56,6 +58,7 @@ class Schedules:
                     f"{schedule.name}:{schedule.envelope.tenant or 'all'}, or delete that one first"
                 )
         tell_dropped(await self._store.schedules.put(schedule))
+        await self._audit.done("put", f"schedule {schedule.name}", tenant=schedule.envelope.tenant)
         return await self._store.schedules.get(schedule.name)
 
     async def list(self) -> Sequence[ScheduleInfo]:
@@ -73,22 +76,29 @@ class Schedules:
         """Make no more runs until it is resumed."""
         check_words(reason=reason)
         await self._guard.schedule("pause", await self._store.schedules.get(name))
-        return await self._store.schedules.pause(name, reason)
+        paused = await self._store.schedules.pause(name, reason)
+        await self._audit.done("pause", f"schedule {name}", reason=reason, tenant=paused.tenant)
+        return paused
 
     async def resume(self, name: str) -> ScheduleInfo:
         """Go on from now. Ticks during the pause are not made up."""
         await self._guard.schedule("pause", await self._store.schedules.get(name))
-        return await self._store.schedules.resume(name)
+        resumed = await self._store.schedules.resume(name)
+        await self._audit.done("resume", f"schedule {name}", tenant=resumed.tenant)
+        return resumed
 
     async def delete(self, name: str) -> None:
         """Delete the schedule. Its runs stay. One that is declared in code comes back when a worker starts."""
-        await self._guard.schedule("delete", await self._store.schedules.get(name))
+        schedule = await self._store.schedules.get(name)
+        await self._guard.schedule("delete", schedule)
         await self._store.schedules.delete(name)
+        await self._audit.done("delete", f"schedule {name}", tenant=schedule.tenant)
 
     async def run_now(self, name: str) -> RunHandle[Any]:
         """Make a run at once, whatever the schedule says of times and overlaps."""
         envelope = await self._store.schedules.envelope(name)
         meta = {**envelope.meta, **meta_of(name, self._clock.now())}
         accepted = await self._acceptance.accept(envelope.model_copy(update={"meta": meta}))
+        await self._audit.done("run now", f"schedule {name}, as run {accepted.run_id}", runs=1, tenant=envelope.tenant)
         await self._store.schedules.note_run(name, accepted.run_id)
         return self._handle(accepted.run_id, envelope.job)

@@ -1,6 +1,6 @@
-"""What people did in the dashboard or by its API: who, what, with how many runs, and why.
+"""The audit trail: who did what, how, with how many runs, and why.
 
-An operation is a change of many runs. One process works on it, and all of them can show and stop it."""
+Rows are never changed, so the application's database user needs only SELECT and INSERT here."""
 
 from __future__ import annotations
 
@@ -8,29 +8,50 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from sqlalchemy import Connection, delete, insert, select, update
+from sqlalchemy import Connection, delete, insert, select
 
-from actorjobs.codec import encode
-from actorjobs.stores.core import Duty, clean, reads, writes
-from actorjobs.stores.rows import Row, json_in, readable
+from actorjobs.jobs.current import Transaction
+from actorjobs.operators import current_operator
+from actorjobs.stores.caller import CallerTransactions
+from actorjobs.stores.core import Duty, StoreCore, clean, reads, writes
+from actorjobs.stores.rows import readable
 from actorjobs.stores.schema import acts
 from actorjobs.stores.values import Act
 
 KEPT: Final = timedelta(days=365)
-SILENT: Final = timedelta(seconds=15)
-"""A process that changes many runs writes its progress every second. If it is silent for so long, it has ended."""
-MOST_FAILED: Final = 20
-"""How many runs that could not be changed are kept, each with the beginning of the reason."""
-LONGEST_REASON: Final = 300
+PURGED_AT_ONCE: Final = 1000
+
+
+def new_act(
+    by: str, act: str, target: str, *, tenant: str | None = None, runs: int | None = None, reason: str | None = None
+) -> dict[str, Any]:
+    """An entry for `Acts.add`. The way by which it came is that of the current operator."""
+    operator = current_operator()
+    return {
+        "by": short(by),
+        "via": "code" if operator is None else operator.via,
+        "act": act,
+        "target": clean(target),
+        "tenant": short(tenant) if tenant else None,
+        "runs": runs,
+        "reason": clean(reason),
+    }
+
+
+def short(name: str) -> str:
+    """A name that fits its column."""
+    return (clean(name) or "")[:128]
 
 
 class Acts(Duty):
     """`store.acts`."""
 
-    @writes
-    def note(
+    def __init__(self, core: StoreCore, callers: CallerTransactions) -> None:
+        super().__init__(core)
+        self._callers = callers
+
+    async def note(
         self,
-        connection: Connection,
         by: str,
         act: str,
         target: str,
@@ -38,91 +59,68 @@ class Acts(Duty):
         tenant: str | None = None,
         runs: int | None = None,
         reason: str | None = None,
-        goes_on: bool = False,
-    ) -> int:
-        """Put it on record. `target` says what it was done to. Returns its id. `goes_on` is for an operation: tell how
-        far it is every second, then `finish` it."""
-        now = self._core.now(connection)
-        told: dict[str, Any] = {
-            "by": _name(by),
-            "act": act,
-            "target": clean(target) or "",
-            "runs": runs,
-            "reason": clean(reason),
-        }
-        told |= {"so_far": 0, "total": 0, "seen_at": now} if goes_on else {"ended_at": now}
-        row = {"namespace": self._core.namespace, "at": now, "tenant": tenant, **told}
-        done = connection.execute(insert(acts).values(**row))
-        return int((done.inserted_primary_key or (0,))[0])
+    ) -> None:
+        """Put it on record. `act` is a verb of at most 32 characters, `target` says what it was done to."""
+        await self.add([new_act(by, act, target, tenant=tenant, runs=runs, reason=reason)])
 
     @writes
-    def go_on(self, connection: Connection, act_id: int, so_far: int, total: int) -> str | None:
-        """Tell how far an operation is. Returns who has asked to stop it; None if nobody has."""
-        self._change(connection, act_id, so_far=so_far, total=total, seen_at=self._core.now(connection))
-        stopped_by: str | None = connection.execute(select(acts.c.stopped_by).where(acts.c.id == act_id)).scalar()
-        return stopped_by
+    def add(self, connection: Connection, entries: Sequence[Mapping[str, Any]]) -> Sequence[None]:
+        """Put several on record. See `new_act`."""
+        self._insert(connection, entries)
+        return [None] * len(entries)
 
-    @writes
-    def finish(
+    async def add_in(self, entry: Mapping[str, Any], tx: Transaction) -> None:
+        """The same for one, in the caller's transaction."""
+        await self._callers.run(tx, lambda connection: self._insert(connection, [entry]))
+
+    def add_here(self, entry: Mapping[str, Any], tx: Transaction) -> None:
+        """The same in a synchronous transaction, in the caller's thread."""
+        self._callers.run_here(tx, lambda connection: self._insert(connection, [entry]))
+
+    def _insert(self, connection: Connection, entries: Sequence[Mapping[str, Any]]) -> None:
+        place = {"namespace": self._core.namespace, "at": self._core.now(connection)}
+        connection.execute(insert(acts), [{**entry, **place} for entry in entries])
+
+    @reads
+    def list(
         self,
         connection: Connection,
-        act_id: int,
+        limit: int,
         *,
-        runs: int,
-        so_far: int,
-        total: int,
-        skipped: int = 0,
-        failed: Sequence[tuple[str, str]] = (),
-        problem: str | None = None,
-    ) -> None:
-        """Put on record how an operation ended: see `Act`. `failed` has the runs with their reasons."""
-        now = self._core.now(connection)
-        reasons = {run_id: (clean(why) or "")[:LONGEST_REASON] for run_id, why in failed[:MOST_FAILED]}
-        told = {"runs": runs, "so_far": so_far, "total": total, "skipped": skipped, "problem": clean(problem)}
-        self._change(connection, act_id, **told, failed=encode(reasons), seen_at=now, ended_at=now)
+        cursor: int | None = None,
+        since: datetime | None = None,
+        by: str | None = None,
+        verbs: Sequence[str] | None = None,
+        is_oldest_first: bool = False,
+    ) -> Sequence[Act]:
+        """The entries that come after the id `cursor`, by default the newest first."""
+        query = select(acts).where(acts.c.namespace == self._core.namespace)
+        if cursor is not None:
+            query = query.where(acts.c.id > cursor if is_oldest_first else acts.c.id < cursor)
+        if since is not None:
+            query = query.where(acts.c.at >= since)
+        if by is not None:
+            query = query.where(acts.c.by == short(by))
+        if verbs is not None:
+            query = query.where(acts.c.act.in_([short(verb) for verb in verbs]))
+        query = query.order_by(acts.c.id if is_oldest_first else acts.c.id.desc()).limit(limit)
+        rows = (readable(acts, row)[0] for row in connection.execute(query).mappings().all())
+        return [Act(**{name: value for name, value in row.items() if name != "namespace"}) for row in rows]
 
     @writes
-    def stop(self, connection: Connection, act_id: int, by: str) -> None:
-        """Ask the process that works on an operation to end it. What it has done stays done."""
-        self._change(connection, act_id, stopped_by=_name(by))
-
-    def _change(self, connection: Connection, act_id: int, **values: Any) -> None:
-        mine = (acts.c.namespace == self._core.namespace, acts.c.id == act_id)
-        connection.execute(update(acts).where(*mine).values(**values))
-
-    @reads
-    def operation(self, connection: Connection, act_id: int, *, tenant: str | None = None) -> Act | None:
-        """The operation with this id. None if there is none, or if it is not that of somebody of this `tenant`."""
-        mine = [acts.c.namespace == self._core.namespace, acts.c.id == act_id, acts.c.so_far.is_not(None)]
-        mine += [] if tenant is None else [acts.c.tenant == tenant]
-        row = connection.execute(select(acts).where(*mine)).mappings().first()
-        return None if row is None else _act_of(row, self._core.now(connection))
-
-    @reads
-    def list(self, connection: Connection, limit: int, *, before: int | None = None) -> Sequence[Act]:
-        """The newest first, from before that id on."""
-        query = select(acts).where(acts.c.namespace == self._core.namespace).order_by(acts.c.id.desc()).limit(limit)
-        query = query if before is None else query.where(acts.c.id < before)
-        now = self._core.now(connection)
-        return [_act_of(row, now) for row in connection.execute(query).mappings().all()]
+    def purge(self, connection: Connection, before: datetime) -> int:
+        """Delete up to a thousand entries from before this time, and return their number. `StoreRefused` where the
+        trail is append-only."""
+        return purge_acts(connection, self._core.namespace, before)
 
 
-def _name(by: str) -> str:
-    return (clean(by) or "")[:128]
+def old_acts(connection: Connection, namespace: str, before: datetime) -> Sequence[int]:
+    """The ids of up to a thousand entries from before this time."""
+    old = select(acts.c.id).where(acts.c.namespace == namespace, acts.c.at < before)
+    return connection.execute(old.order_by(acts.c.at).limit(PURGED_AT_ONCE)).scalars().all()
 
 
-_SAME = ("id", "at", "by", "tenant", "act", "target", "runs", "reason", "so_far", "problem", "stopped_by", "ended_at")
-
-
-def _act_of(row: Row, now: datetime) -> Act:
-    row, _ = readable(acts, row)
-    told = {name: row[name] for name in _SAME}
-    if row["ended_at"] is None and row["seen_at"] is not None and now - row["seen_at"] > SILENT:
-        so_far, total = row["so_far"] or 0, row["total"] or 0
-        told["problem"] = f"its process ended after {so_far:,} of {total:,} runs: start it again"
-    failed: Mapping[str, str] = json_in(row, "failed", dict, []) or {}
-    return Act(**told, total=row["total"] or 0, skipped=row["skipped"] or 0, failed=failed)
-
-
-def purge_acts(connection: Connection, namespace: str, now: datetime) -> None:
-    connection.execute(delete(acts).where(acts.c.namespace == namespace, acts.c.at < now - KEPT))
+def purge_acts(connection: Connection, namespace: str, before: datetime) -> int:
+    ids = old_acts(connection, namespace, before)
+    connection.execute(delete(acts).where(acts.c.id.in_(ids)))
+    return len(ids)

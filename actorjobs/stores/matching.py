@@ -40,8 +40,9 @@ def matching(core: StoreCore, where: RunFilter) -> ColumnElement[bool]:
     ):
         if value is not None:
             conditions.append(runs.c[column] == value)
-    if where.jobs is not None:
-        conditions.append(runs.c.job.in_([one for one in where.jobs if not unstorable(one)]))
+    for column, names in (("job", where.jobs), ("queue", where.queues), ("tenant", where.tenants)):
+        if names is not None:
+            conditions.append(runs.c[column].in_([one for one in names if not unstorable(one)]))
     if where.error is not None:
         conditions.append(runs.c.error_group.in_(where.error))
     for path, value in (where.payload or {}).items():

@@ -9,14 +9,16 @@ from typing import Any
 
 from sqlalchemy import Connection, delete, exists, select, text, update
 
+from actorjobs.errors import StoreRefused
 from actorjobs.lifecycle import TERMINAL
 from actorjobs.model import BatchState, RunState
-from actorjobs.stores.acts import purge_acts
+from actorjobs.stores.acts import KEPT, PURGED_AT_ONCE, old_acts, purge_acts
 from actorjobs.stores.batches import purge_batches
 from actorjobs.stores.columns import EPOCH
 from actorjobs.stores.core import Duty, StoreCore, delete_runs, note_event, writes
 from actorjobs.stores.dependencies import is_needed_by
 from actorjobs.stores.limits import purge_keys
+from actorjobs.stores.operations import purge_operations
 from actorjobs.stores.rows import MARK_COLUMNS, mark_of
 from actorjobs.stores.schema import ENDED_DIGEST, RUNNING_SQL, WAITING_SQL, as_indexed, runs, schedules, waits, workers
 from actorjobs.stores.statistics import purge_statistics
@@ -48,6 +50,8 @@ class Retention(Duty):
     def __init__(self, core: StoreCore) -> None:
         super().__init__(core)
         self._place = _Progress()
+        self._may_purge_acts = True
+        """False once the database has refused it: the trail is append-only, and its owner purges it."""
 
     @writes
     def expire(self, connection: Connection, limit: int) -> Sequence[Mark]:
@@ -78,14 +82,18 @@ class Retention(Duty):
         Workers that died more than a day ago are deleted too, unless runs are still running under them, and schedules
         that no application has declared for a month."""
 
+        has_old_acts = False
+
         def work(connection: Connection) -> tuple[int, _Progress]:
+            nonlocal has_old_acts
             now, place, since = self._core.now(connection), self._place, dict(self._place.since)
             deleted = 0
             if place == _Progress():
                 _purge_workers(connection, self._core.namespace, now)
                 _purge_schedules(connection, self._core.namespace, now)
                 purge_statistics(connection, self._core.namespace, now)
-                purge_acts(connection, self._core.namespace, now)
+                purge_operations(connection, self._core.namespace, now)
+                has_old_acts = self._may_purge_acts and bool(old_acts(connection, self._core.namespace, now - KEPT))
                 purge_keys(connection, self._core.namespace, now)
             if place.retention is None:
                 ended = {state: keep.get(like) for state, like in _LIKE.items()}
@@ -105,7 +113,20 @@ class Retention(Duty):
             return deleted, _Progress(self._next_retention(connection, place.retention))
 
         deleted, self._place = await self._core.database.write(work)
-        return Purged(deleted=deleted, has_more=deleted == limit or self._place.retention is not None)
+        has_more = has_old_acts and await self._purge_acts()
+        return Purged(deleted=deleted, has_more=has_more or deleted == limit or self._place.retention is not None)
+
+    async def _purge_acts(self) -> bool:
+        """True when there may be more. It has a transaction of its own, because it may be refused."""
+        core = self._core
+        try:
+            deleted = await core.database.write(
+                lambda connection: purge_acts(connection, core.namespace, core.now(connection) - KEPT)
+            )
+        except StoreRefused:
+            self._may_purge_acts = False
+            return False
+        return deleted == PURGED_AT_ONCE
 
     def _old(self, retention: float | None, state: RunState, since: datetime, until: datetime) -> Any:
         """The runs with this retention that ended between these times, in the order of their index."""

@@ -151,29 +151,38 @@ class ErrorGroup:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Act:
-    """Something that a person did. `runs` is the number of runs that it changed; None while it goes on, if it ended
-    with its process, or if it changed none. `tenant` is that of the person; None for one who sees all.
-
-    An operation, a change of many runs, takes a while: it has come to `so_far` of `total` runs, which is 0 until it is
-    known. `skipped` of them had changed meanwhile. `failed` has the first few that could not be changed, with the
-    reason. `problem` says why it ended early. `stopped_by` is who has asked for that. For everything else `so_far` is
-    None."""
+    """An entry of the audit trail. `by` did `act` to `target`, `via` the dashboard, api, cli or code. `runs` is the
+    number of runs that it changed, and `tenant` is theirs, where that is known."""
 
     id: int
     at: datetime
     by: str
-    tenant: str | None = None
+    via: str
     act: str
     target: str
     runs: int | None
     reason: str | None
-    so_far: int | None = None
-    total: int = 0
-    skipped: int = 0
-    failed: Mapping[str, str] = field(default_factory=dict[str, str])
-    problem: str | None = None
-    stopped_by: str | None = None
-    ended_at: datetime | None = None
+    tenant: str | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Operation:
+    """A change of many runs. It has come to `so_far` of `total` runs, which is 0 until it is known. At its end it has
+    changed so many `runs`, and `skipped` had changed meanwhile. `failed` has the first few that could not be changed,
+    with the reason. `problem` says why it ended early. `stopped_by` is who has asked for that."""
+
+    id: int
+    act: str
+    target: str
+    scope: str
+    runs: int | None
+    so_far: int
+    total: int
+    skipped: int
+    failed: Mapping[str, str]
+    problem: str | None
+    stopped_by: str | None
+    ended_at: datetime | None
 
     @property
     def is_over(self) -> bool:

@@ -12,12 +12,14 @@ from starlette.responses import Response
 
 from actorjobs.errors import InvalidOption
 from actorjobs.model import HistoryEntry, Run
+from actorjobs.runtime.audit import dispatch_on_record
 from actorjobs.runtime.filters import LOWEST_RATE
 from actorjobs.runtime.runs import MOST_PER_PAGE
 from actorjobs.stores.values import ErrorGroup, LimitUse, QueueInfo, RunCounts
 from actorjobs.web import changes
 from actorjobs.web.causes import causes_of
 from actorjobs.web.changes import time_in
+from actorjobs.web.fleet import need_queue
 from actorjobs.web.forms import typed
 from actorjobs.web.limits import change_limit
 from actorjobs.web.masks import restored
@@ -55,6 +57,12 @@ class Replay(Body):
 
     reason: str | None = None
     payload: Any = None
+
+
+class Reveal(Body):
+    """Why the secrets are needed."""
+
+    reason: str | None = None
 
 
 class NewMessage(Body):
@@ -189,47 +197,54 @@ async def history(visit: Visit) -> Any:
 async def explain(visit: Visit) -> Any:
     """Why a run is not running. The reasons are only for those who may read payloads."""
     run = await visit.run(visit.request.path_params["id"])
-    mask, explained = await visit.mask(run), await visit.runtime.runs.explain(run.id, tenant=visit.user.tenant)
+    mask, scope = await visit.mask(run), visit.user.scope
+    explained = await visit.runtime.runs.explain(run.id, only=None if scope.is_whole else scope.has)
     reasons = explained.reasons if "payloads" in visit.user.may else ()
     return {"verdict": explained.verdict, "reasons": [mask.text(reason) for reason in reasons]}
 
 
 async def dispatch(visit: Visit) -> Any:
     """Dispatch a run."""
-    visit.need("act")
-    asked = await _body(visit, Dispatch)
-    if visit.user.tenant is not None:
-        if asked.tenant not in (None, visit.user.tenant):
-            visit.need_all_tenants()
-        asked.tenant = visit.user.tenant
+    visit.need("dispatch")
+    asked, scope = await _body(visit, Dispatch), visit.user.scope
+    asked.tenant = asked.tenant or scope.tenant
+    if scope.jobs is not None and asked.job not in scope.jobs:  # before errors tell which jobs there are
+        raise scope.refusal()
     options = {name: getattr(asked, name) for name in ("queue", "delay", "priority", "tags", "tenant")}
     options["idempotency_key"] = visit.request.headers.get("idempotency-key")
     given: Any = {name: value for name, value in options.items() if value is not None}
-    handle = await visit.runtime.dispatch(visit.runtime.envelope(asked.job, asked.payload, **given))
+    envelope = visit.runtime.envelope(asked.job, asked.payload, **given)
+    if not scope.has(envelope):
+        raise scope.refusal()
+    [handle] = await dispatch_on_record(visit.runtime, [envelope])
     return {"id": handle.id, "existing": handle.existing}
 
 
 async def change(visit: Visit) -> Any:
     """Cancel, retry, reschedule or delete a run."""
-    visit.need("act")
-    verb, run = visit.request.path_params["verb"], await visit.run(visit.request.path_params["id"])
-    asked = await _body(visit, RunChange)
+    verb = visit.request.path_params["verb"]
+    changes.need_verb(visit, verb)
+    run, asked = await visit.run(visit.request.path_params["id"]), await _body(visit, RunChange)
     await changes.change_one(visit, verb, run, reason=asked.reason, at=asked.at)
     return None if verb == "delete" else (await visit.shown([await visit.run(run.id)]))[0]
 
 
 async def replay(visit: Visit) -> Any:
     """Do the same again as a new run."""
-    visit.need("act")
+    visit.need("retry")
     run, asked = await visit.run(visit.request.path_params["id"]), await _body(visit, Replay)
     payload = None
     if asked.payload is not None:
-        visit.need("payloads")
+        changes.need_editing(visit)
         [shown] = await visit.shown([run])
         payload = typed(visit.runtime.definition(run.job), restored(asked.payload, shown.payload, run.payload))
     new = await visit.runtime.runs.replay_run(run.id, payload=payload, reason=asked.reason)
-    await visit.note("replay", f"run {run.id} of {run.job}", runs=1, reason=asked.reason)
     return {"id": new, "existing": False}
+
+
+async def reveal(visit: Visit) -> Any:
+    """The run with its secrets. This is put on record."""
+    return await visit.revealed(visit.request.path_params["id"], (await _body(visit, Reveal)).reason)
 
 
 async def send(visit: Visit) -> Any:
@@ -241,15 +256,14 @@ async def send(visit: Visit) -> Any:
 
 async def bulk(visit: Visit) -> Any:
     """Change all runs that match."""
-    visit.need("act")
     asked = await _body(visit, BulkChange)
+    changes.need_verb(visit, asked.verb)
     criteria = await visit.criteria_for_change(asked.q, everything=asked.everything)
     if asked.dry_run:
         return {"matched": await changes.count(visit, asked.verb, criteria)}
     operation_id = await changes.start(
         visit,
         asked.verb,
-        asked.q.strip() or "all runs",
         criteria=criteria,
         reason=asked.reason,
         run_at=time_in(asked.at),
@@ -261,21 +275,17 @@ async def bulk(visit: Visit) -> Any:
 async def operation(visit: Visit) -> Any:
     """The progress of a change of many runs."""
     known = await visit.operation()
-    told = {name: getattr(known, name) for name in Progress.model_fields}
-    return told if "payloads" in visit.user.may else told | {"target": ""}
+    return {name: getattr(known, name) for name in Progress.model_fields}
 
 
 async def queues(visit: Visit) -> Any:
     """All queues."""
-    visit.need_all_tenants()
-    return await visit.runtime.queues.list()
+    return [one for one in await visit.runtime.queues.list() if visit.user.scope.has_queue(one.name)]
 
 
 async def queue(visit: Visit) -> Any:
     """Pause, resume or scale a queue."""
-    visit.need("act")
-    visit.need_all_tenants()
-    name, asked = visit.request.path_params["name"], await _body(visit, QueueSettings)
+    name, asked = need_queue(visit), await _body(visit, QueueSettings)
     found = None
     if asked.is_paused is not None:
         change = visit.runtime.queues.pause(name, reason=asked.reason) if asked.is_paused else None
@@ -284,16 +294,11 @@ async def queue(visit: Visit) -> Any:
         found = await visit.runtime.queues.scale(name, asked.concurrency or None)
     if found is None:
         raise InvalidOption("say what to change: is_paused or concurrency")
-    told = asked.model_dump(exclude_none=True, exclude={"reason"})
-    await visit.note(
-        "set " + ", ".join(f"{key} {value}" for key, value in told.items()), f"queue {name}", reason=asked.reason
-    )
     return found
 
 
 async def limits(visit: Visit) -> Any:
     """Limits, and how much of them is used."""
-    visit.need_all_tenants()
     return await visit.runtime.limits.list()
 
 
@@ -304,7 +309,6 @@ async def limit(visit: Visit) -> Any:
 
 async def errors(visit: Visit) -> Any:
     """Failing runs, grouped by cause."""
-    visit.need_all_tenants()
     return await causes_of(visit)
 
 
@@ -341,6 +345,7 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
     Endpoint(method="GET", path=_ID + "/explain", handler=explain, answers=Explained),
     Endpoint(method="POST", path=_ID + "/replay", handler=replay, answers=Created, body=Replay),
     Endpoint(method="POST", path=_ID + "/messages", handler=send, answers=None, body=NewMessage),
+    Endpoint(method="POST", path=_ID + "/reveal", handler=reveal, answers=Run, body=Reveal),
     Endpoint(method="POST", path=_ID + "/{verb}", handler=change, answers=Run | None, body=RunChange),
     Endpoint(method="GET", path="/queues", handler=queues, answers=list[QueueInfo]),
     Endpoint(method="PATCH", path="/queues/{name}", handler=queue, answers=QueueInfo, body=QueueSettings),

@@ -16,6 +16,7 @@ from actorjobs.model import BatchInfo, BatchState, Run, RunState
 from actorjobs.runtime.explanation import span
 from actorjobs.stores.batches import callbacks_of
 from actorjobs.web import charts
+from actorjobs.web.changes import need_verb
 from actorjobs.web.rows import rows_of
 from actorjobs.web.text import count
 from actorjobs.web.visit import Visit, first
@@ -46,13 +47,11 @@ class Node:
 
 async def batches(visit: Visit) -> Response:
     """`/batches`"""
-    visit.need_all_tenants()
     return await visit.page("batches.html", batches=await visit.batches())
 
 
 async def batch(visit: Visit) -> Response:
     """`/batches/{id}`"""
-    visit.need_all_tenants()
     found = await visit.runtime.batches.get(visit.request.path_params["id"])
     flow = await visit.runtime.store.batches.flow(found.id, MOST_CELLS)
     runs, now = visit.runtime.runs, await visit.now()
@@ -154,14 +153,11 @@ async def _after(visit: Visit, batch_id: str, noted: Any) -> list[Node]:
 
 async def batch_changed(visit: Visit) -> Response:
     """`POST /batches/{id}/{verb}`"""
-    visit.need("act")
-    visit.need_all_tenants()
     batches, verb = visit.runtime.batches, visit.request.path_params["verb"]
-    found = await batches.get(visit.request.path_params["id"])
-    reason = first(await visit.form(), "reason")
     change = {"retry": batches.retry, "cancel": batches.cancel}.get(verb)
     if change is None:
         raise InvalidOption(f"a batch cannot {verb!r}: retry or cancel it")
-    await change(found.id, reason=reason, by=visit.user.name)
-    await visit.note(verb, f"batch {found.name}", reason=reason)
+    need_verb(visit, verb)
+    reason = first(await visit.form(), "reason")
+    found = await change(visit.request.path_params["id"], reason=reason, by=visit.user.name)
     return visit.to(f"/batches/{found.id}")

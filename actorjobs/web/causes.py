@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import Final
 
 from starlette.responses import Response
@@ -27,7 +28,8 @@ async def causes_of(visit: Visit) -> list[ErrorGroup]:
     """The errors by cause, with messages as this user may see them."""
     shared, runtime = visit.site.shared, visit.runtime
     groups = await visit.errors()
-    examples = await shared.fresh("examples", lambda: runtime.store.runs.get_each([one.example for one in groups]))
+    ask = partial(runtime.store.runs.get_each, [one.example for one in groups])
+    examples = await shared.fresh(f"examples {visit.user.scope}", ask)
     shown = {run.id: run for run in await visit.shown(run for run in examples if isinstance(run, Run))}
     return [
         replace(group, error=run.errors[-1])
@@ -38,9 +40,9 @@ async def causes_of(visit: Visit) -> list[ErrorGroup]:
 
 async def causes(visit: Visit) -> Response:
     """`/errors`"""
-    visit.need_all_tenants()
     groups, now = await causes_of(visit), await visit.now()
-    lately = await visit.site.shared.recent("lately", visit.runtime.errors.lately)
+    scope = visit.user.scope
+    lately = await visit.site.shared.recent(f"lately {scope}", partial(visit.runtime.errors.lately, **scope.narrowed()))
     times = moments(now, HALF_AN_HOUR, HALF_HOURS)
     counts = {group.id: [lately.get(group.id, {}).get(at, 0) for at in times] for group in groups}
     whole = [sum(at) for at in zip(*counts.values(), strict=True)] or [0] * HALF_HOURS
@@ -63,14 +65,14 @@ def _chart(numbers: Sequence[int]) -> object:
 
 async def cause(visit: Visit) -> Response:
     """`/errors/{id}`"""
-    visit.need_all_tenants()
-    group = await visit.runtime.errors.get(visit.request.path_params["id"])
-    example = await visit.runtime.runs.get(group.example)
+    inside = visit.user.scope.narrowed()
+    group = await visit.runtime.errors.get(visit.request.path_params["id"], **inside)
+    example = await visit.run(group.example)
     [told] = await visit.shown([example])
     return await visit.page(
         "error.html",
         group=group,
         error=told.errors[-1] if told.errors else group.error,
-        rows=await rows_of(visit, await visit.runtime.runs.list(error=group.id, limit=MOST_RUNS)),
+        rows=await rows_of(visit, await visit.runtime.runs.list(**inside, error=group.id, limit=MOST_RUNS)),
         search=term("error", group.id),
     )

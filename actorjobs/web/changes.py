@@ -12,7 +12,9 @@ from actorjobs.errors import ActorJobsError, InvalidOption
 from actorjobs.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs.model import Run, RunState
 from actorjobs.runtime import BulkResult, Runs
-from actorjobs.runtime.filters import parse_time
+from actorjobs.runtime.audit import described
+from actorjobs.runtime.filters import chosen, parse_time
+from actorjobs.web.access import Right, User
 from actorjobs.web.visit import Visit
 
 LIVE: Final = frozenset(RunState) - TERMINAL
@@ -26,12 +28,33 @@ VERBS: Final[Mapping[str, frozenset[RunState]]] = {
 }
 """The states of the runs that each can be done to."""
 
+RIGHTS: Final[Mapping[str, Right]] = {
+    "cancel": "cancel",
+    "retry": "retry",
+    "replay": "retry",
+    "reschedule": "retry",
+    "delete": "delete",
+}
+
 Change: TypeAlias = Callable[[str], Awaitable[object]]
 
 
-def verbs_for(state: RunState) -> list[str]:
-    """What can be done to a run in this state."""
-    return [verb for verb, states in VERBS.items() if state in states]
+def verbs_for(user: User, state: RunState | None = None) -> list[str]:
+    """What this user can do to a run in this state, or in any."""
+    return [verb for verb, states in VERBS.items() if RIGHTS[verb] in user.may and (state is None or state in states)]
+
+
+def need_verb(visit: Visit, verb: str) -> None:
+    """`InvalidOption` unless there is such a change, `PolicyDenied` unless the user may make it."""
+    if verb not in VERBS:
+        raise InvalidOption(f"there is nothing called {verb!r}: {', '.join(VERBS)}")
+    visit.need(RIGHTS[verb])
+
+
+def need_editing(visit: Visit) -> None:
+    """`PolicyDenied` unless the user may replay with another payload, which is as much as a dispatch."""
+    for right in ("retry", "payloads", "dispatch"):
+        visit.need(right)
 
 
 def change_of(runs: Runs, verb: str, *, by: str, reason: str | None, run_at: datetime | None) -> Change:
@@ -46,26 +69,21 @@ def change_of(runs: Runs, verb: str, *, by: str, reason: str | None, run_at: dat
         if run_at is None:
             raise InvalidOption("say when: 2026-01-31T12:00Z, or how long from now, like 5m")
         return lambda run_id: runs.reschedule(run_id, run_at, by=by)
-    if verb not in changes:
-        raise InvalidOption(f"there is nothing called {verb!r}: {', '.join(VERBS)}")
     return changes[verb]
 
 
 async def send(visit: Visit, name: str, value: Any, *, key: str | None = None) -> Run:
     """Send a message to the run that this request is about."""
-    visit.need("act")
+    visit.need("dispatch")
     run = await visit.run(visit.request.path_params["id"])
     await visit.runtime.runs.send(run.id, name, value, key=key)
-    await visit.note(f"send {name}", f"run {run.id} of {run.job}", runs=1)
     return run
 
 
 async def change_one(visit: Visit, verb: str, run: Run, *, reason: str | None, at: str | None) -> object:
-    """Do it to one run, and put it on record."""
+    """Do it to one run."""
     change = change_of(visit.runtime.runs, verb, by=visit.user.name, reason=reason, run_at=time_in(at))
-    answer = await change(run.id)
-    await visit.note(verb, f"run {run.id} of {run.job}", runs=1, reason=reason)
-    return answer
+    return await change(run.id)
 
 
 def time_in(text: str | None) -> datetime | None:
@@ -81,7 +99,6 @@ async def count(visit: Visit, verb: str, criteria: Mapping[str, Any]) -> int:
 async def start(
     visit: Visit,
     verb: str,
-    target: str,
     *,
     criteria: Mapping[str, Any] | None = None,
     ids: Sequence[str] = (),
@@ -91,7 +108,9 @@ async def start(
 ) -> int:
     """Do it in the background to the runs with these ids, or to all that match the criteria. Returns the id of the
     operation."""
-    visit.need("act")
+    for run_id in () if visit.user.scope.is_whole else ids:
+        await visit.run(run_id)
+    target = ", ".join(f"run {one}" for one in ids) if criteria is None else described(chosen(None, criteria))
     runs, by = visit.runtime.runs, visit.user.name
     change = change_of(runs, verb, by=by, reason=reason, run_at=run_at)
 
@@ -99,13 +118,13 @@ async def start(
         if criteria is not None:
             many = _many(runs, verb, by=by, reason=reason, run_at=run_at)
             return await many(**_possible(verb, criteria), rate=rate, on_progress=on_progress)
-        chosen = ids
+        left = ids
         if verb == "replay":  # what a newer run does is not done twice
             found = await visit.runtime.store.runs.get_each(ids)
-            chosen = [run.id for run in found if isinstance(run, Run) and run.replayed_as is None]
-        return replace(await _each(chosen, change, on_progress), skipped=len(ids) - len(chosen))
+            left = [run.id for run in found if isinstance(run, Run) and run.replayed_as is None]
+        return replace(await _each(left, change, on_progress), skipped=len(ids) - len(left))
 
-    return await visit.site.operations.start(verb, target, visit.user, reason, work)
+    return await visit.site.operations.start(verb, target, visit.user.scope, work)
 
 
 def _many(

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
-from urllib.parse import parse_qs, unquote, urlsplit, urlunsplit
+from urllib.parse import parse_qs, quote, unquote, urlsplit, urlunsplit
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined, pass_context
 from jinja2.runtime import Context
@@ -22,16 +22,19 @@ from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from actorjobs.clock import Duration, seconds
 from actorjobs.errors import ActorJobsError, InvalidOption
+from actorjobs.operators import Via, acting_as
 from actorjobs.runtime import Runtime
 from actorjobs.runtime.explanation import span
 from actorjobs.runtime.masks import Masks
 from actorjobs.web import api, batches, causes, fleet, limits, openapi, overview, runs, text
-from actorjobs.web.access import COOKIE, SAME_SITE, Authorize, Tokens, is_same_origin, user_of
+from actorjobs.web.access import SAME_SITE, Authorize, Tokens, bearer_of, is_same_origin, user_of
 from actorjobs.web.live import Pulse
 from actorjobs.web.operations import Operations
 from actorjobs.web.search import term
 from actorjobs.web.shared import Shared
+from actorjobs.web.sign_in import COOKIE, Sessions, WrongTokens, is_https
 from actorjobs.web.visit import Site, TooLarge, Visit, first, form_of, own_address, status_of
 
 logger = logging.getLogger("actorjobs.dashboard")
@@ -44,7 +47,8 @@ HEADERS: Final = {
     "referrer-policy": "same-origin",
     "cache-control": "no-store",
 }
-COOKIE_SECONDS: Final = 12 * 3600
+LONGEST_SESSION_SECONDS: Final = 400 * 86400
+"""Browsers keep no cookie for longer."""
 SAFE: Final = frozenset({"GET", "HEAD"})
 
 Handler: TypeAlias = Callable[[Visit], Coroutine[Any, Any, Response]]
@@ -58,6 +62,7 @@ PAGES: Final[Mapping[str, tuple[Handler, Sequence[str]]]] = {
     "/runs/{id}": (runs.shown, ["GET"]),
     "/runs/{id}/edit": (runs.replayed, ["GET", "POST"]),
     "/runs/{id}/messages": (runs.answered, ["POST"]),
+    "/runs/{id}/reveal": (runs.revealed, ["POST"]),
     "/runs/{id}/{verb}": (runs.changed, ["POST"]),
     "/errors": (causes.causes, ["GET"]),
     "/errors/{id}": (causes.cause, ["GET"]),
@@ -87,32 +92,48 @@ class Dashboard:
         self,
         runtime: Runtime,
         *,
-        authorize: Authorize,
+        authorize: Authorize | Sequence[Authorize],
         name: str = "actorjobs",
         environment: str | None = None,
         trace_url: str | None = None,
+        login_url: str | None = None,
+        session_lifetime: Duration = 12 * 3600,
     ) -> None:
-        """`authorize` gets each request and returns its `User`, or None to refuse it; `Tokens` is such a function.
+        """`authorize` gets each request and returns its `User`, or None to refuse it; `Tokens` is such a function. Of
+        several, the first that knows the user decides. `login_url` is where people log in to your application, with
+        `{next}` for the way back. A sign-in with a token lasts for `session_lifetime`, in seconds or as a timedelta.
         `name` and `environment` stand above each page, as in "shop" and "production". `trace_url` leads to a trace in
         your tracing system, with `{trace_id}` in it."""
-        if not callable(authorize):
+        ways: list[Authorize] = [*authorize] if isinstance(authorize, Sequence) else [authorize]
+        if not ways or not all(map(callable, ways)):
             raise InvalidOption("authorize is a function that takes a request and returns a User, or None to refuse it")
         if trace_url is not None and "{trace_id}" not in trace_url:
             raise InvalidOption("trace_url has {trace_id} in it, as in https://traces.example.com/trace/{trace_id}")
         self._runtime = runtime
-        self._authorize = authorize
+        self._ways = ways
+        tokens = [way for way in ways if isinstance(way, Tokens)]
+        if len(tokens) > 1:
+            raise InvalidOption("authorize has several Tokens: put all users into one")
+        self._lifetime = seconds(session_lifetime, "session_lifetime", low=1, high=LONGEST_SESSION_SECONDS)
+        self._sessions = Sessions(runtime, tokens[0], timedelta(seconds=self._lifetime)) if tokens else None
+        self._wrong_tokens = WrongTokens(runtime)
+        self._login_url = login_url
         self._name, self._environment, self._trace_url = name, environment, trace_url
         self._site: Site | None = None
         routes: list[BaseRoute] = [
             Mount("/static", StaticFiles(directory=FOLDER / "static")),
             Route("/signin", self._sign_in, methods=["GET", "POST"]),
             Route("/signout", self._sign_out, methods=["POST"]),
-            Route("/live", self._page(self._live)),
-            *(Route(path, self._page(handler), methods=[*methods]) for path, (handler, methods) in PAGES.items()),
-            *(Route(api.PREFIX + one.path, self._call(one.handler), methods=[one.method]) for one in api.ENDPOINTS),
+            Route("/live", self._page("/live", self._live)),
+            *(Route(path, self._page(path, handler), methods=[*methods]) for path, (handler, methods) in PAGES.items()),
+            *(
+                Route(api.PREFIX + one.path, self._call(one.path, one.handler), methods=[one.method])
+                for one in api.ENDPOINTS
+            ),
         ]
         self._app: ASGIApp = Starlette(
-            routes=routes, exception_handlers={HTTPException: _unknown, ClientDisconnect: _aborted}
+            routes=routes,
+            exception_handlers={HTTPException: _unknown, ClientDisconnect: _aborted, ActorJobsError: _failed},
         )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -147,32 +168,42 @@ class Dashboard:
                 name=self._name,
                 environment=self._environment,
                 trace_url=self._trace_url,
-                has_sign_in=isinstance(self._authorize, Tokens),
             )
         return self._site
 
-    async def _visit(self, request: Request) -> Visit | None:
+    async def _visit(self, request: Request, via: Via) -> Visit | None:
         """The request with its user. None if it is refused."""
-        user = await user_of(self._authorize, request)
-        return None if user is None else Visit(site=self._open_site(), request=request, user=user)
+        site, has_token = self._open_site(), bearer_of(request) is not None
+        # Who has signed in with a token means that user, also while logged in to the application.
+        if self._sessions is not None and not has_token and (user := await self._sessions.user(request)):
+            return Visit(site=site, request=request, user=user, has_session=True)
+        for way in self._ways:
+            if (user := await user_of(way, request)) is not None:
+                return Visit(site=site, request=request, user=user)
+        if has_token:
+            await self._wrong_tokens.slow_down(request, via)
+        return None
 
-    def _page(self, handler: Handler) -> Callable[[Request], Awaitable[Response]]:
+    def _page(self, path: str, handler: Handler) -> Callable[[Request], Awaitable[Response]]:
         """Answers with pages, also to errors."""
 
         async def answer(request: Request) -> Response:
             if request.method not in SAFE and not is_same_origin(request):
                 return PlainTextResponse("a page of another site has sent this: nothing was done", 403)
-            visit = await self._visit(request)
+            visit = await self._visit(request, "dashboard")
             if visit is None:
                 return self._refused(request)
             shared, is_change = visit.site.shared, request.method not in SAFE
             try:
                 visit.need("look")
+                visit.need_open(path)
                 if "hx-request" in request.headers and not is_change:
                     # An open page follows what happens. Others may be at the same place.
-                    name = f"{visit.user} {request.url} {request.cookies.get('actorjobs_theme')} {visit.zone}"
+                    theme = request.cookies.get("actorjobs_theme")
+                    name = f"{visit.user} {visit.has_session} {request.url} {theme} {visit.zone}"
                     return await shared.fresh(name, partial(handler, visit))
-                found = await handler(visit)
+                with acting_as(visit.user.name, via="dashboard"):
+                    found = await handler(visit)
                 if is_change:
                     shared.forget()
                 return found
@@ -181,26 +212,28 @@ class Dashboard:
 
         return answer
 
-    def _call(self, handler: openapi.Handler) -> Callable[[Request], Awaitable[Response]]:
+    def _call(self, path: str, handler: openapi.Handler) -> Callable[[Request], Awaitable[Response]]:
         """Answers with JSON, and with RFC 9457 problems to errors."""
 
         async def answer(request: Request) -> Response:
             if request.method not in SAFE and not is_same_origin(request):
                 return api.problem(403, "a page of another site has sent this: nothing was done")
-            visit = await self._visit(request)
+            visit = await self._visit(request, "api")
             if visit is None:
                 return api.problem(401, "who are you? Send the header Authorization: Bearer TOKEN")
             try:
                 if request.method in SAFE:
                     visit.need("look")
-                return api.answer(await handler(visit))
+                visit.need_open(path)
+                with acting_as(visit.user.name, via="api"):
+                    return api.answer(await handler(visit))
             except ActorJobsError as error:
                 return api.problem(status_of(error), str(error))
 
         return answer
 
     def _refused(self, request: Request, *, to: str | None = None, is_wrong: bool = False) -> Response:
-        if not isinstance(self._authorize, Tokens):
+        if self._sessions is None and self._login_url is None:
             return PlainTextResponse("you may not see this dashboard", 403)
         root = request.scope.get("root_path", "")
         is_lost = request.method not in SAFE and to is None  # a change, which has to be made again
@@ -209,34 +242,40 @@ class Dashboard:
             to = own_address(request, urlunsplit(("", "", *urlsplit(asked)[2:]))) or f"{root}/"
         site = self._open_site()
         page = site.templates.get_template("signin.html")
-        text = page.render(site=site, url=partial(_joined, root), to=to, is_wrong=is_wrong, is_lost=is_lost)
+        login = self._login_url and self._login_url.replace("{next}", quote(to, safe=""))
+        ways = {"login": login, "has_tokens": self._sessions is not None}
+        text = page.render(site=site, url=partial(_joined, root), to=to, is_wrong=is_wrong, is_lost=is_lost, **ways)
         answer = HTMLResponse(text, 401)
         answer.set_cookie(SAME_SITE, "1", path=root or "/", httponly=True, samesite="strict")
         return answer
 
     async def _sign_in(self, request: Request) -> Response:
-        """Keep the token in a cookie that scripts and other sites cannot use. It comes from the form, or from the
-        address that the command line has printed."""
+        """Begin a session, with a cookie that scripts and other sites cannot use. The token comes from the form, or
+        from the address that the command line has printed."""
         root = request.scope.get("root_path", "")
         try:
             form = parse_qs(request.url.query) if request.method in SAFE else await form_of(request)
         except TooLarge as error:
             return PlainTextResponse(str(error), 413)
         token, to = first(form, "token") or "", own_address(request, first(form, "to")) or f"{root}/"
-        if (
-            not isinstance(self._authorize, Tokens)
-            or self._authorize.user(token) is None
-            or not is_same_origin(request)
-        ):
+        if self._sessions is None or not token or not is_same_origin(request):
+            return self._refused(request, to=to)
+        session_id = await self._sessions.begin(request, token)
+        if session_id is None:
+            await self._wrong_tokens.slow_down(request, "dashboard")
             return self._refused(request, to=to, is_wrong=True)
-        answer = RedirectResponse(to, 303)
-        is_safe = request.url.scheme == "https"
+        await self._sessions.end(request)  # the one that this browser had before
+        answer, lifetime, is_safe = RedirectResponse(to, 303), int(self._lifetime), is_https(request)
         answer.set_cookie(
-            COOKIE, token, COOKIE_SECONDS, path=root or "/", httponly=True, samesite="strict", secure=is_safe
+            COOKIE, session_id, lifetime, path=root or "/", httponly=True, samesite="strict", secure=is_safe
         )
         return answer
 
     async def _sign_out(self, request: Request) -> Response:
+        if not is_same_origin(request):
+            return PlainTextResponse("a page of another site has sent this: nothing was done", 403)
+        if self._sessions is not None:
+            await self._sessions.end(request)
         root = request.scope.get("root_path", "")
         answer = RedirectResponse(f"{root}/", 303)
         answer.delete_cookie(COOKIE, path=root or "/")
@@ -245,7 +284,8 @@ class Dashboard:
     async def _live(self, visit: Visit) -> Response:
         # nginx would collect the events, and send them when the stream ends.
         headers = {"x-accel-buffering": "no"}
-        return StreamingResponse(visit.site.pulse.stream(), media_type="text/event-stream", headers=headers)
+        events = visit.site.pulse.stream(is_blind=not visit.user.scope.is_whole)
+        return StreamingResponse(events, media_type="text/event-stream", headers=headers)
 
 
 def _from_litestar(scope: Scope) -> Scope:
@@ -263,6 +303,14 @@ def _unknown(request: Request, error: Exception) -> Response:
     if api.PREFIX in request.url.path:
         return api.problem(error.status_code, error.detail)
     return PlainTextResponse(error.detail, error.status_code, error.headers)
+
+
+def _failed(request: Request, error: Exception) -> Response:
+    """Nobody can say who makes the request, usually because the store does not answer. Strangers are not told why."""
+    assert isinstance(error, ActorJobsError)
+    logger.error("cannot tell who makes a request: %s", error)
+    words = "cannot tell who you are at the moment: try again later. The log of the server says why"
+    return api.problem(503, words) if api.PREFIX in request.url.path else PlainTextResponse(words, 503)
 
 
 def _aborted(request: Request, _error: Exception) -> Response:

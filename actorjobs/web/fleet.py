@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any, Final
 
 from starlette.responses import Response
 
-from actorjobs.errors import InvalidOption, PayloadInvalid
+from actorjobs.errors import InvalidOption, PayloadInvalid, UnknownSchedule
 from actorjobs.model import Run, RunState
+from actorjobs.runtime.audit import dispatch_on_record
 from actorjobs.runtime.explanation import MOST_RUNNING, workers_in
 from actorjobs.stores.schema import STEPS
 from actorjobs.stores.statistics import quantile
@@ -24,15 +24,21 @@ MOST_ACTS: Final = 200
 
 async def queues(visit: Visit) -> Response:
     """`/queues`"""
-    visit.need_all_tenants()
     return await visit.page("queues.html", queues=await queue_rows(visit))
+
+
+def need_queue(visit: Visit) -> str:
+    """The queue that the address names. `PolicyDenied` unless the user may change it."""
+    visit.need("queues")
+    name: str = visit.request.path_params["name"]
+    if not visit.user.scope.has_queue(name):
+        raise visit.user.scope.refusal()
+    return name
 
 
 async def queue_changed(visit: Visit) -> Response:
     """`POST /queues/{name}/{verb}`"""
-    visit.need("act")
-    visit.need_all_tenants()
-    name, verb, form = visit.request.path_params["name"], visit.request.path_params["verb"], await visit.form()
+    name, verb, form = need_queue(visit), visit.request.path_params["verb"], await visit.form()
     reason, queues = first(form, "reason"), visit.runtime.queues
     if verb == "pause":
         await queues.pause(name, reason=reason)
@@ -41,16 +47,13 @@ async def queue_changed(visit: Visit) -> Response:
     elif verb == "scale":
         wanted = first(form, "concurrency")
         await queues.scale(name, None if wanted is None else whole(wanted))
-        verb = f"scale to {wanted or 'what is declared'}"
     else:
         raise InvalidOption(f"a queue cannot {verb!r}: pause, resume or scale it")
-    await visit.note(verb, f"queue {name}", reason=reason)
     return visit.back(form, "/queues")
 
 
 async def workers(visit: Visit) -> Response:
     """`/workers`"""
-    visit.need_all_tenants()
     running: dict[str | None, list[Run]] = {}
     for run in await visit.runtime.runs.list(state=RunState.RUNNING, limit=MOST_RUNNING):
         running.setdefault(run.claimed_by, []).append(run)
@@ -61,7 +64,6 @@ async def workers(visit: Visit) -> Response:
 
 async def jobs(visit: Visit) -> Response:
     """`/jobs`"""
-    visit.need_all_tenants()
     store = visit.runtime.store
     counted = await visit.last_day()
     served = {job for worker in await store.workers.list() if worker.serves for job in worker.serves.jobs}
@@ -96,15 +98,13 @@ def success(succeeded: int, failed: int) -> float | None:
 
 async def job(visit: Visit) -> Response:
     """`/jobs/{name}`: what it is, and a form to dispatch a run."""
-    visit.need_all_tenants()
     definition = visit.runtime.definition(visit.request.path_params["name"])
     form, problem = await visit.form() if visit.request.method == "POST" else None, None
     if form is not None:
-        visit.need("act")
+        visit.need("dispatch")
         try:
             payload = typed(definition, payload_in(form))
-            run = await visit.runtime.dispatch(visit.runtime.envelope(definition.name, payload))
-            await visit.note("dispatch", f"run {run.id} of {definition.name}", runs=1)
+            [run] = await dispatch_on_record(visit.runtime, [visit.runtime.envelope(definition.name, payload)])
             return visit.to(f"/runs/{run.id}")
         except PayloadInvalid as invalid:
             problem = str(invalid)
@@ -120,36 +120,32 @@ async def job(visit: Visit) -> Response:
 
 async def schedules(visit: Visit) -> Response:
     """`/schedules`"""
-    visit.need_all_tenants()
     return await visit.page("schedules.html", schedules=await visit.schedules())
 
 
 async def schedule_changed(visit: Visit) -> Response:
     """`POST /schedules/{name}/{verb}`"""
-    visit.need("act")
-    visit.need_all_tenants()
+    visit.need("queues")
     name, verb, form = visit.request.path_params["name"], visit.request.path_params["verb"], await visit.form()
     reason, schedules = first(form, "reason"), visit.runtime.schedules
+    if not any(one.name == name and visit.user.scope.has(one) for one in await schedules.list()):
+        raise UnknownSchedule(f"there is no schedule {name[:128]!r}")
     if verb == "pause":
         await schedules.pause(name, reason=reason)
     elif verb == "resume":
         await schedules.resume(name)
     elif verb == "run":
         run = await schedules.run_now(name)
-        await visit.note("run now", f"schedule {name}", runs=1)
         return visit.to(f"/runs/{run.id}")
     else:
         raise InvalidOption(f"a schedule cannot {verb!r}: pause, resume or run it")
-    await visit.note(verb, f"schedule {name}", reason=reason)
     return visit.back(form, "/schedules")
 
 
 async def acts(visit: Visit) -> Response:
     """`/acts`: who did what."""
-    visit.need_all_tenants()
+    visit.need("audit")
     before = visit.query("before")
-    found = await visit.runtime.store.acts.list(MOST_ACTS, before=whole(before) if before else None)
-    if "payloads" not in visit.user.may:  # a search may name what is in a payload
-        found = [replace(act, target="", reason=None) for act in found]
+    found = await visit.runtime.audit.list(limit=MOST_ACTS, cursor=whole(before) if before else None)
     more = found[-1].id if len(found) == MOST_ACTS else None
     return await visit.page("acts.html", acts=found, more=more)

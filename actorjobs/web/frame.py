@@ -27,17 +27,16 @@ class Entry:
 
 
 async def menu(visit: Visit) -> Sequence[Sequence[Entry]]:
-    """The pages in groups. A user of one tenant sees only its runs."""
-    runs = Entry(place="/runs", label="Runs", icon="runs")
-    if visit.user.tenant is not None:
-        return [[runs]]
+    """The pages that this user can open, in groups."""
+    scope, runs = visit.user.scope, Entry(place="/runs", label="Runs", icon="runs")
     dead = paused = schedules = batches = 0
     with suppress(ActorJobsError):  # the page itself says what is wrong
-        dead = sum(one.dead_lettered for one in (await visit.backlog()).queues.values())
-        paused = sum(one.is_paused for one in await visit.queues())
-        schedules = sum(one.is_paused for one in await visit.schedules())
-        batches = sum(one.state in (BatchState.OPEN, BatchState.RUNNING) for one in await visit.batches())
-    return [
+        if scope.is_whole:  # these numbers are of all runs
+            dead = sum(one.dead_lettered for one in (await visit.backlog()).queues.values())
+            paused = sum(one.is_paused for one in await visit.queues())
+            schedules = sum(one.is_paused for one in await visit.schedules())
+            batches = sum(one.state in (BatchState.OPEN, BatchState.RUNNING) for one in await visit.batches())
+    groups = [
         [
             Entry(place="/", label="Overview", icon="overview"),
             runs,
@@ -57,6 +56,9 @@ async def menu(visit: Visit) -> Sequence[Sequence[Entry]]:
             Entry(place="/acts", label="Log", icon="log"),
         ],
     ]
+    hidden = {"/": not scope.is_whole, "/acts": "audit" not in visit.user.may}
+    shown = ([one for one in group if scope.opens(one.place) and not hidden.get(one.place)] for group in groups)
+    return [group for group in shown if group]
 
 
 def _some(number: int, what: str = "") -> str:

@@ -10,7 +10,6 @@ from actorjobs.web.visit import Visit, first, whole
 
 async def limits(visit: Visit) -> Response:
     """`/limits`"""
-    visit.need_all_tenants()
     found = await visit.site.shared.fresh("limits", visit.runtime.limits.list)
     return await visit.page("limits.html", limits=found)
 
@@ -18,17 +17,12 @@ async def limits(visit: Visit) -> Response:
 async def change_limit(
     visit: Visit, key: str, *, concurrency: int | None, rate: int | None, per: float | None, reason: str | None
 ) -> LimitUse:
-    """Set the limit of a key and put that on record. Without a number, what the application declares holds again."""
-    visit.need("act")
-    visit.need_all_tenants()
+    """Set the limit of a key. Without a number, what the application declares holds again."""
+    visit.need("queues")
     limits = visit.runtime.limits
     if concurrency is rate is per is None:
-        used, what = await limits.clear(key), "set back"
-    else:
-        used = await limits.set(key, concurrency=concurrency, rate=rate, per=per or 1.0, reason=reason)
-        what = f"set to {used.rule}"
-    await visit.note(what, f"limit {key}", reason=reason)
-    return used
+        return await limits.clear(key)
+    return await limits.set(key, concurrency=concurrency, rate=rate, per=per or 1.0, reason=reason)
 
 
 async def changed(visit: Visit) -> Response:

@@ -12,8 +12,13 @@ from actorjobs.errors import ActorJobsError
 from actorjobs.runtime import Runtime
 
 LOOK_SECONDS: Final = 1.0
+BLIND_SECONDS: Final = 3.0
 LONGEST_STREAM_SECONDS: Final = 10.0
 """Then the browser connects again. A server that stops may wait for this."""
+
+
+async def _by_the_clock() -> str:
+    return str(time.monotonic() // BLIND_SECONDS)
 
 
 class Pulse:
@@ -29,14 +34,16 @@ class Pulse:
         self.is_over = False
         """Set it to end all streams within a second."""
 
-    async def stream(self) -> AsyncGenerator[bytes]:
-        """Server-sent events: `changed`, and comments that keep the connection open."""
+    async def stream(self, *, is_blind: bool = False) -> AsyncGenerator[bytes]:
+        """Server-sent events: `changed`, and comments that keep the connection open. One that `is_blind` says
+        `changed` every few seconds, whatever happens: it must not tell when the runs of others change."""
+        look = _by_the_clock if is_blind else self._look
         until = time.monotonic() + LONGEST_STREAM_SECONDS
-        seen = await self._look()
+        seen = await look()
         yield b"retry: 500\n: connected\n\n"
         while time.monotonic() < until and not self.is_over:
             await asyncio.sleep(LOOK_SECONDS)
-            now = await self._look()
+            now = await look()
             yield b": nothing new\n\n" if now == seen else b"event: changed\ndata: \n\n"
             seen = now
 

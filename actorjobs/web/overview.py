@@ -16,6 +16,7 @@ from actorjobs.runtime.names import Names
 from actorjobs.stores.statistics import MINUTE, moments
 from actorjobs.stores.values import Act, Counted, ErrorGroup, Queued, QueueInfo, serving
 from actorjobs.web import charts
+from actorjobs.web.access import Right
 from actorjobs.web.causes import causes_of
 from actorjobs.web.search import term
 from actorjobs.web.text import count, plural
@@ -33,7 +34,8 @@ LATELY: Final = timedelta(minutes=5)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Need:
     """Something that a person should look at: what, why, and the button that mends it. `place` and `action` are
-    addresses. With a `question`, the button asks it and sends a form to `action`; without one it leads there."""
+    addresses. With a `question`, the button asks it and sends a form to `action`; without one it leads there.
+    It is shown to those who have the `right`."""
 
     kind: str
     icon: str
@@ -43,6 +45,7 @@ class Need:
     button: str = ""
     action: str = ""
     question: str = ""
+    right: Right = "queues"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,7 +71,7 @@ class QueueRow:
 
 async def overview(visit: Visit) -> Response:
     """`/`"""
-    if visit.user.tenant is not None:
+    if not visit.user.scope.is_whole:
         return visit.to("/runs")
     now, rows = await visit.now(), await queue_rows(visit)
     only = next((row.name for row in rows if row.name == visit.query("queue")), None)
@@ -109,6 +112,8 @@ async def queue_rows(visit: Visit) -> list[QueueRow]:
     minutes = moments(now, MINUTE, MINUTES)
     rows: list[QueueRow] = []
     for name, counts in backlog.queues.items():
+        if not visit.user.scope.has_queue(name):
+            continue
         good, bad = (_by_minute(counted[name], what, minutes) for what in ("succeeded", "failed"))
         pace = _pace(counted[name], now)
         is_paused = name in settings and settings[name].is_paused
@@ -180,8 +185,8 @@ async def _marks(visit: Visit, only: str | None, minutes: Sequence[datetime]) ->
 
 
 async def _acts(visit: Visit) -> Sequence[Act]:
-    """What people did lately."""
-    return await visit.site.shared.fresh("acts", lambda: visit.runtime.store.acts.list(200))
+    """What people have paused and resumed lately."""
+    return await visit.site.shared.fresh("acts", lambda: visit.runtime.store.acts.list(200, verbs=("pause", "resume")))
 
 
 async def _states(visit: Visit, rows: Sequence[QueueRow], now: datetime) -> list[tuple[RunState, int, str]]:
@@ -293,6 +298,7 @@ def _failures(visit: Visit, names: Names, causes: Sequence[ErrorGroup], minutes:
             what=f"{what} failed",
             why=why,
             place=visit.url(f"/errors/{one.id}"),
+            right="retry",
             button=f"{one.remedy.title()} {plural(one.dead_lettered, 'run')}",
             action=visit.url("/act", verb=one.remedy, scope="all", q=f"{term('error', one.id)} state:dead_lettered"),
         )

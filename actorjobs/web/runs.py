@@ -13,7 +13,7 @@ from typing import Final
 import orjson
 from starlette.responses import Response
 
-from actorjobs.codec.masks import Mask
+from actorjobs.codec.masks import OBJECTS, Mask
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict
 from actorjobs.jobs.step_names import awaited_messages
 from actorjobs.lifecycle import TERMINAL
@@ -24,7 +24,7 @@ from actorjobs.runtime.runs import MOST_PER_PAGE, filtered
 from actorjobs.stores.values import RunCounts, RunPage
 from actorjobs.stores.words import words_of
 from actorjobs.web import changes
-from actorjobs.web.changes import VERBS, time_in, verbs_for
+from actorjobs.web.changes import time_in, verbs_for
 from actorjobs.web.forms import fields_of, payload_in, typed
 from actorjobs.web.masks import restored
 from actorjobs.web.rows import pairs, rows_of
@@ -85,6 +85,7 @@ async def listed(visit: Visit) -> Response:
         states=[(state, with_term(text, "state", state)) for state in STATES],
         every=with_term(text, "state", None),
         filters=_filters(text, counts),
+        verbs=verbs_for(visit.user),
         can_change_all=all(word.is_field for word in words),
         notes=[] if runs or problem else notes(text),
         cursor=cursor,
@@ -107,7 +108,7 @@ async def _counts(visit: Visit, text: str) -> RunCounts | None:
     whole = with_term(text, "state", None)
     if not {"search", "payload"}.isdisjoint(parse_search(whole)):
         return None
-    return await visit.site.shared.fresh(f"counts {visit.user.tenant} {whole}", partial(visit.counts, whole))
+    return await visit.site.shared.fresh(f"counts {visit.user.scope} {whole}", partial(visit.counts, whole))
 
 
 def _counted(runs: Sequence[Run]) -> RunCounts:
@@ -179,13 +180,13 @@ async def found(
 async def shown(visit: Visit) -> Response:
     """`/runs/{id}`"""
     run = await visit.run(visit.request.path_params["id"])
-    runs = visit.runtime.runs
+    runs, scope = visit.runtime.runs, visit.user.scope
     attempts, steps, history, explained, children = await asyncio.gather(
         runs.attempts(run.id),
         runs.steps(run.id),
         runs.history(run.id),
-        runs.explain(run.id, tenant=visit.user.tenant),
-        runs.list(parent=run.id, since=run.inserted_at, tenant=visit.user.tenant, limit=MOST_CHILDREN),
+        runs.explain(run.id, only=None if scope.is_whole else scope.has),
+        runs.list(**scope.narrowed(parent=run.id, since=run.inserted_at), limit=MOST_CHILDREN),
     )
     now, mask, may_read = await visit.now(), await visit.mask(run), "payloads" in visit.user.may
     [told] = await visit.shown([run])
@@ -198,7 +199,7 @@ async def shown(visit: Visit) -> Response:
         pairs=pairs(told.payload, (await visit.names()).shows(run.job)) if may_read else [],
         attempts=attempts,
         error=told.errors[-1] if told.errors and run.state is not RunState.SUCCEEDED else None,
-        messages=awaited_messages(steps) if run.state not in TERMINAL else [],
+        messages=awaited_messages(steps) if run.state not in TERMINAL and "dispatch" in visit.user.may else [],
         history=[(entry, _details(entry, mask) if may_read else "") for entry in history],
         verdict=explained.verdict,
         over_at=_over_at(told),
@@ -209,7 +210,8 @@ async def shown(visit: Visit) -> Response:
         worked=sum(((one.ended_at or now) - one.started_at for one in attempts if one.started_at), timedelta()),
         contents={name: value for name in SHOWN if (value := getattr(told, name)) not in (None, {})},
         is_known=visit.runtime.find(run.job) is not None,
-        verbs=verbs_for(run.state),
+        verbs=verbs_for(visit.user, run.state),
+        can_reveal=may_read and "secrets" in visit.user.may and _contents(told) != _contents(run),
     )
 
 
@@ -235,13 +237,26 @@ def _details(entry: HistoryEntry, mask: Mask) -> str:
 
 async def changed(visit: Visit) -> Response:
     """`POST /runs/{id}/{verb}`"""
-    visit.need("act")
-    run = await visit.run(visit.request.path_params["id"])
-    verb, form = visit.request.path_params["verb"], await visit.form()
+    verb = visit.request.path_params["verb"]
+    changes.need_verb(visit, verb)
+    run, form = await visit.run(visit.request.path_params["id"]), await visit.form()
     if verb == "replay":
         check_unreplayed(run, form)
     new = await changes.change_one(visit, verb, run, reason=first(form, "reason"), at=first(form, "at"))
     return visit.to("/runs" if verb == "delete" else f"/runs/{new if verb == 'replay' else run.id}")
+
+
+async def revealed(visit: Visit) -> Response:
+    """`POST /runs/{id}/reveal`"""
+    run = await visit.revealed(visit.request.path_params["id"], first(await visit.form(), "reason"))
+    return await visit.page("secrets.html", run=run, contents=_contents(run))
+
+
+def _contents(run: Run) -> dict[str, object]:
+    """All parts of a run that may have secrets."""
+    parts = {name: getattr(run, name) for name in ("payload", "result", *OBJECTS)}
+    parts["errors"] = [error.message for error in run.errors]
+    return {name: value for name, value in parts.items() if value not in (None, {}, [])}
 
 
 async def answered(visit: Visit) -> Response:
@@ -258,8 +273,7 @@ async def answered(visit: Visit) -> Response:
 
 async def replayed(visit: Visit) -> Response:
     """`/runs/{id}/edit`: replay with another payload."""
-    visit.need("act")
-    visit.need("payloads")
+    changes.need_editing(visit)
     run = await visit.run(visit.request.path_params["id"])
     definition = visit.runtime.definition(run.job)
     [told] = await visit.shown([run])
@@ -270,7 +284,6 @@ async def replayed(visit: Visit) -> Response:
         try:
             payload = typed(definition, restored(payload_in(form), told.payload, run.payload))
             new = await visit.runtime.runs.replay_run(run.id, payload=payload, reason=reason)
-            await visit.note("replay", f"run {run.id} of {run.job}, with another payload", runs=1, reason=reason)
             return visit.to(f"/runs/{new}")
         except PayloadInvalid as error:
             problem = (await visit.mask(run)).text(str(error))
@@ -294,25 +307,19 @@ def check_unreplayed(run: Run, form: Mapping[str, Sequence[str]]) -> None:
 
 async def asked(visit: Visit) -> Response:
     """`/act`: say what will be done to how many runs, ask why, and do it."""
-    visit.need("act")
     form = await visit.form() if visit.request.method == "POST" else _query(visit)
     verb, text, ids = first(form, "verb") or "", first(form, "q") or "", list(form.get("id", ()))[:MOST_IDS]
-    if verb not in VERBS:
-        raise InvalidOption(f"there is nothing called {verb!r}: {', '.join(VERBS)}")
+    changes.need_verb(visit, verb)
     is_for_all = first(form, "scope") == "all"
     if not is_for_all and not ids:
         raise InvalidOption("no run was selected: select some, or choose all that match")
     # The page that asks says what it is about. The form that it sends has to say it, too.
     everything = visit.request.method != "POST" or first(form, "everything") is not None
     criteria = await visit.criteria_for_change(text, everything=everything) if is_for_all else None
-    target = (text.strip() or "all runs") if is_for_all else ", ".join(f"run {run_id}" for run_id in ids)
     if visit.request.method == "POST":
-        for run_id in ids if visit.user.tenant is not None else ():
-            await visit.run(run_id)
         operation_id = await changes.start(
             visit,
             verb,
-            target,
             criteria=criteria,
             ids=ids,
             reason=first(form, "reason"),
@@ -328,14 +335,16 @@ async def asked(visit: Visit) -> Response:
 
 async def operation(visit: Visit) -> Response:
     """`/operations/{id}`"""
-    return await visit.page("operation.html", operation=await visit.operation())
+    found = await visit.operation()
+    return await visit.page("operation.html", operation=found, may_stop=found.act in verbs_for(visit.user))
 
 
 async def stopped(visit: Visit) -> Response:
     """`POST /operations/{id}/stop`"""
-    visit.need("act")
     found = await visit.operation()
-    await visit.runtime.store.acts.stop(found.id, visit.user.name)
+    changes.need_verb(visit, found.act)
+    await visit.runtime.store.operations.stop(found.id, visit.user.name)
+    await visit.runtime.audit.done("stop", f"{found.act} of {found.target}")
     return visit.to(f"/operations/{found.id}")
 
 

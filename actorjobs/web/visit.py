@@ -38,18 +38,27 @@ from actorjobs.runtime.masks import Masks
 from actorjobs.runtime.names import Names
 from actorjobs.runtime.runs import SURE_CHARACTERS
 from actorjobs.stores.statistics import HOUR
-from actorjobs.stores.values import Act, Backlog, Counted, ErrorGroup, QueueInfo, RunCounts, ScheduleInfo, WorkerInfo
+from actorjobs.stores.values import (
+    Backlog,
+    Counted,
+    ErrorGroup,
+    Operation,
+    QueueInfo,
+    RunCounts,
+    ScheduleInfo,
+    WorkerInfo,
+)
 from actorjobs.stores.words import words_of
 from actorjobs.web.access import SAME_SITE, Right, User
 from actorjobs.web.frame import menu
 from actorjobs.web.live import Pulse
 from actorjobs.web.masks import beginning_of, places_of, shows, without_contents
-from actorjobs.web.operations import Operations, note
+from actorjobs.web.operations import Operations
 from actorjobs.web.search import criteria_of, parse_search
 from actorjobs.web.shared import Shared
 from actorjobs.web.text import clock, zone_of
 
-FORMS: Final = frozenset({"edit.html", "act.html", "job.html"})
+FORMS: Final = frozenset({"edit.html", "act.html", "job.html", "secrets.html"})
 """Pages that stay as they are while somebody fills them in."""
 LARGEST_BODY: Final = 2_000_000
 MOST_FIELDS: Final = 2000
@@ -96,7 +105,6 @@ class Site:
     name: str
     environment: str | None
     trace_url: str | None
-    has_sign_in: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,6 +114,8 @@ class Visit:
     site: Site
     request: Request
     user: User
+    has_session: bool = False
+    """Whether the user has signed in here, and can sign out."""
 
     @property
     def runtime(self) -> Runtime:
@@ -140,16 +150,17 @@ class Visit:
         return await self.site.shared.fresh("queues", self.runtime.queues.list)
 
     async def schedules(self) -> Sequence[ScheduleInfo]:
-        """All schedules."""
-        return await self.site.shared.fresh("schedules", self.runtime.schedules.list)
+        """The schedules that this user sees."""
+        return [*filter(self.user.scope.has, await self.site.shared.fresh("schedules", self.runtime.schedules.list))]
 
     async def batches(self) -> Sequence[BatchInfo]:
         """The newest batches."""
         return await self.site.shared.fresh("batches", partial(self.runtime.batches.list, limit=MOST_BATCHES))
 
     async def errors(self) -> Sequence[ErrorGroup]:
-        """The failing runs by cause, with messages that not everybody may see."""
-        return await self.site.shared.fresh("errors", self.runtime.errors.list)
+        """The failing runs of this user's scope by cause, with messages that not everybody may see."""
+        scope = self.user.scope
+        return await self.site.shared.fresh(f"errors {scope}", partial(self.runtime.errors.list, **scope.narrowed()))
 
     async def last_day(self) -> Sequence[Counted]:
         """The attempts of the last day by hour, queue and job."""
@@ -165,24 +176,34 @@ class Visit:
         if right not in self.user.may:
             raise PolicyDenied(f"{self.user.name} may not do this: it needs the right {right!r}")
 
-    def need_all_tenants(self) -> None:
-        """`PolicyDenied` for a user who sees one tenant only."""
-        if self.user.tenant is not None:
-            raise PolicyDenied(f"{self.user.name} sees the runs of tenant {self.user.tenant!r}, and nothing else")
+    def need_open(self, path: str) -> None:
+        """`PolicyDenied` unless what is at this address keeps to the user's scope."""
+        if not self.user.scope.opens(path):
+            raise self.user.scope.refusal()
 
     async def run(self, run_id: str) -> Run:
-        """The run with this id, or with these last twelve characters. `RunNotFound` also for another tenant's."""
+        """The run with this id, or with these last twelve characters. One outside the user's scope gets the same
+        `RunNotFound` as one that does not exist."""
         runs = self.runtime.runs
-        run = await runs.get(await runs.find(run_id) if len(run_id) >= SURE_CHARACTERS else run_id)
-        if self.user.tenant not in (None, run.tenant):
-            raise RunNotFound(f"there is no run {run_id!r}")
+        with suppress(RunNotFound):
+            run = await runs.get(await runs.find(run_id) if len(run_id) >= SURE_CHARACTERS else run_id)
+            if self.user.scope.has(run):
+                return run
+        raise RunNotFound(f"there is no run {run_id[:64]!r}")
+
+    async def revealed(self, run_id: str, reason: str | None) -> Run:
+        """The run with its secrets. That is on record before anybody sees them."""
+        self.need("payloads")
+        self.need("secrets")
+        run = await self.run(run_id)
+        await self.runtime.audit.note("reveal", f"run {run.id} of {run.job}", reason=reason, tenant=run.tenant)
         return run
 
-    async def operation(self) -> Act:
-        """The change of many runs that the address names. `RunNotFound` also for one of another tenant."""
-        operation_id = whole(self.request.path_params["id"])
-        found = await self.runtime.store.acts.operation(operation_id, tenant=self.user.tenant)
-        if found is None:
+    async def operation(self) -> Operation:
+        """The change of many runs that the address names. A user with a scope finds those of the same scope only."""
+        operation_id, scope = whole(self.request.path_params["id"]), self.user.scope
+        found = await self.runtime.store.operations.get(operation_id)
+        if found is None or not (scope.is_whole or found.scope == repr(scope)):
             raise RunNotFound(f"there is no operation {operation_id}")
         return found
 
@@ -239,7 +260,8 @@ class Visit:
             raise InvalidOption("single values choose the runs to change, not objects and lists: payload.order.id:1042")
         if "payload" in criteria:
             criteria["jobs"] = self.site.masks.shown_jobs  # as in the list of what the search finds
-        # The user's tenant is no choice: an empty search means all runs of the tenant.
+            criteria = self.user.scope.narrowed(**criteria)
+        # The user's scope is no choice: an empty search means all runs in it.
         if not everything and not has_criteria(chosen(None, parse_search(text))):
             raise InvalidOption(
                 "the search is empty, so this would be done to every run: search for some, like job:mail, or say that "
@@ -279,9 +301,7 @@ class Visit:
         if "payload" in criteria or "search" in criteria:
             self.need("payloads")
         await self._check_searchable(criteria.get("payload", ()))
-        if self.user.tenant is not None and criteria.setdefault("tenant", self.user.tenant) != self.user.tenant:
-            self.need_all_tenants()
-        return criteria
+        return self.user.scope.narrowed(**criteria)
 
     async def counts(self, text: str) -> RunCounts:
         """How many of the newest runs that a search finds have each state, queue, job and tenant, for menus. Its words
@@ -297,10 +317,6 @@ class Visit:
     async def form(self) -> Mapping[str, Sequence[str]]:
         """The fields of a form."""
         return await form_of(self.request)
-
-    async def note(self, act: str, target: str, *, runs: int | None = None, reason: str | None = None) -> None:
-        """Put on record what this user has done."""
-        await note(self.runtime, self.user, act, target, runs=runs, reason=reason)
 
     def url(self, path: str, **query: str | None) -> str:
         """An address of the dashboard, wherever it is mounted."""

@@ -108,7 +108,9 @@ async def test_each_role_can_do_its_work(database: Database, broker: str, rabbit
             await client.runs.retry(waiting.id)
             replayed = await client.runs.replay(run.id)
             assert len(await client.runs.list()) == 3
-            await client.store.acts.note("ann", "replay", f"run {run.id}")  # as the dashboard does
+            operation = await client.store.operations.begin("replay", f"run {run.id}")  # as the dashboard does
+            await client.store.operations.go_on(operation, 1, 1)
+            assert len(await client.audit.list()) == 5
             await client.runs.cancel(replayed.id)
             await client.runs.delete(run.id)
             await client.dispatch_many([flaky.envelope() for _ in range(3)])
@@ -136,6 +138,7 @@ async def test_each_role_can_do_its_work(database: Database, broker: str, rabbit
         ("client", "UPDATE actorjobs_queues SET is_paused = true"),
         ("client", "DELETE FROM actorjobs_workers"),
         ("client", "UPDATE actorjobs_attempts SET outcome = 'succeeded'"),
+        ("client", "UPDATE actorjobs_acts SET act = 'x'"),
         ("worker", "DROP TABLE actorjobs_runs"),
         ("worker", "CREATE TABLE mine (id int)"),
         ("client", "TRUNCATE actorjobs_runs"),

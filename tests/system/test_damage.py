@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from typing import Any, TypeAlias, TypeVar
 
 import httpx
@@ -243,7 +244,8 @@ async def filled(shop: Shop) -> None:
     await runtime.limits.set("tenant=acme", concurrency=5)
     await runtime.queues.scale("mails", 5)
     await shop.browser.post("/queues/mails/resume")
-    await runtime.store.acts.note("ann", "cancel", "all runs", goes_on=True)
+    await runtime.store.operations.begin("cancel", "all runs")
+    await runtime.store.sessions.begin("digest", "ann", "proof", timedelta(hours=1))
     await runtime.store.statistics.note_waiting({"mails": 5})
     counted = Counted(succeeded=1, within=[0] * (len(STEPS) + 1))
     await runtime.store.statistics.add({("mails", mail.name): counted})  # the worker does so only after ten seconds

@@ -10,6 +10,7 @@ import httpx
 import pytest
 from pydantic import BaseModel, Field
 from starlette.applications import Starlette
+from starlette.types import ASGIApp
 
 import actorjobs as aj
 from actorjobs.web import Dashboard, Tokens, User
@@ -27,7 +28,7 @@ PAYLOAD = {
 TOKENS = {
     "token-of-ann-0123": User(name="ann"),
     "token-of-bob-0123": User(name="bob", may=frozenset({"look"})),
-    "token-of-cat-0123": User(name="cat", tenant="acme"),
+    "token-of-cat-0123": User(name="cat", tenants=["acme"]),
 }
 
 
@@ -66,6 +67,11 @@ async def slow() -> None:
 @aj.job("shop:approve", queue="slow")
 async def approve(ctx: aj.JobContext) -> None:
     await ctx.wait_for("approval", bool)
+
+
+def browser_on(app: ASGIApp, address: str = "127.0.0.1") -> httpx.AsyncClient:
+    """A browser without cookies. It has no connections, so it need not be closed."""
+    return httpx.AsyncClient(transport=httpx.ASGITransport(app, client=(address, 1)), base_url="http://test")
 
 
 @dataclass(frozen=True)

@@ -77,7 +77,7 @@ async def test_who_belongs_to_a_tenant_sees_its_runs_only(shop: Shop) -> None:
     await shop.text(f"/runs/{other.id}", 404)
     await shop.post(f"/runs/{other.id}/replay", 404)
     await shop.post("/act", 404, verb="delete", id=other.id)
-    for path in ("/errors", "/queues", "/limits", "/workers", "/jobs", "/schedules", "/batches", "/acts"):
+    for path in ("/queues", "/limits", "/workers", "/jobs", "/batches", "/acts"):
         await shop.text(path, 403)
     body = {"job": "shop:order", "payload": {"id": 3}}
     assert (await shop.browser.post("/ops/jobs/api/v1/runs", json=body | {"tenant": "x"})).status_code == 403
@@ -185,8 +185,8 @@ async def test_the_application_may_decide(shop: Shop) -> None:
 
 def test_tokens_are_read_from_a_file(tmp_path: Path) -> None:
     path = tmp_path / "tokens.toml"
-    path.write_text('[ann]\ntoken = "0123456789abcdef"\nmay = ["look"]\ntenant = "acme"\n')
-    assert Tokens.read(path).user("0123456789abcdef") == User(name="ann", may=frozenset({"look"}), tenant="acme")
+    path.write_text('[ann]\ntoken = "0123456789abcdef"\nmay = ["look"]\ntenants = ["acme"]\n')
+    assert Tokens.read(path).user("0123456789abcdef") == User(name="ann", may=["look"], tenants=["acme"])
     for words, says in {
         '[ann]\ntoken = "short"\n': "at least 16",
         '[ann]\ntoken = "0123456789abcdef"\nmay = ["fly"]\n': "no right 'fly'",

@@ -129,7 +129,7 @@ async def test_a_run_shows_what_it_waits_for(shop: Shop) -> None:
     await shop.post(f"/runs/{run.id}/messages", name="approval", value="true")
     await run.result(timeout=60)
     assert "Send approval" not in await shop.text(f"/runs/{run.id}")
-    assert "send approval" in await shop.text("/acts")
+    assert "message approval to run" in await shop.text("/acts")
 
 
 async def is_asleep(run: aj.RunHandle[None]) -> bool:
@@ -325,7 +325,7 @@ async def test_one_run_can_be_changed(shop: Shop) -> None:
     await shop.post(f"/runs/{waiting.id}/delete")
     await shop.text(f"/runs/{waiting.id}", 404)
     log = await shop.text("/acts")
-    assert log.count("<td>ann</td>") == 6
+    assert log.count("<td>ann</td>") == 5
     assert "a mistake" in log
 
 
@@ -392,6 +392,7 @@ async def test_an_operation_can_be_stopped_and_is_on_record_from_its_start(shop:
         await order.dispatch(Order(id=number), delay=60)
     form: dict[str, Any] = {"verb": "cancel", "scope": "all", "q": "queue:orders", "rate": "1/s", "reason": "a strike"}
     place = (await shop.post("/act", **form)).headers["location"].removeprefix("/ops/jobs")
+    await becomes(shop.runtime.audit.list)
     assert "a strike" in await shop.text("/acts")
     app = Starlette()
     app.mount("/ops/jobs", Dashboard(shop.runtime, authorize=Tokens(TOKENS)))

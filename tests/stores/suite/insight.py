@@ -127,32 +127,35 @@ class Insight(StoreSetting):
 
     @pytest.mark.core
     async def test_an_operation_is_seen_and_stopped_everywhere(self, store: Store, twin: Store, foreign: Store) -> None:
-        act = await store.acts.note("ann", "cancel", "job:mail", tenant="acme", goes_on=True)
-        assert await store.acts.go_on(act, 62, 100) is None
-        known = await twin.acts.operation(act, tenant="acme")
+        act = await store.operations.begin("cancel", "job:mail", scope="acme")
+        assert await store.operations.go_on(act, 62, 100) is None
+        known = await twin.operations.get(act)
         assert known is not None
-        assert (known.by, known.so_far, known.total, known.is_over, known.problem) == ("ann", 62, 100, False, None)
-        assert [await twin.acts.operation(act, tenant="other"), await foreign.acts.operation(act)] == [None, None]
-        await foreign.acts.stop(act, "eve")
-        assert await store.acts.go_on(act, 70, 100) is None
-        await twin.acts.stop(act, "bob")
-        assert await store.acts.go_on(act, 80, 100) == "bob"
-        await store.acts.finish(act, runs=78, so_far=80, total=100, failed=[("a", "no"), ("b", "x" * 999)], problem="?")
-        ended = await twin.acts.operation(act)
+        assert (known.scope, known.so_far, known.total, known.is_over, known.problem) == ("acme", 62, 100, False, None)
+        assert await foreign.operations.get(act) is None
+        await foreign.operations.stop(act, "eve")
+        assert await store.operations.go_on(act, 70, 100) is None
+        await twin.operations.stop(act, "bob")
+        assert await store.operations.go_on(act, 80, 100) == "bob"
+        await store.operations.finish(
+            act, runs=78, so_far=80, total=100, failed=[("a", "no"), ("b", "x" * 999)], problem="?"
+        )
+        ended = await twin.operations.get(act)
         assert ended is not None
         assert (ended.is_over, ended.runs, ended.so_far, ended.problem, ended.stopped_by) == (True, 78, 80, "?", "bob")
         assert (ended.failed["a"], len(ended.failed["b"])) == ("no", 300)
-        paused = await store.acts.note("ann", "pause", "queue mail")
-        assert await store.acts.operation(paused) is None
 
     async def test_an_operation_ends_with_its_process(self, store: Store, twin: Store, travel: Travel) -> None:
-        act = await store.acts.note("ann", "cancel", "job:mail", goes_on=True)
-        await store.acts.go_on(act, 1062, 2000)
+        act = await store.operations.begin("cancel", "job:mail")
+        await store.operations.go_on(act, 1062, 2000)
         await travel(60.0)
-        [known] = await twin.acts.list(1)
+        known = await twin.operations.get(act)
+        assert known is not None
         assert (known.is_over, known.problem) == (True, "its process ended after 1,062 of 2,000 runs: start it again")
-        await store.acts.go_on(act, 1063, 2000)  # it was only slow
-        assert [one.is_over for one in await twin.acts.list(1)] == [False]
+        await store.operations.go_on(act, 1063, 2000)  # it was only slow
+        known = await twin.operations.get(act)
+        assert known is not None
+        assert not known.is_over
 
     async def test_failures_are_counted_by_the_half_hour(self, store: Store) -> None:
         now = await store.now()

@@ -1,0 +1,96 @@
+"""An application whose database user cannot change the audit trail, with the grants of `deploy/`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncGenerator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import httpx
+import pytest
+from sqlalchemy import text, update
+from sqlalchemy.engine import make_url
+from sqlalchemy.exc import DBAPIError
+
+import actorjobs as aj
+from actorjobs.stores.schema import acts
+from actorjobs.web import Dashboard, Tokens, User
+from tests.deploy.test_postgres_roles import PASSWORD, Database, database, flaky
+from tests.patience import becomes
+from tests.stores.databases import admin_engine
+
+__all__ = ["database"]
+
+GRANTS = (Path(__file__).parents[2] / "deploy" / "mysql-grants.sql").read_text(encoding="utf-8")
+TOKEN = "token-of-ann-0123"
+
+
+@pytest.fixture
+async def restricted_url(mariadb_url: str) -> AsyncGenerator[str]:
+    name, engine = f"aj{os.getpid()}{os.urandom(3).hex()}", admin_engine(mariadb_url, isolation_level="AUTOCOMMIT")
+    async with engine.connect() as connection:
+        await connection.execute(text(f"CREATE USER {name} IDENTIFIED BY '{PASSWORD}'"))
+        try:
+            for grant in (await connection.execute(text(GRANTS.replace("jobs_worker", name)))).scalars().all():
+                await connection.execute(text(grant))
+            yield make_url(mariadb_url).set(username=name, password=PASSWORD).render_as_string(hide_password=False)
+        finally:
+            await connection.execute(text(f"DROP USER {name}"))
+    await engine.dispose()
+
+
+async def test_on_postgres(database: Database) -> None:
+    await check(database.of("worker"), owner_url=database.of("owner"))
+    async with aj.Runtime(store=database.of("reader")).client() as reader, browser_of(reader) as browser:
+        assert (await browser.post("/signin", data={"token": TOKEN})).status_code == 200
+        assert (await browser.post("/signout")).status_code == 401
+
+
+@pytest.mark.core
+async def test_on_mariadb_and_mysql(restricted_url: str, mariadb_url: str) -> None:
+    await check(restricted_url, owner_url=mariadb_url)
+
+
+def browser_of(runtime: aj.Runtime) -> httpx.AsyncClient:
+    site = httpx.ASGITransport(Dashboard(runtime, authorize=Tokens({TOKEN: User(name="ann")})))
+    return httpx.AsyncClient(transport=site, base_url="http://test", follow_redirects=True)
+
+
+async def check(url: str, *, owner_url: str) -> None:
+    async with aj.Runtime(store=owner_url).client() as owner:
+        await owner.audit.note("old", "it")
+        async with owner.store.engine.begin() as connection:
+            await connection.execute(update(acts).values(at=datetime.now(UTC) - timedelta(days=400)))
+    async with aj.Runtime(store=url, jobs=[flaky]) as runtime, browser_of(runtime) as browser:
+        assert (await browser.post("/signin", data={"token": TOKEN})).status_code == 200
+        run = (await browser.post("/api/v1/runs", json={"job": flaky.name, "payload": {}})).json()["id"]
+        await runtime.runs.wait(run, 60)
+        await runtime.dispatch(flaky.options(delay=3600))
+        started = (await browser.post("/api/v1/bulk", json={"verb": "cancel", "q": "state:scheduled"})).json()
+
+        async def is_over() -> bool:
+            return bool((await browser.get(f"/api/v1/operations/{started['operation']}")).json()["is_over"])
+
+        await becomes(is_over)
+        await browser.post("/signout")
+        await runtime.queues.pause("default")
+        expected = ["old", "sign in", "dispatch", "cancel", "cancel ended", "sign out", "pause"]
+        for statement in (
+            "UPDATE actorjobs_acts SET act = 'x'",
+            "DELETE FROM actorjobs_acts",
+            "TRUNCATE actorjobs_acts",
+        ):
+            with pytest.raises(DBAPIError, match="denied"):
+                async with runtime.store.engine.begin() as connection:
+                    await connection.execute(text(statement))
+        with pytest.raises(aj.StoreRefused):
+            await runtime.audit.purge(datetime.now(UTC))
+        assert runtime.health == {}
+    async with aj.Runtime(store=url).client() as client:  # its first sweep, which is refused the old entry
+        purged = await client.store.retention.purge(dict.fromkeys(aj.RunState, 0.0), 10)
+        assert (purged.deleted, purged.has_more) == (2, False)
+        assert [entry.act async for entry in client.audit.export()] == expected
+    async with aj.Runtime(store=owner_url).client() as owner:
+        assert await owner.audit.purge(datetime.now(UTC) - timedelta(days=365)) == 1
+        assert [entry.act async for entry in owner.audit.export()] == [*expected[1:], "purge"]

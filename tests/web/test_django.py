@@ -1,0 +1,73 @@
+"""Django's staff login. Settings are those of a whole process, so the test starts one."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+PROGRAM = """
+import asyncio, django, httpx
+from django.conf import settings
+settings.configure(
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "django.db"}},
+    INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions"],
+    PASSWORD_HASHERS=["django.contrib.auth.hashers.MD5PasswordHasher"],
+    SECRET_KEY="for tests",
+)
+django.setup()
+from django.contrib.auth.models import Group, User
+from django.core.management import call_command
+from django.test import Client
+call_command("migrate", verbosity=0)
+
+def logged_in(name, then=lambda account, client: None, **options):
+    account, client = User.objects.create_user(name, password="a", **{"is_staff": True, **options}), Client()
+    assert client.login(username=name, password="a")
+    cookie = {"cookie": f"sessionid={client.cookies['sessionid'].value}"}
+    then(account, client)
+    return name, cookie
+
+support = Group.objects.create(name="actorjobs support")
+people = [
+    logged_in("root", is_superuser=True),
+    logged_in("support", lambda account, _: account.groups.add(support)),
+    logged_in("staff"),
+    logged_in("customer", lambda account, _: account.groups.add(support), is_staff=False),
+    logged_in("left", lambda _, client: client.logout()),
+    logged_in("inactive", lambda account, _: User.objects.filter(pk=account.pk).update(is_active=False)),
+    logged_in("new-password", lambda account, _: (account.set_password("b"), account.save())),
+    ("forged", {"cookie": "sessionid=0123456789abcdef"}),
+    ("program", {"authorization": "Bearer 0123456789abcdef"}),
+]
+
+import pathlib, actorjobs as aj
+from actorjobs.cli.dashboard import make_site
+tokens = pathlib.Path("tokens.toml")
+tokens.write_text('[program]\\ntoken = "0123456789abcdef"')
+
+async def main():
+    async with aj.Runtime(store="sqlite:///runs.db", queues={"mails": 1}).client() as runtime:
+        site = httpx.ASGITransport(make_site(runtime, tokens=tokens, authorize="actorjobs.web.django:staff"))
+        for name, headers in people:
+            async with httpx.AsyncClient(transport=site, base_url="http://test", headers=headers) as browser:
+                answers = [await browser.get(path) for path in ("/runs", "/act?verb=replay&scope=all")]
+                answers.append(await browser.post("/queues/mails/pause"))
+                print(name, *(answer.status_code for answer in answers))
+        print(*[entry.by async for entry in runtime.audit.export()])
+
+asyncio.run(main())
+"""
+
+
+def test_staff_gets_in_beside_tokens(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", PROGRAM]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
+    assert done.stdout.splitlines() == [
+        "root 200 200 303",
+        "support 200 200 403",
+        "staff 200 403 403",
+        *(f"{name} 401 401 401" for name in ("customer", "left", "inactive", "new-password", "forged")),
+        "program 200 200 303",
+        "root program",
+    ], done.stderr
