@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Literal, NamedTuple, TypeAlias, get_args
+from typing import Literal, NamedTuple, TypeAlias, cast, get_args
 
 from actorjobs.errors import InvalidOption
 
@@ -31,7 +31,7 @@ def current_operator() -> Operator | None:
 def acting_as(name: str, *, via: Via = "code") -> Generator[None]:
     """Name who makes the changes inside the block, for the audit trail. Without this it says "code". Tasks that are
     started inside inherit the name. `InvalidOption` for an empty one."""
-    if not isinstance(name, str) or not name:  # pyright: ignore[reportUnnecessaryIsInstance]
+    if not name or not isinstance(cast(object, name), str):
         raise InvalidOption('acting_as takes the name of a person or a program, like "ann@example.org"')
     if via not in get_args(Via):
         raise InvalidOption(f"via is one of {', '.join(get_args(Via))}")

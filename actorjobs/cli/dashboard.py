@@ -72,7 +72,7 @@ def dashboard(
         raise InvalidOption(f"--root-path is a path like /ops/jobs, not {root_path!r}")
     runtime = load_app_if_any(app_name) if store is None else Runtime(store=store)
     secret = None if tokens or authorize or no_token else secrets.token_urlsafe(SECRET_BYTES)
-    words = {"trace_url": trace_url, "login_url": login_url, "name": name, "environment": environment}
+    words: dict[str, Any] = {"trace_url": trace_url, "login_url": login_url, "name": name, "environment": environment}
     site = partial(make_site, tokens=tokens, authorize=authorize, secret=secret, **words)
     start = f"signin?token={secret}" if secret else ""
     asyncio.run(serve(runtime, host, port, site, root_path.rstrip("/"), start))

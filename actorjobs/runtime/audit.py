@@ -18,10 +18,10 @@ from actorjobs.jobs.options import check_text
 from actorjobs.model import Envelope, Run, RunFilter
 from actorjobs.operators import current_operator
 from actorjobs.runtime.filters import check_words, moment
-from actorjobs.stores import Store
 from actorjobs.stores.acts import PURGED_AT_ONCE, new_act
 from actorjobs.stores.values import Act
 from actorjobs.worker.batch_writer import Batcher
+from actorjobs.worker.core import Core
 
 if TYPE_CHECKING:
     from actorjobs.runtime.runtime import Runtime
@@ -40,11 +40,13 @@ _is_covered = ContextVar("actorjobs_audit_covered", default=False)
 
 class Audit:
     """Who changed what in this namespace. The methods of `runs`, `queues`, `limits`, `schedules` and `batches` write
-    their entries themselves, in the name that `actorjobs.acting_as` has set."""
+    their entries themselves, in the name that `actorjobs.acting_as` has set. Reading it needs what the
+    policy asks for a list of all runs."""
 
-    def __init__(self, store: Store) -> None:
-        self._acts = store.acts
-        self._writes = Batcher[Mapping[str, Any], None]("audit trail", store.acts.add)
+    def __init__(self, core: Core) -> None:
+        self._acts = core.store.acts
+        self._guard = core.guard
+        self._writes = Batcher[Mapping[str, Any], None]("audit trail", self._acts.add)
         """Changes that are made at the same time share a commit."""
 
     async def list(
@@ -61,12 +63,14 @@ class Audit:
         check_integer(limit, "limit", low=1, high=MOST_PER_PAGE)
         if cursor is not None:
             check_integer(cursor, "cursor", low=0, high=2**63 - 1)
+        await self._guard.runs()
         verbs = None if act is None else [act]
         return await self._acts.list(limit, cursor=cursor, since=moment("since", since), by=by, verbs=verbs)
 
     async def export(self, *, since: datetime | None = None) -> AsyncIterator[Act]:
         """All entries, the oldest first."""
         since, cursor = moment("since", since), None
+        await self._guard.runs()
         while page := await self._acts.list(MOST_PER_PAGE, cursor=cursor, since=since, is_oldest_first=True):
             for entry in page:
                 yield entry
@@ -78,6 +82,7 @@ class Audit:
         until = moment("before", before)
         if until is None:
             raise InvalidOption("purge needs a moment: datetime.now(UTC) - timedelta(days=365)")
+        await self._guard.batch("delete", None)
         deleted = some = await self._acts.purge(until)
         while some == PURGED_AT_ONCE:
             some = await self._acts.purge(until)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeAlias, TypedDict
@@ -80,7 +80,8 @@ def _names(criterion: str, given: Any) -> tuple[str, ...] | None:
     """One name or several."""
     if given is None:
         return None
-    names: tuple[Any, ...] = tuple(given) if isinstance(given, Iterable) and not isinstance(given, str) else (given,)  # pyright: ignore[reportUnknownArgumentType]
+    is_one = isinstance(given, str) or not hasattr(given, "__iter__")
+    names: tuple[Any, ...] = (given,) if is_one else tuple(given)
     for name in names:
         check_words(**{criterion: name})
     return names

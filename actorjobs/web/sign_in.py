@@ -80,7 +80,7 @@ class WrongTokens:
     async def slow_down(self, request: Request, via: Via) -> None:
         """Put it on record, and wait before it is refused."""
         if time.monotonic() - self._began > WINDOW_SECONDS:
-            self._counts, self._began, self._entries = Counter(), time.monotonic(), 0
+            self._counts, self._began, self._entries = Counter[str](), time.monotonic(), 0
         address = address_of(request)
         if address not in self._counts and len(self._counts) >= MOST_ADDRESSES:
             address = "other addresses"

@@ -174,6 +174,19 @@ async def test_when_the_trail_cannot_be_written(make_runtime: MakeRuntime, caplo
         assert f"not in the audit trail: 'code' did cancel 'run {run.id}" in caplog.text
 
 
+async def test_the_policy_guards_the_trail(make_runtime: MakeRuntime) -> None:
+    class OwnOnly:
+        def allows(self, access: aj.Access) -> bool:
+            return access.caller in (None, access.tenant)
+
+    async with make_runtime(policy=OwnOnly()).client() as runtime:
+        assert await runtime.audit.list() == []
+        with aj.tenant("acme"):
+            for asking in (runtime.audit.list(), trail(runtime), runtime.audit.purge(datetime.now(UTC))):
+                with pytest.raises(aj.PolicyDenied):
+                    await asking
+
+
 async def test_workers_delete_entries_after_a_year(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
     async with make_runtime(clock=clock).client() as runtime:
