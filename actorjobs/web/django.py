@@ -17,8 +17,8 @@ from actorjobs.web.access import ROLES, Right, User
 
 
 async def staff(request: Request) -> User | None:
-    """An `authorize` function. Superusers are admins. Other staff have the roles of their groups "actorjobs support",
-    "actorjobs operator" and "actorjobs admin", and are viewers without one."""
+    """An `authorize` function. Superusers are admins. Other staff have the roles of their groups "actorjobs-support",
+    "actorjobs-operator" and "actorjobs-admin", and are viewers without one."""
     return await signed_in(request, _by_groups)
 
 
@@ -46,5 +46,5 @@ def _by_groups(account: Any) -> User | None:
     if not account.is_staff:
         return None
     groups = {*account.groups.values_list("name", flat=True)}
-    may = frozenset[Right]().union(*(rights for role, rights in ROLES.items() if f"actorjobs {role}" in groups))
+    may = frozenset[Right]().union(*(rights for role, rights in ROLES.items() if f"actorjobs-{role}" in groups))
     return User(name=account.get_username(), role="admin" if account.is_superuser else "viewer", may=may)

@@ -28,7 +28,7 @@ def logged_in(name, then=lambda account, client: None, **options):
     then(account, client)
     return name, cookie
 
-support = Group.objects.create(name="actorjobs support")
+support = Group.objects.create(name="actorjobs-support")
 people = [
     logged_in("root", is_superuser=True),
     logged_in("support", lambda account, _: account.groups.add(support)),
