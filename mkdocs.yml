@@ -82,6 +82,7 @@ nav:
       - docs/security.md
       - docs/encryption.md
       - docs/privacy.md
+      - docs/audit.md
       - docs/metrics.md
       - docs/telemetry.md
       - docs/scaling.md

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from actorjobs.cli import (
+    audit,
     batches,
     celery,
     db,
@@ -51,6 +52,7 @@ app.add_typer(privacy.app, name="privacy")
 app.add_typer(schedules.app, name="schedules")
 app.add_typer(errors.app, name="errors")
 app.add_typer(keys.app, name="keys")
+app.add_typer(audit.app, name="audit")
 app.add_typer(db.app, name="db")
 app.add_typer(topology.app, name="topology")
 app.add_typer(make.app, name="make")

@@ -10,7 +10,6 @@ import typer
 
 from actorjobs.cli.connection import AppOption, JsonOption, with_client
 from actorjobs.cli.output import print_error, print_json, print_line, print_table
-from actorjobs.cli.runs import BY
 from actorjobs.runtime import Runtime
 from actorjobs.runtime.privacy import WAIT_SECONDS, PersonalData
 
@@ -38,7 +37,7 @@ def export(where: Where, tenant: Tenant = None, reason: Reason = None, app_name:
 
     async def work(runtime: Runtime) -> Counter[str]:
         counts = Counter[str]()
-        async for one in runtime.privacy.export(*where, tenant=tenant, reason=reason, by=BY):
+        async for one in runtime.privacy.export(*where, tenant=tenant, reason=reason):
             print_json(one)
             counts[one["kind"]] += 1
         return counts
@@ -60,7 +59,7 @@ def erase(
     left."""
     found = with_client(
         app_name,
-        lambda runtime: runtime.privacy.erase(*where, confirm=yes, tenant=tenant, reason=reason, by=BY, wait=wait),
+        lambda runtime: runtime.privacy.erase(*where, confirm=yes, tenant=tenant, reason=reason, wait=wait),
     )
     _print(found, "erased" if found.is_erased else "partly erased" if yes else "would erase", as_json)
     if not yes:

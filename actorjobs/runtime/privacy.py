@@ -17,6 +17,7 @@ from actorjobs.jobs.options import check_tenant
 from actorjobs.lifecycle import TERMINAL
 from actorjobs.model import Run, RunState
 from actorjobs.policy import Action
+from actorjobs.runtime.audit import Audit
 from actorjobs.runtime.export import with_record
 from actorjobs.runtime.filters import check_words
 from actorjobs.stores.person import Person
@@ -58,7 +59,8 @@ class Privacy:
     `EncryptionKeyMissing` if something cannot be searched. The run whose handler makes the call is left out.
     """
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, audit: Audit) -> None:
+        self._audit = audit
         self._store = core.store
         self._guard = core.guard
         self._events = core.events
@@ -140,10 +142,10 @@ class Privacy:
     async def _note(self, act: str, search: Search, reason: str | None, by: str) -> None:
         target, runs = f"one person, by {search.person.names}", len(_of(search, "run"))
         tenant = None if search.person.is_in(search.tenant or "") else search.tenant
-        await self._store.acts.note(by, act, target, tenant=tenant, runs=runs, reason=reason)
+        await self._audit.begins(act, target, by=by, tenant=tenant, runs=runs, reason=reason)
 
     async def _erase(self, search: Search) -> list[str]:
-        """Erase what was found, except in the log of changes. Returns the runs that are at work, and were canceled."""
+        """Erase what was found, except in the audit trail. Returns the runs that are at work, and were canceled."""
         for page in _pages(_of(search, "schedule", "batch")):  # first, because they make runs
             await self._store.privacy.erase(search, page)
         # A run may be found only by its source. So that goes last, and stays while the run does.
@@ -156,7 +158,9 @@ class Privacy:
                     kept.add(place.source)
             running += await self._delete([run for run in runs if run.id not in kept])
             running += await self._cancel([run.id for run in runs if run.id in kept and run.state not in TERMINAL])
-        for page in _pages(_of(search, "limit key", "limit setting", "queue")):  # last: they may hold runs back
+        for page in _pages(
+            _of(search, "limit key", "limit setting", "queue", "operation")
+        ):  # last: they may hold runs back
             await self._store.privacy.erase(search, page)
         return running
 

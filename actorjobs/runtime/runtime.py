@@ -54,6 +54,7 @@ from actorjobs.model import Accepted, Envelope
 from actorjobs.policy import Guard, Policy
 from actorjobs.runtime.acceptance import checked
 from actorjobs.runtime.app_context import AppFactory, check_context
+from actorjobs.runtime.audit import Audit
 from actorjobs.runtime.batches import Batches
 from actorjobs.runtime.doctor import Finding, examine, examine_broker, repair
 from actorjobs.runtime.envelope_checks import (
@@ -445,6 +446,11 @@ class Runtime(Dispatcher):
         return self._open_one.schedules
 
     @property
+    def audit(self) -> Audit:
+        """Reads the audit trail: who changed what."""
+        return self._open_one.audit
+
+    @property
     def store(self) -> Store:
         """The store; `runtime.store.engine` is a SQLAlchemy engine on its database."""
         return self._open_one.store
@@ -510,7 +516,10 @@ class Runtime(Dispatcher):
         `readable=` of their jobs say. With `decrypt`, as plain text. Workers may go on meanwhile, and it can be
         repeated. `InvalidOption` without keys."""
         await self._guard.runs()
-        return await self._open_one.store.rotate_keys(decrypts=decrypt, is_dry=dry_run)
+        rotator = self.store.rotator(decrypts=decrypt, is_dry=dry_run)
+        if not dry_run:
+            await self.audit.begins("decrypt" if decrypt else "rotate keys", "all stored values")
+        return await rotator.rotate()
 
     async def examine(self, *, is_repairing: bool = False) -> list[Finding]:
         """The findings of `actorjobs doctor`. `is_repairing` first takes back the runs of dead workers."""
@@ -519,6 +528,7 @@ class Runtime(Dispatcher):
         repaired: list[Finding] = []
         if is_repairing:
             repaired = await repair(opened.core, count_losses=opened.settings.count_losses)
+            await opened.audit.done("repair", "the runs of dead workers")
         return [
             *repaired,
             *await examine(opened.store, self.unserved),

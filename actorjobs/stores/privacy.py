@@ -28,6 +28,7 @@ from actorjobs.stores.schema import (
     events,
     limit_keys,
     limit_settings,
+    operations,
     queues,
     runs,
     schedules,
@@ -38,7 +39,7 @@ from actorjobs.stores.sqlite import SqliteDatabase
 PAGE = 200
 ERASED: Final = "[erased]"
 
-Kind: TypeAlias = Literal["run", "batch", "schedule", "limit key", "limit setting", "queue", "act"]
+Kind: TypeAlias = Literal["run", "batch", "schedule", "limit key", "limit setting", "queue", "operation", "act"]
 Texts: TypeAlias = Sequence[tuple[str, str]]
 """The texts of a row, each after the name of its column, or after `attempts.error` and the like."""
 
@@ -54,7 +55,8 @@ SEARCHED: Final[Mapping[Kind, tuple[Column[Any], Sequence[str]]]] = {
     "limit key": (limit_keys.c.name, ("name",)),
     "limit setting": (limit_settings.c.name, ("name", "reason")),
     "queue": (queues.c.name, ("reason",)),
-    "act": (acts.c.id, ("target", "reason", "tenant", "failed", "problem")),
+    "operation": (operations.c.id, ("target", "scope", "failed", "problem")),
+    "act": (acts.c.id, ("target", "reason", "tenant")),
 }
 """For each kind the column that tells its rows apart, and those that can have a person's data."""
 WITH_RUNS: Final[Mapping[Table, Sequence[str]]] = {
@@ -70,8 +72,8 @@ _SOURCES = ("replay_of", "input_from", "parent")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Place:
-    """Something that has data of the person. `id` is the id of a run, a batch or an act (an entry in the log of
-    changes), and the name of anything else.
+    """Something that has data of the person. `id` is the id of a run, a batch, an operation (a change of many runs in
+    the dashboard) or an act (an entry in the audit trail), and the name of anything else.
 
     `found_in` has columns, such as `payload`, `idempotency_key` or `attempts.error`. `replay_of`, `input_from` and
     `parent` say that it comes from the person's run `source`: as its replay, its next step in a chain, or its child.
@@ -212,13 +214,13 @@ class PrivacyStore(Duty):
 
     @writes
     def erase(self, connection: Connection, search: Search, places: Sequence[Place]) -> None:
-        """Remove the person from these batches, schedules, limits and queues."""
+        """Remove the person from these batches, schedules, limits, queues and operations."""
         for place in places:
             table = SEARCHED[place.kind][0].table
             it = table.c.namespace == self._core.namespace, _is_at(place)
             for _, texts in self._read(connection, place.kind, _is_at(place), lock=True):
                 found = search.columns_in(texts)
-                if place.kind != "batch" and {"name", "envelope"}.intersection(found):
+                if place.kind == "operation" or (place.kind != "batch" and {"name", "envelope"}.intersection(found)):
                     connection.execute(delete(table).where(*it))
                     continue
                 # Tenant, name and key of a batch are unique together.
@@ -232,18 +234,17 @@ class PrivacyStore(Duty):
                     connection.execute(update(table).where(*it).values(values))
 
     async def erase_in_acts(self, places: Collection[Place]) -> str | None:
-        """Remove the person from these entries of the log of changes. Returns why that has failed, if it has: the log
+        """Remove the person from these entries of the audit trail. Returns why that has failed, if it has: the log
         may be append-only for this user."""
 
         def work(connection: Connection) -> None:
             for place in places:
-                values = {name: None if name == "failed" else ERASED for name in place.found_in}
-                connection.execute(update(acts).where(_is_at(place)).values(values))
+                connection.execute(update(acts).where(_is_at(place)).values(dict.fromkeys(place.found_in, ERASED)))
 
         try:
             await self._core.database.write(work)
         except ActorJobsError as error:
-            return f"the log of changes still names the person; erase again as a user who may update it: {error}"
+            return f"the audit trail still names the person; erase again as a user who may update it: {error}"
         return None
 
     async def wipe(self, *, has_erased: bool) -> str | None:
@@ -253,7 +254,7 @@ class PrivacyStore(Duty):
 
 
 def _is_at(place: Place) -> ColumnElement[bool]:
-    return SEARCHED[place.kind][0] == (int(place.id) if place.kind == "act" else place.id)
+    return SEARCHED[place.kind][0] == (int(place.id) if place.kind in ("operation", "act") else place.id)
 
 
 def _tenant_of(row: Row, texts: Texts) -> object:

@@ -166,6 +166,7 @@ async def test_keys_are_rotated(with_keys: Open, clock: aj.VirtualClock, monkeyp
             assert await runtime.rotate_keys() == planned == rotation.Rotation(changed=planned.changed)
             assert (await keys_used(runtime), await shows(runtime, EMAIL)) == ({aj.Keys(*keys).ids[0]}, False)
             assert await runtime.rotate_keys() == rotation.Rotation()
+            assert (await runtime.audit.list())[0].act == "rotate keys"
     async with with_keys(NEW) as runtime:
         await runtime.runs.send(waiting.id, "approval", "yes")
         await clock.advance(seconds=1)

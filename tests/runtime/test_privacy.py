@@ -20,6 +20,7 @@ from actorjobs.jobs import key_of
 from actorjobs.model import Envelope, new_id
 from actorjobs.runtime.privacy import PersonalData
 from actorjobs.stores import privacy, sqlite
+from actorjobs.stores.acts import new_act
 from actorjobs.stores.columns import LongText, Word
 from actorjobs.stores.person import Person
 from actorjobs.stores.schema import metadata
@@ -165,7 +166,7 @@ async def spread(runtime: aj.Runtime) -> dict[str, str]:
     await runtime.limits.set(f"email={ADA}", concurrency=1)
     await over(runtime)
     await runtime.queues.pause("default", reason=f"for {ADA}")
-    await runtime.store.acts.note("grace", "cancel", f"runs with {ADA}", reason=f"{ADA} has asked")
+    await runtime.store.acts.add([new_act("grace", "cancel", f"runs with {ADA}", reason=f"{ADA} has asked")])
     return {run.id: name for name, run in runs.items()}
 
 
@@ -247,7 +248,9 @@ def test_each_column_with_text_is_searched_or_known_to_be_about_nobody() -> None
         "queues": {"name"},
         "schedules": {"timing", "release", "older_releases", "last_run"},
         "limit_settings": {"rule"},
-        "acts": {"act", "by", "stopped_by"},  # no operator can erase their own trail
+        "acts": {"act", "by", "via"},  # no operator can erase their own trail
+        "operations": {"act", "stopped_by"},
+        "sessions": {"digest", "name", "proof"},
         "identity": {"oldest_served"},
     }
 
@@ -344,14 +347,14 @@ async def test_what_may_stay_in_a_large_file_is_reported(runtime: aj.Runtime, mo
     assert (await runtime.privacy.erase(WHERE, confirm=True)).is_erased
 
 
-async def test_a_log_of_changes_that_cannot_be_changed_is_reported(runtime: aj.Runtime, tmp_path: Path) -> None:
+async def test_an_audit_trail_that_cannot_be_changed_is_reported(runtime: aj.Runtime, tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "runs.db", timeout=PATIENCE_SECONDS)) as connection:
         connection.execute("CREATE TRIGGER kept BEFORE UPDATE ON actorjobs_acts BEGIN SELECT RAISE(ABORT, 'no'); END")
-    await runtime.store.acts.note("grace", "cancel", f"runs with {ADA}")
+    await runtime.store.acts.add([new_act("grace", "cancel", f"runs with {ADA}")])
     await mail.options(delay=3600).dispatch(email=ADA)
     done = await runtime.privacy.erase(WHERE, confirm=True)
     assert not done.is_erased
-    assert "log of changes" in done.problems[0]
+    assert "audit trail" in done.problems[0]
     assert (await runtime.privacy.find(WHERE)).counts == {"act": 1}
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from actorjobs.model import ErrorInfo, Outcome, RunFilter, RunState
 from actorjobs.stores import Store
+from actorjobs.stores.acts import new_act
 from actorjobs.stores.schema import STEPS
 from actorjobs.stores.statistics import HOUR, MINUTE, floor
 from actorjobs.stores.values import Counted, Waiting
@@ -127,32 +128,35 @@ class Insight(StoreSetting):
 
     @pytest.mark.core
     async def test_an_operation_is_seen_and_stopped_everywhere(self, store: Store, twin: Store, foreign: Store) -> None:
-        act = await store.acts.note("ann", "cancel", "job:mail", tenant="acme", goes_on=True)
-        assert await store.acts.go_on(act, 62, 100) is None
-        known = await twin.acts.operation(act, tenant="acme")
+        act = await store.operations.begin("cancel", "job:mail", scope="acme")
+        assert await store.operations.go_on(act, 62, 100) is None
+        known = await twin.operations.get(act)
         assert known is not None
-        assert (known.by, known.so_far, known.total, known.is_over, known.problem) == ("ann", 62, 100, False, None)
-        assert [await twin.acts.operation(act, tenant="other"), await foreign.acts.operation(act)] == [None, None]
-        await foreign.acts.stop(act, "eve")
-        assert await store.acts.go_on(act, 70, 100) is None
-        await twin.acts.stop(act, "bob")
-        assert await store.acts.go_on(act, 80, 100) == "bob"
-        await store.acts.finish(act, runs=78, so_far=80, total=100, failed=[("a", "no"), ("b", "x" * 999)], problem="?")
-        ended = await twin.acts.operation(act)
+        assert (known.scope, known.so_far, known.total, known.is_over, known.problem) == ("acme", 62, 100, False, None)
+        assert await foreign.operations.get(act) is None
+        await foreign.operations.stop(act, "eve")
+        assert await store.operations.go_on(act, 70, 100) is None
+        await twin.operations.stop(act, "bob")
+        assert await store.operations.go_on(act, 80, 100) == "bob"
+        await store.operations.finish(
+            act, runs=78, so_far=80, total=100, failed=[("a", "no"), ("b", "x" * 999)], problem="?"
+        )
+        ended = await twin.operations.get(act)
         assert ended is not None
         assert (ended.is_over, ended.runs, ended.so_far, ended.problem, ended.stopped_by) == (True, 78, 80, "?", "bob")
         assert (ended.failed["a"], len(ended.failed["b"])) == ("no", 300)
-        paused = await store.acts.note("ann", "pause", "queue mail")
-        assert await store.acts.operation(paused) is None
 
     async def test_an_operation_ends_with_its_process(self, store: Store, twin: Store, travel: Travel) -> None:
-        act = await store.acts.note("ann", "cancel", "job:mail", goes_on=True)
-        await store.acts.go_on(act, 1062, 2000)
+        act = await store.operations.begin("cancel", "job:mail")
+        await store.operations.go_on(act, 1062, 2000)
         await travel(60.0)
-        [known] = await twin.acts.list(1)
+        known = await twin.operations.get(act)
+        assert known is not None
         assert (known.is_over, known.problem) == (True, "its process ended after 1,062 of 2,000 runs: start it again")
-        await store.acts.go_on(act, 1063, 2000)  # it was only slow
-        assert [one.is_over for one in await twin.acts.list(1)] == [False]
+        await store.operations.go_on(act, 1063, 2000)  # it was only slow
+        known = await twin.operations.get(act)
+        assert known is not None
+        assert not known.is_over
 
     async def test_failures_are_counted_by_the_half_hour(self, store: Store) -> None:
         now = await store.now()
@@ -164,9 +168,9 @@ class Insight(StoreSetting):
         assert (await store.errors.lately())[group.id] == {half: 3, half + timedelta(minutes=30): 2}
 
     async def test_acts_are_on_record(self, store: Store, foreign: Store) -> None:
-        await store.acts.note("ann", "pause", "queue mail", reason="the server is down")
-        await store.acts.note("bob", "retry", "job:mail", runs=3)
-        await foreign.acts.note("eve", "retry", "job:mail")
+        await store.acts.add([new_act("ann", "pause", "queue mail", reason="the server is down")])
+        await store.acts.add([new_act("bob", "retry", "job:mail", runs=3)])
+        await foreign.acts.add([new_act("eve", "retry", "job:mail")])
         assert [(act.by, act.act, act.target, act.runs, act.reason) for act in await store.acts.list(5)] == [
             ("bob", "retry", "job:mail", 3, None),
             ("ann", "pause", "queue mail", None, "the server is down"),
