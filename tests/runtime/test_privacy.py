@@ -167,6 +167,7 @@ async def spread(runtime: aj.Runtime) -> dict[str, str]:
     await over(runtime)
     await runtime.queues.pause("default", reason=f"for {ADA}")
     await runtime.store.acts.add([new_act("grace", "cancel", f"runs with {ADA}", reason=f"{ADA} has asked")])
+    await runtime.store.operations.begin("cancel", f"runs with {ADA}")
     return {run.id: name for name, run in runs.items()}
 
 
