@@ -195,7 +195,7 @@ async def erases_everywhere(url: str, caplog: pytest.LogCaptureFixture) -> None:
         assert (done.is_erased, done.problems, done.counts) == (True, [], dry.counts)
         assert ADA not in caplog.text
         left = (await everything(runtime)).replace(f"mary-{ADA}", "").replace(f'"by":"{ADA}"', "")
-        assert ADA not in left.replace(f"'{ADA}', 'cancel'", "")  # where she is the operator
+        assert ADA not in left.replace(f"'{ADA}', 'code', 'cancel'", "")  # where she is the operator
         assert "ada%40" not in left
         for run in others:
             await runtime.runs.get(run.id)
