@@ -414,12 +414,6 @@ def overdue_batches(connection: Connection, namespace: str, limit: int, now: dat
     return steps
 
 
-def lock_batches(connection: Connection, ids: Collection[str]) -> None:
-    """Wait until no run is being added to these batches."""
-    if ids:
-        connection.execute(select(batches.c.id).where(batches.c.id.in_(ids)).order_by(batches.c.id).with_for_update())
-
-
 def take_steps(core: StoreCore, connection: Connection, steps: Mapping[str, NextStep]) -> list[Envelope]:
     """End these batches, or call their callbacks. Returns the runs that this makes."""
     called: list[Envelope] = []
@@ -470,10 +464,11 @@ def go_on(connection: Connection, ids: Collection[str]) -> None:
     while following:
         found |= following
         following = (batches_around(connection, following) | batches_behind(connection, following)) - found
-    lock_batches(connection, found)  # one of them may be ending
     has_ended = or_(*(batches.c[name].is_not(None) for name in ("ended_at", "canceled_at", "finally_at")))
     values = _GOES_ON | {"canceled_at": None, "finally_at": None}
     if found:
+        in_order = select(batches.c.id).where(batches.c.id.in_(found)).order_by(batches.c.id)
+        connection.execute(in_order.with_for_update())  # one of them may be ending
         mine = batches.c.id.in_(found), has_ended
         # One that was canceled while it was filled ends with the runs that it has.
         was_open = update(batches).where(*mine, batches.c.sealed_at.is_(None))

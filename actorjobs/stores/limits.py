@@ -14,7 +14,7 @@ from actorjobs.errors import InvalidOption
 from actorjobs.jobs.lanes import Lanes, keys_in, name_of
 from actorjobs.jobs.limits import LONGEST_PERIOD, Rule
 from actorjobs.stores.columns import from_micros, to_micros
-from actorjobs.stores.core import Duty, StoreCore, clean, reads, writes
+from actorjobs.stores.core import Duty, StoreCore, clean, delete_named, reads, writes
 from actorjobs.stores.gates import Gate
 from actorjobs.stores.rows import Row, json_in, readable, serves_of
 from actorjobs.stores.schema import RUNNING_SQL, WAITING_SQL, as_indexed, limit_keys, limit_settings, runs, workers
@@ -148,7 +148,7 @@ def uses_of(
 def purge_keys(connection: Connection, namespace: str, now: datetime) -> None:
     """Delete keys that had no use for so long that their state says nothing. Claims add them again."""
     unused = limit_keys.c.namespace == namespace, limit_keys.c.used_at < now - KEYS_KEPT
-    connection.execute(delete(limit_keys).where(*unused))
+    delete_named(connection, limit_keys, *unused)
 
 
 def _known_lanes(connection: Connection, core: StoreCore, settings: Sequence[LimitSetting]) -> Lanes:

@@ -6,6 +6,7 @@ These servers do not notify clients of commits. Workers find new runs when they 
 from __future__ import annotations
 
 import ssl
+import time
 from collections.abc import Callable, Generator
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from functools import partial
@@ -14,7 +15,7 @@ from typing import Any, TypeVar
 
 from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL
-from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
+from sqlalchemy.exc import DataError, DBAPIError, DisconnectionError, IntegrityError
 
 from actorjobs.errors import InvalidOption
 from actorjobs.stores.database import Only, OnNews, Problem, error_code
@@ -30,7 +31,8 @@ _ABOUT_VALUES = frozenset({1118, 1406, 3140, 3141, 4025})
 
 _SSL_MODES = ("off", "require", "verify")
 _SESSION = f"SET SESSION sql_mode = '{STRICT}', time_zone = '+00:00', innodb_lock_wait_timeout = {LOCK_WAIT_SECONDS}"
-_OWN_SESSION = f"{_SESSION} /*M! , idle_transaction_timeout = {ABANDONED_SECONDS} */"  # MySQL has no such setting
+_OWN_SESSION = _SESSION + " /*M! , idle_transaction_timeout = {0} */ /*!80000 , wait_timeout = {0} */"
+"""The first comment speaks to MariaDB. The second speaks to MySQL, which can only end all connections that are idle."""
 
 
 class MysqlDatabase(PooledDatabase):
@@ -43,7 +45,9 @@ class MysqlDatabase(PooledDatabase):
         address, options, pool = _driver_settings(url)
         import_module("asyncmy")
         # Transactions are rolled back where they end. A second rollback would only cost a round trip.
-        engine = _engine(address, options | {"init_command": _OWN_SESSION}, pool | {"pool_reset_on_return": None})
+        session = {"init_command": _OWN_SESSION.format(ABANDONED_SECONDS)}
+        engine = _engine(address, options | session, pool | {"pool_reset_on_return": None})
+        event.listen(engine, "checkout", _check_idle)
         for name in ("do_commit", "do_rollback"):  # `skip_autocommit_rollback` does this since SQLAlchemy 2.0.43
             setattr(engine.dialect, name, partial(_end_transaction, getattr(engine.dialect, name)))
         for_application = partial(_engine, address, options, pool)
@@ -87,6 +91,14 @@ def _engine(address: URL, options: dict[str, Any], pool: dict[str, Any]) -> Engi
 
 def _on_connect(connection: Any, _record: object) -> None:
     end_when_silent(connection.driver_connection)
+
+
+def _check_idle(_connection: Any, record: Any, _pooled: Any) -> None:
+    """Have a connection replaced that the server may end at any moment, because it was not used for so long."""
+    now = time.monotonic()
+    if now - record.info.get("used_at", now) > 0.8 * ABANDONED_SECONDS:
+        raise DisconnectionError
+    record.info["used_at"] = now
 
 
 def _is_autocommit(pooled: Any) -> bool:

@@ -45,6 +45,8 @@ INSERT INTO actorjobs_limit_keys (name, namespace, used_at)
 SELECT new.name, :ns, :at FROM JSON_TABLE(:new, '$[*]' COLUMNS (name varchar(128) PATH '$')) new
 ON DUPLICATE KEY UPDATE actorjobs_limit_keys.used_at = actorjobs_limit_keys.used_at""",
     pack=list,
+    # The first comment speaks to MySQL, the second to MariaDB.
+    locks_briefly="SELECT /*+ MAX_EXECUTION_TIME(1000) */ {rows} {order} FOR UPDATE /*M! WAIT 1 */",
     to_datetime=from_naive,
     is_waiting=tuple(f"state = '{state}'" for state in sql.WAITING_STATES),
     by_index="FORCE INDEX ({})",

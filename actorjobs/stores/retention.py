@@ -14,7 +14,7 @@ from actorjobs.model import BatchState, RunState
 from actorjobs.stores.acts import purge_acts
 from actorjobs.stores.batches import purge_batches
 from actorjobs.stores.columns import EPOCH
-from actorjobs.stores.core import Duty, StoreCore, delete_runs, note_event, writes
+from actorjobs.stores.core import Duty, StoreCore, delete_named, delete_runs, note_event, writes
 from actorjobs.stores.dependencies import is_needed_by
 from actorjobs.stores.limits import purge_keys
 from actorjobs.stores.rows import MARK_COLUMNS, mark_of
@@ -151,4 +151,4 @@ def _purge_workers(connection: Connection, namespace: str, now: datetime) -> Non
 def _purge_schedules(connection: Connection, namespace: str, now: datetime) -> None:
     """Only the workers of an application that declares a schedule move it on."""
     is_unused = (schedules.c.is_declared, schedules.c.due_at < now - UNUSED_SCHEDULES_KEPT)
-    connection.execute(delete(schedules).where(schedules.c.namespace == namespace, *is_unused))
+    delete_named(connection, schedules, schedules.c.namespace == namespace, *is_unused)

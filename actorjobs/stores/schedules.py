@@ -98,27 +98,26 @@ class ScheduleStore(Duty):
         return {*connection.execute(query).scalars()}
 
     def _put(self, given: Mapping[str, Schedule], release: str | None, connection: Connection) -> dict[str, int]:
-        now = self._core.now(connection)
-        query = select(schedules).where(self._mine, schedules.c.name.in_(given)).order_by(schedules.c.name)
-        known = {row["name"]: row for row in connection.execute(query.with_for_update()).mappings()}
+        now, wanted = self._core.now(connection), {name: _written(one, release) for name, one in given.items()}
+        query = select(schedules).where(self._mine).order_by(schedules.c.name)
+        # Only what changes is locked, so that a worker starts also while another one stands still in a tick.
+        for same in connection.execute(query.where(schedules.c.name.in_(wanted))).mappings().all():
+            if all(same[column] == value for column, value in wanted[same["name"]].items()):
+                del wanted[same["name"]]
+        locked = query.where(schedules.c.name.in_(wanted)).with_for_update()
+        known = {row["name"]: row for row in connection.execute(locked).mappings()} if wanted else {}
         newer = self._newer(connection, known.values(), release)
         new, dropped = list[dict[str, Any]](), dict[str, int]()
-        for name, schedule in sorted(given.items()):
+        for name, values in sorted(wanted.items()):
             row = known.get(name)
             if row is not None and row["release"] in newer:
                 continue
             older = [] if row is None else [one for one in (*_older(row), row["release"]) if one not in (None, release)]
-            values: dict[str, Any] = {
-                "timing": encode(asdict(schedule.timing), what="timing"),
-                "envelope": schedule.envelope.model_dump_json(exclude=_OF_ONE_RUN),
-                "is_declared": release is not None,
-                "release": release,
-                "older_releases": " ".join(older[-RELEASES_KNOWN:]) or None,
-            }
+            values["older_releases"] = " ".join(older[-RELEASES_KNOWN:]) or None
             if row is None or _times_of(row["timing"]) != _times_of(values["timing"]):
-                next_at = schedule.timing.next_after(now)
+                next_at = given[name].timing.next_after(now)
                 is_paused = row is not None and row["due_at"] is None
-                values |= {"next_at": next_at, "due_at": None if is_paused else next_at, "problem": None}
+                values.update(next_at=next_at, due_at=None if is_paused else next_at, problem=None)
                 if row is not None and not is_paused and (count := _due_of(row, now)):
                     dropped[name] = count
                     values["missed"] = row["missed"] + count
@@ -286,6 +285,16 @@ class ScheduleStore(Duty):
         if any(row["is_declared"] for row in rows):
             served = {name for one in self._fleet(connection) for name in one.schedules}
         return [_info_of(row, is_served=not row["is_declared"] or row["name"] in served) for row in rows]
+
+
+def _written(schedule: Schedule, release: str | None) -> dict[str, Any]:
+    """The columns that say what a schedule is."""
+    return {
+        "timing": encode(asdict(schedule.timing), what="timing"),
+        "envelope": schedule.envelope.model_dump_json(exclude=_OF_ONE_RUN),
+        "is_declared": release is not None,
+        "release": release,
+    }
 
 
 def _step(row: Row, now: datetime, paused: Collection[str], *, is_active: bool) -> _Step:

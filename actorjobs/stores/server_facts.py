@@ -1,4 +1,4 @@
-"""What `actorjobs doctor` says about a database server: its connections, and its old transactions."""
+"""What `actorjobs doctor` says about a database server: its connections, and transactions that are in the way."""
 
 from __future__ import annotations
 
@@ -19,11 +19,13 @@ MANY_TRANSACTIONS: Final = 10_000
 VERY_MANY_TRANSACTIONS: Final = 1_000_000
 """The same for a replication slot. PostgreSQL does not say since when it keeps them: at a thousand a second this is a
 quarter of an hour."""
+LOCKED_SECONDS: Final = 5
+"""Locks of a transaction that is younger are not reported."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OldTransaction:
-    """A transaction for which the server has to keep dead rows. `what` names it, without its statements; one of a
+    """A transaction that is in the way. `what` names it, without its statements; one of a
     standby shows as its replication slot. `seconds` is its age; None if the server does not say. `remedy` is the
     statement that ends it."""
 
@@ -35,12 +37,14 @@ class OldTransaction:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerFacts:
     """A database server: how many connections it takes from ordinary users, and how many are open now.
-    `old_transactions` has those that this user may see, the worst first."""
+    It has to keep dead rows for `old_transactions`, and `lock_holders` have locks that workers need. Both have those
+    that this user may see, the worst first."""
 
     name: str
     most_connections: int
     connections: int
     old_transactions: Sequence[OldTransaction]
+    lock_holders: Sequence[OldTransaction]
 
 
 def busy_connections(url: URL) -> int:
@@ -58,10 +62,10 @@ async def read_server_facts(database: Database) -> ServerFacts | None:
     is_mysql = database.url.get_backend_name() in MYSQL
     name, most, now = await database.read(_mysql_connections if is_mysql else _postgres_connections)
     try:
-        found = await database.read(_mysql_transactions if is_mysql else _postgres_transactions)
+        old, holders = await database.read(_mysql_transactions if is_mysql else _postgres_transactions)
     except StoreRefused:  # MySQL shows transactions only to users with the right PROCESS
-        found = []
-    return ServerFacts(name=name, most_connections=most, connections=now, old_transactions=found)
+        old, holders = [], []
+    return ServerFacts(name=name, most_connections=most, connections=now, old_transactions=old, lock_holders=holders)
 
 
 # Of the sessions of others, a user without rights sees neither the kind nor the times.
@@ -94,13 +98,31 @@ SELECT what, seconds::float8, remedy FROM (
 WHERE transactions >= many ORDER BY transactions DESC, seconds DESC
 """)
 
+# Workers skip locked keys and schedules, so nobody may be seen waiting for these. A transaction that waits itself is
+# not to blame.
+_POSTGRES_HOLDERS = text("""
+SELECT format('process %s (%s, %s)', pid, coalesce(nullif(application_name, ''), 'without a name'), state),
+  extract(epoch FROM clock_timestamp() - xact_start)::float8, format('SELECT pg_terminate_backend(%s)', pid)
+FROM pg_stat_activity
+WHERE datname = current_database() AND backend_type = 'client backend' AND wait_event_type IS DISTINCT FROM 'Lock'
+  AND xact_start <= clock_timestamp() - CAST(:seconds AS int) * interval '1 second' AND pid IN (
+    SELECT held.pid FROM pg_locks held JOIN pg_class ours ON ours.oid = held.relation
+    WHERE starts_with(relname, 'actorjobs_') AND pg_table_is_visible(ours.oid) AND (
+      (relname IN ('actorjobs_limit_keys', 'actorjobs_schedules') AND mode <> 'AccessShareLock')
+      OR held.pid IN (SELECT unnest(pg_blocking_pids(waiting.pid)) FROM pg_locks waiting WHERE NOT waiting.granted)))
+ORDER BY xact_start
+""")
+
 # Times are those of the server's own time zone. At other levels of isolation a transaction keeps dead rows only while a
-# statement runs.
+# statement runs. These servers do not say in which tables a transaction has locked rows.
 _MYSQL_TRANSACTIONS = text("""
 SELECT trx_mysql_thread_id, trx_query IS NULL,
-  timestampdiff(SECOND, trx_started, convert_tz(utc_timestamp(), '+00:00', 'SYSTEM'))
+  timestampdiff(SECOND, trx_started, convert_tz(utc_timestamp(), '+00:00', 'SYSTEM')),
+  trx_isolation_level = 'REPEATABLE READ',
+  trx_rows_locked > 0 AND trx_query IS NULL
+    AND trx_mysql_thread_id IN (SELECT id FROM information_schema.processlist WHERE db = DATABASE())
 FROM information_schema.innodb_trx
-WHERE trx_isolation_level = 'REPEATABLE READ' AND trx_mysql_thread_id NOT IN (0, connection_id())
+WHERE trx_mysql_thread_id NOT IN (0, connection_id())
 ORDER BY trx_started
 """)
 
@@ -110,10 +132,14 @@ def _postgres_connections(connection: Connection) -> tuple[str, int, int]:
     return "PostgreSQL", most, now
 
 
-def _postgres_transactions(connection: Connection) -> list[OldTransaction]:
-    limits = {"many": MANY_TRANSACTIONS, "very_many": VERY_MANY_TRANSACTIONS}
-    rows = connection.execute(_POSTGRES_TRANSACTIONS, limits)
-    return [OldTransaction(what=what, seconds=seconds, remedy=remedy) for what, seconds, remedy in rows]
+def _postgres_transactions(connection: Connection) -> tuple[list[OldTransaction], list[OldTransaction]]:
+    """Those that keep dead rows, and those that hold locks."""
+    limits = {"many": MANY_TRANSACTIONS, "very_many": VERY_MANY_TRANSACTIONS, "seconds": LOCKED_SECONDS}
+    old, holders = (
+        [OldTransaction(what=what, seconds=seconds, remedy=remedy) for what, seconds, remedy in rows]
+        for rows in (connection.execute(query, limits) for query in (_POSTGRES_TRANSACTIONS, _POSTGRES_HOLDERS))
+    )
+    return old, holders
 
 
 def _mysql_connections(connection: Connection) -> tuple[str, int, int]:
@@ -123,12 +149,13 @@ def _mysql_connections(connection: Connection) -> tuple[str, int, int]:
     return name, int(most), int(now)
 
 
-def _mysql_transactions(connection: Connection) -> list[OldTransaction]:
-    return [
-        OldTransaction(
-            what=f"connection {thread} ({'idle in transaction' if is_idle else 'active'})",
-            seconds=float(seconds),
-            remedy=f"KILL {thread}",
-        )
-        for thread, is_idle, seconds in connection.execute(_MYSQL_TRANSACTIONS)
-    ]
+def _mysql_transactions(connection: Connection) -> tuple[list[OldTransaction], list[OldTransaction]]:
+    old, holders = list[OldTransaction](), list[OldTransaction]()
+    for thread, is_idle, seconds, keeps_rows, has_locks in connection.execute(_MYSQL_TRANSACTIONS):
+        what = f"connection {thread} ({'idle in transaction' if is_idle else 'active'})"
+        found = OldTransaction(what=what, seconds=float(seconds), remedy=f"KILL {thread}")
+        if keeps_rows:
+            old.append(found)
+        if has_locks and seconds >= LOCKED_SECONDS:
+            holders.append(found)
+    return old, holders

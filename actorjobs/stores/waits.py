@@ -16,12 +16,12 @@ from itertools import groupby
 from typing import Any, TypeAlias, cast
 
 import orjson
-from sqlalchemy import Connection, bindparam, delete, or_, select, text, update
+from sqlalchemy import Connection, Table, bindparam, delete, or_, select, text, update
 
 from actorjobs.errors import ActorJobsError
 from actorjobs.model import BatchState, RunState, is_run_id
 from actorjobs.stores import changes
-from actorjobs.stores.batches import batches_around, go_on, lock_batches, next_steps, overdue_batches, take_steps
+from actorjobs.stores.batches import batches_around, go_on, next_steps, overdue_batches, take_steps
 from actorjobs.stores.columns import among
 from actorjobs.stores.core import Duty, StoreCore, reads, writes
 from actorjobs.stores.dependencies import AT_ONCE, IS_HELD, after_runs, batches_behind, stopped
@@ -48,6 +48,7 @@ _FIRST = text(f"SELECT after_id FROM actorjobs_waits LIMIT {FEW}")
 _WAITING = select(waits.c.waiter_id).join(runs, runs.c.id == waits.c.waiter_id).where(*IS_HELD).distinct()
 
 _WAITING_FOR = _WAITING.where(among(waits.c.after_id))
+_AWAITED = select(waits.c.waiter_id, waits.c.after_id).join(runs, runs.c.id == waits.c.after_id)
 _other = waits.alias("other_waits")
 
 _HOPELESS = {RunState.CANCELED.value: "was canceled", RunState.EXPIRED.value: "has expired"}
@@ -110,7 +111,8 @@ class Waits(Duty):
         return free, overdue_batches(connection, namespace, AT_ONCE, self._core.now(connection))
 
     async def _release(self, find: Callable[[Connection], Found]) -> Released:
-        """First look without locks, because most looks find nothing to do."""
+        """First look without locks, because most looks find nothing to do. What others have locked is left to them, or
+        to the next sweep: their process may stand still."""
 
         def has_work(connection: Connection) -> bool:
             run_ids, batch_ids = find(connection)
@@ -118,17 +120,18 @@ class Waits(Duty):
 
         def work(connection: Connection) -> Released:
             run_ids, batch_ids = find(connection)
-            lock_batches(connection, batch_ids)
-            steps = next_steps(connection, batch_ids, self._core.now(connection))
+            steps = next_steps(connection, _lock(connection, batches, batch_ids), self._core.now(connection))
             judged = _judged(connection, run_ids)
+            ours = _lock(connection, runs, judged)
+            judged = {run_id: reason for run_id, reason in judged.items() if run_id in ours}
             if in_vain := [run_id for run_id, reason in judged.items() if reason]:
                 # What they waited for may be retried or replayed at this moment: then they go on waiting.
-                awaited = select(waits.c.after_id).where(waits.c.waiter_id.in_(in_vain))
-                mine = select(runs.c.id).where(runs.c.id.in_(awaited)).order_by(runs.c.id)
-                connection.execute(mine.with_for_update()).all()
+                awaited = connection.execute(_AWAITED.where(waits.c.waiter_id.in_(in_vain))).all()
+                ours = _lock(connection, runs, {after_id for _, after_id in awaited})
                 for run_id in in_vain:
                     del judged[run_id]
-                judged |= _judged(connection, in_vain)
+                unsure = {run_id for run_id, after_id in awaited if after_id not in ours}
+                judged |= _judged(connection, [run_id for run_id in in_vain if run_id not in unsure])
             payloads = _payloads(connection, [run_id for run_id, reason in judged.items() if reason is None])
             judged |= {run_id: UNREADABLE for run_id, payload in payloads.items() if payload is None}
             now = self._core.now(connection)  # only now, because what was just seen is not later than that
@@ -143,7 +146,7 @@ class Waits(Duty):
                 called=take_steps(self._core, connection, steps),
                 ended=ended,
                 batches=[*batches_around(connection, ended)],
-                has_more=len(run_ids) >= AT_ONCE,
+                has_more=len(run_ids) >= AT_ONCE and bool(judged or steps),
             )
 
         return await self._core.database.write(work) if await self._core.database.read(has_work) else Released()
@@ -180,6 +183,12 @@ class Waits(Duty):
         is_dead = after_runs.c.namespace == self._core.namespace, after_runs.c.state == RunState.DEAD_LETTERED.value
         waits_still = waits.c.waiter_id.in_(select(runs.c.id).where(*IS_HELD))
         return _waits(connection, _WAITS.where(*is_dead, waits_still).limit(limit))
+
+
+def _lock(connection: Connection, table: Table, ids: Collection[str]) -> set[str]:
+    """Lock those of these rows that nobody else has locked. Returns their ids."""
+    query = select(table.c.id).where(among(table.c.id, ids)).with_for_update(skip_locked=True)
+    return {*connection.execute(query).scalars()} if ids else set()
 
 
 def _with_queues(released: Released, more: Mapping[str, int] | None) -> Released:

@@ -15,7 +15,7 @@ import actorjobs as aj
 from actorjobs.runtime import doctor
 from actorjobs.stores import server_facts
 from tests.conftest import MakeRuntime
-from tests.patience import becomes
+from tests.patience import answered, becomes
 from tests.stores.databases import admin_engine
 
 
@@ -36,10 +36,10 @@ async def engine(any_url: str) -> AsyncGenerator[AsyncEngine]:
     await engine.dispose()
 
 
-async def told_of(runtime: aj.Runtime, session: int) -> list[doctor.Finding]:
+async def told_of(runtime: aj.Runtime, session: int, check: str = "old transaction") -> list[doctor.Finding]:
     """What is found about the transactions of this session. Those of other tests are found too."""
     await asyncio.sleep(0.15)  # InnoDB renews what it tells only if nobody has asked for a tenth of a second
-    found = [one for one in await runtime.examine() if one.check == "old transaction"]
+    found = [one for one in await runtime.examine() if one.check == check]
     return [one for one in found if f" {session} (" in one.found]
 
 
@@ -66,6 +66,26 @@ async def test_a_forgotten_transaction_is_named_and_how_to_end_it(
             await becomes(is_gone)
         finally:
             await forgotten.invalidate()  # its end would fail, and hide what went wrong
+
+
+async def test_a_session_that_holds_locks_is_named(
+    any_url: str, engine: AsyncEngine, make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server_facts, "LOCKED_SECONDS", 0)
+    own = "pg_backend_pid()" if engine.dialect.name == "postgresql" else "connection_id()"
+    async with make_runtime(nothing, store=any_url).client() as runtime:
+        run = await nothing.dispatch()
+        await runtime.store.schedules.put(aj.Schedule("hourly", job=nothing, every=3600))
+        async with engine.begin() as frozen:
+            session = (await frozen.execute(text(f"SELECT {own}, count(*) FROM actorjobs_schedules"))).one()[0]
+            assert not await told_of(runtime, session, "locks")
+            await frozen.execute(text("SELECT 1 FROM actorjobs_schedules FOR UPDATE"))
+            await becomes(lambda: told_of(runtime, session, "locks"))
+        async with engine.begin() as frozen:
+            session = (await frozen.execute(text(f"SELECT {own} FROM actorjobs_runs FOR UPDATE"))).one()[0]
+            waiting = asyncio.create_task(answered(lambda: runtime.runs.cancel(run.id)))
+            await becomes(lambda: told_of(runtime, session, "locks"))
+        await waiting
 
 
 async def test_a_fleet_that_may_open_more_connections_than_the_server_takes(

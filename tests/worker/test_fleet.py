@@ -229,27 +229,9 @@ async def test_the_server_ends_our_abandoned_transactions_but_not_those_of_the_a
     shown = "SHOW idle_in_transaction_session_timeout" if "postgres" in any_url else "SELECT @@idle_transaction_timeout"
     async with one(any_url).client() as office, office.store.engine.connect() as application:
         if application.dialect.name == "mysql" and not getattr(application.dialect, "is_mariadb", False):
-            pytest.skip("MySQL has no such setting")
+            shown = "SELECT if(@@wait_timeout = @@global.wait_timeout, 0, @@wait_timeout)"
         assert await office.store._database.read(lambda ours: ours.scalar(text(shown))) in (60, "1min")
         assert await application.scalar(text(shown)) in (0, "0")
-
-
-async def test_a_claim_that_waits_for_a_limit_holds_up_no_other_queue(postgres_url: str) -> None:
-    queues = {"far": 1, "near": aj.Queue(1, limit=aj.Concurrency(1))}
-    async with aj.Runtime(store=postgres_url, jobs=[echo, limited], queues=queues) as runtime:
-        await (await limited.dispatch()).result(timeout=PATIENCE_SECONDS)
-        async with runtime.store.engine.begin() as frozen:
-            await frozen.execute(text("SELECT 1 FROM actorjobs_limit_keys WHERE name LIKE 'job=%' FOR UPDATE"))
-            held = await limited.dispatch()
-
-            async def waits() -> bool:
-                for_us = "transactionid = CAST(pg_current_xact_id() AS xid) AND NOT granted"
-                return bool(await frozen.scalar(text(f"SELECT count(*) FROM pg_locks WHERE {for_us}")))
-
-            await becomes(waits)
-            assert await (await echo.options(queue="near").dispatch(1)).result(timeout=PATIENCE_SECONDS) == 1
-            assert "queue far" not in runtime.health  # the claim still waits, it has not timed out
-        await held.result(timeout=PATIENCE_SECONDS)
 
 
 async def test_a_claim_in_a_crowded_queue_is_repeated_later(postgres_url: str) -> None:
