@@ -2,25 +2,38 @@
 
 from __future__ import annotations
 
+import math
+from collections import Counter, defaultdict
 from functools import cache
 
 from sqlalchemy import TextClause
 
-from actorjobs.stores.lane_sql import Words, statement
+from actorjobs.jobs.lanes import Lanes, keys_in
+from actorjobs.stores.gates import SECOND, Gate
+from actorjobs.stores.lane_sql import ENTRIES_AT_ONCE, WORKING_SQL, Words, statement
 from actorjobs.stores.schema import RUNNING_SQL, WAITING_SQL
+
+MOST_LANES = 50
+"""A look follows so many lanes of a queue. If there are more, only claims find out whether a run may start."""
+LIVELY_SECONDS = 2.0
+"""Runs at work do not close a lane for so long after one of them has started. Where runs follow each other quickly, a
+slot is free only for moments: workers of other queues have to try for it."""
+_MORE = "?"
+"""Stands for the lanes that were not read. It has no keys, so it counts as open."""
 
 
 @cache
-def look_sql(words: Words, *, binds_time: bool) -> TextClause:
+def look_sql(words: Words, *, binds_time: bool, with_lanes: bool) -> TextClause:
     """One row for each fact: its kind, a name, a text, a number and a time. That of "now" has the time of the database.
 
     It takes one seek in the index of due runs for each queue and priority, from `since` on. Only with `is_whole` it
     tells which queues have runs in lanes. With `has_all` it looks at all queues, not only at `queues`.
+    `with_lanes` adds what `LaneFacts` needs, with the states of `keys`.
     """
     now = ":now" if binds_time else words.now
     bands = " UNION ALL ".join(f"SELECT {priority} AS priority" for priority in range(10))
     runs = f"FROM actorjobs_runs {words.by_index.format('actorjobs_runs_due')} WHERE namespace = :ns AND queue = q.name"
-    mine = f"q.namespace = :ns AND (:has_all = 1 OR {words.among.format(column='q.name', name='queues')})"
+    mine = f"q.namespace = :ns AND (:has_all = 1 OR {words.in_list.format(column='q.name', name='queues')})"
     due = " UNION ALL ".join(
         f"""
   SELECT q.name, (SELECT available_at {runs} AND {waiting} AND lane = '' AND priority = band.priority
@@ -29,15 +42,25 @@ def look_sql(words: Words, *, binds_time: bool) -> TextClause:
         for waiting in words.is_waiting
     )
     # As values: an EXISTS may become a join that reads all runs.
-    limited = " OR ".join(
+    has_lanes = " OR ".join(
         f"(SELECT lane {runs} AND {waiting} AND lane > '' ORDER BY lane LIMIT 1) IS NOT NULL"
         for waiting in words.is_waiting
     )
-    sql = f"""
+    begin, whole = "", f"{mine} AND :is_whole = 1"
+    limited = f"SELECT 'lane', q.name, '{_MORE}', 0, NULL FROM actorjobs_queues q WHERE {whole} AND ({has_lanes})"
+    if with_lanes:
+        parts = {f"lanes{index}": f"{runs} AND {waiting}" for index, waiting in enumerate(words.is_waiting)}
+        begin = "WITH RECURSIVE " + ", ".join(_lanes_sql(words, *part, whole) for part in parts.items())
+        found = words.as_text.format("found")
+        lanes = (f"SELECT 'lane', name, {found}, 0, NULL FROM {table} WHERE found <> ''" for table in parts)
+        limited = f"""{" UNION ALL ".join(lanes)}
+UNION ALL SELECT 'working', lane, '', count(*), max(claimed_at) {WORKING_SQL}
+UNION ALL SELECT 'key', name, state, 0, NULL FROM actorjobs_limit_keys
+  WHERE namespace = :ns AND {words.in_list.format(column="name", name="keys")}"""
+    sql = f"""{begin}
 SELECT 'now' AS kind, '' AS name, '' AS text, 0 AS number, {"NULL" if binds_time else now} AS at
 UNION ALL SELECT 'due', d.name, NULL, 0, min(d.at) FROM ({due}) d WHERE d.at IS NOT NULL GROUP BY d.name
-UNION ALL SELECT 'limited', q.name, '', 0, NULL FROM actorjobs_queues q
-  WHERE {mine} AND :is_whole = 1 AND ({limited})
+UNION ALL {limited}
 UNION ALL SELECT CASE WHEN is_paused THEN 'paused' ELSE 'scaled' END, name, reason, concurrency, NULL
   FROM actorjobs_queues WHERE namespace = :ns AND (is_paused OR concurrency IS NOT NULL)
 UNION ALL SELECT 'limit', name, rule, 0, NULL FROM actorjobs_limit_settings WHERE namespace = :ns
@@ -46,9 +69,55 @@ UNION ALL SELECT 'cancel', id, reason, 0, NULL FROM actorjobs_runs
 UNION ALL SELECT 'reconcile', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXISTS (SELECT 1 FROM actorjobs_runs
   WHERE claimed_by = :owner AND {RUNNING_SQL})
 UNION ALL SELECT 'dead', '', '', 0, NULL FROM actorjobs_workers WHERE id = :owner AND died_at IS NOT NULL
+UNION ALL SELECT 'rescue', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXISTS (SELECT 1 FROM actorjobs_workers
+  WHERE namespace = :ns AND id <> :owner AND died_at IS NULL)
 UNION ALL SELECT 'schedules', '', '', 0, min(due_at) FROM actorjobs_schedules WHERE namespace = :ns
 UNION ALL SELECT 'expiry', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXISTS (SELECT 1 FROM actorjobs_runs
   WHERE namespace = :ns AND {WAITING_SQL} AND expires_at IS NOT NULL AND expires_at <= {now})
 UNION ALL SELECT 'waits', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXISTS (SELECT 1 FROM actorjobs_waits)
   OR EXISTS (SELECT 1 FROM actorjobs_batches WHERE namespace = :ns AND state IN ('open', 'running'))"""
     return statement(words, sql)
+
+
+def _lanes_sql(words: Words, table: str, runs: str, queues: str) -> str:
+    """A recursive table with the lanes of these `runs` in each queue `q`, by one seek for each lane."""
+    first = f"SELECT lane {runs} AND lane > '' ORDER BY lane"
+    ends = f"WHEN q.number = {MOST_LANES} THEN '{_MORE}'"
+    if words.seeks == "never":  # it reads all runs of the lanes before, so there must be few
+        ends += f""" WHEN q.found = ({first} DESC LIMIT 1) THEN NULL
+    WHEN ({first} LIMIT 1 OFFSET {ENTRIES_AT_ONCE}) IS NOT NULL THEN '{_MORE}'"""
+    return f"""{table} (name, found, number) AS (
+  SELECT q.name, coalesce(({first} LIMIT 1), ''), 1 FROM actorjobs_queues q WHERE {queues}
+  UNION ALL SELECT q.name, CASE {ends}
+    ELSE (SELECT lane {runs} AND lane > q.found ORDER BY lane LIMIT 1) END, q.number + 1
+  FROM {table} q WHERE q.found NOT IN ('', '{_MORE}'))"""
+
+
+class LaneFacts:
+    """What a look has read of lanes, without locks. It tells when a claim is worth trying. The claim decides."""
+
+    def __init__(self) -> None:
+        self.lanes = defaultdict[str, list[str]](list)
+        """The lanes in which runs wait, by queue."""
+        self.working = Counter[str]()
+        """The runs at work, by key."""
+        self.states: dict[str, str | None] = {}
+
+    @property
+    def keys(self) -> set[str]:
+        return {key for lanes in self.lanes.values() for lane in lanes for key in keys_in(lane)}
+
+    def opens_in(self, limits: Lanes, now: int) -> dict[str, float]:
+        """For each queue, in how many seconds its first lane lets a run through. A queue is left out if all its lanes
+        are paused, or wait for the end of a run. `now` is in microseconds."""
+        seconds = dict.fromkeys(self.keys, 0.0)
+        for key in seconds:
+            if (rule := limits.rule(key)) is not None:
+                gate = Gate.load(rule, self.states.get(key))
+                gate.running, gate.now = self.working[key], now
+                seconds[key] = math.inf if (at := gate.opens_at) is None else (at - now) / SECOND
+        first = {
+            queue: min(max((seconds[key] for key in keys_in(lane)), default=0.0) for lane in lanes)
+            for queue, lanes in self.lanes.items()
+        }
+        return {queue: at for queue, at in first.items() if at < math.inf}

@@ -38,7 +38,7 @@ STRICT = "STRICT_ALL_TABLES,NO_ZERO_IN_DATE,NO_ZERO_DATE,ERROR_FOR_DIVISION_BY_Z
 
 WORDS = Words(
     now="UTC_TIMESTAMP(6)",
-    among="{column} IN :{name}",
+    in_list="{column} IN :{name}",
     version="""CAST(JSON_UNQUOTE(JSON_EXTRACT(:versions, CONCAT('$."', job, '"'))) AS SIGNED)""",
     add_keys="""
 INSERT INTO actorjobs_limit_keys (name, namespace, used_at)
@@ -50,6 +50,7 @@ ON DUPLICATE KEY UPDATE actorjobs_limit_keys.used_at = actorjobs_limit_keys.used
     to_datetime=from_naive,
     is_waiting=tuple(f"state = '{state}'" for state in sql.WAITING_STATES),
     by_index="FORCE INDEX ({})",
+    as_text="{} COLLATE utf8mb4_bin",
     expands=True,
     seeks="never",
 )

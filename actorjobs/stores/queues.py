@@ -23,11 +23,13 @@ from sqlalchemy import (
     update,
 )
 
+from actorjobs.jobs.lanes import keys_in
 from actorjobs.jobs.queue import MOST_CONCURRENT
 from actorjobs.model import RunState
+from actorjobs.stores.columns import to_micros
 from actorjobs.stores.core import Duty, StoreCore, clean, reads
 from actorjobs.stores.limits import setting_of
-from actorjobs.stores.looks import look_sql
+from actorjobs.stores.looks import LIVELY_SECONDS, LaneFacts, look_sql
 from actorjobs.stores.rows import Row, readable
 from actorjobs.stores.scan_cursor import PRIORITIES, scan_cursor
 from actorjobs.stores.schema import LISTED_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, queues, runs
@@ -44,8 +46,8 @@ class QueueStore(Duty):
     def __init__(self, core: StoreCore) -> None:
         super().__init__(core)
         self._cursor = scan_cursor(core.clock, whole_share=WHOLE_SHARE)
-        self._limited = set[str]()
-        """Queues with runs in lanes, by the last look at everything."""
+        self._lanes = LaneFacts()
+        """By the last look at everything."""
 
     async def declare(self, names: Sequence[str]) -> None:
         """Make sure that these queues have rows."""
@@ -80,7 +82,9 @@ class QueueStore(Duty):
         dialect, clock, search = self._core.dialect, self._core.clock, self._cursor.begin()
         values = {"ns": self._core.namespace, "owner": owner, "queues": dialect.words.pack(names or ())}
         values |= {"since": search.since[0], "is_whole": int(search.is_whole), "has_all": int(names is None)}
-        statement = look_sql(dialect.words, binds_time=dialect.binds_time)
+        values |= {"keys": dialect.words.pack(sorted(self._lanes.keys))}
+        with_lanes = search.is_whole and bool(self._lanes.lanes)
+        statement = look_sql(dialect.words, binds_time=dialect.binds_time, with_lanes=with_lanes)
         rows = connection.execute(statement, {**values, "now": clock.now()} if dialect.binds_time else values)
         facts: list[tuple[Any, ...]] = [*map(tuple, rows)]
         [moment] = (one[-1] for one in facts if one[0] == "now")
@@ -88,13 +92,19 @@ class QueueStore(Duty):
         now = clock.now() if dialect.binds_time else to_datetime(moment)
         self._cursor.end(search, (), now)
         look = Look(due={}, limited=set(), queues={}, limits={}, cancel={}, sweeps=set(), is_dead=False)
+        lanes = LaneFacts()
         for kind, name, told, number, at in facts:
             seconds = 0.0 if at is None else (to_datetime(at) - now).total_seconds()
             match kind:
                 case "due":
                     look.due[name] = seconds
-                case "limited":
-                    look.limited.add(name)
+                case "lane":
+                    lanes.lanes[name].append(told)
+                case "working":
+                    if seconds <= -LIVELY_SECONDS:
+                        lanes.working.update(dict.fromkeys(keys_in(name), number))
+                case "key":
+                    lanes.states[name] = told
                 case "paused" | "scaled":
                     queue = {"name": name, "is_paused": kind == "paused", "concurrency": number, "reason": told}
                     look.queues[name] = _queue_of(queue)
@@ -109,7 +119,12 @@ class QueueStore(Duty):
                 case _:
                     if kind != "schedules" or (at is not None and seconds < SOON_SECONDS):
                         look.sweeps.add(kind)
-        self._limited = look.limited = look.limited if search.is_whole else self._limited
+        if search.is_whole:
+            self._lanes, opens_in = lanes, lanes.opens_in(self._core.lanes, to_micros(now))
+        else:
+            opens_in = dict.fromkeys(self._lanes.lanes, 0.0)
+        look.limited.update(self._lanes.lanes)
+        look.due |= {queue: min(seconds, look.due.get(queue, seconds)) for queue, seconds in opens_in.items()}
         return look
 
     @reads

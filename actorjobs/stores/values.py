@@ -244,10 +244,11 @@ SOON_SECONDS = 2.0
 class Look:
     """What a worker reads every second, in one statement, so that a lost notification does no harm.
 
-    `due` has the queues in which runs wait, and in how many seconds the first of them is due; runs that wait
-    in lanes are left out, and their queues are in `limited`. `queues` and `limits` are what operators have set.
-    `cancel` has the runs of this worker to cancel, with the reason given. `sweeps` names those that have something to
-    do: "expiry", "waits", "schedules", "reconcile". `is_dead`: others have declared this worker dead.
+    `due` has the queues in which runs wait, and in how many seconds the first of them is due. Runs in lanes count
+    as due when their limits may let them through, and their queues are in `limited`. `queues` and `limits` are what
+    operators have set. `cancel` has the runs of this worker to cancel, with the reason given. `sweeps` names those that
+    have something to do: "expiry", "waits", "schedules", "reconcile", and "rescue" if there are other workers.
+    `is_dead`: others have declared this worker dead.
     """
 
     due: dict[str, float]

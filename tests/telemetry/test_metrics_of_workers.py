@@ -188,6 +188,7 @@ async def test_a_broker_that_is_down_is_shown(make_runtime: MakeRuntime) -> None
 
 
 async def test_sweeps_that_fail_are_counted(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("actorjobs.worker.worker.ANYWAY_SECONDS", 0)
     measured, by = Measured(), ("actorjobs.sweep.name", "actorjobs.sweep.outcome")
     async with make_runtime(measured) as runtime:
         await measured.until(lambda: measured.values("actorjobs.sweeps", *by).get(("expiry", "done"), 0) >= 1)

@@ -7,8 +7,9 @@ import math
 import threading
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from random import Random
 from typing import Any
 
 import pytest
@@ -17,7 +18,9 @@ from sqlalchemy import text
 import actorjobs as aj
 from actorjobs.brokers import notifier
 from actorjobs.claims import ClaimRequest
+from actorjobs.clock import VirtualClock
 from actorjobs.stores import Store, pooled, postgres_dialect
+from actorjobs.stores import queues as queue_store
 from actorjobs.stores.queues import QueueStore
 from actorjobs.stores.values import News
 from actorjobs.worker import heartbeat, worker
@@ -61,8 +64,26 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "CONTROL_SECONDS", 0.09)
     monkeypatch.setattr(notifier, "AWAKE_SECONDS", 0.3)
     monkeypatch.setattr(notifier, "REPEAT_SECONDS", 0.15)
+    monkeypatch.setattr(queue_store, "LIVELY_SECONDS", 0.2)
     monkeypatch.setattr(notifier, "REST_SECONDS", math.inf)
     monkeypatch.setattr(notifier, "LOOKED_SECONDS", math.inf)
+
+
+@pytest.fixture
+def quiet(monkeypatch: pytest.MonkeyPatch) -> Callable[[aj.Runtime], bool]:
+    """Whether the pool of "far" waits, and will not poll by itself."""
+    waiting, wait = set[notifier.Notifier](), notifier.Notifier.wait
+
+    async def noted(told: notifier.Notifier, queue: str, slots: int, timeout: float | None) -> int:
+        if queue == "far" and timeout is None and told.tells(queue):
+            waiting.add(told)
+        try:
+            return await wait(told, queue, slots, timeout)
+        finally:
+            waiting.discard(told)
+
+    monkeypatch.setattr(notifier.Notifier, "wait", noted)
+    return lambda runtime: worker_of(runtime)._core.notifier in waiting
 
 
 @asynccontextmanager
@@ -74,9 +95,11 @@ async def fleet(url: str, *queues: str) -> AsyncGenerator[Sequence[aj.Runtime]]:
         yield workers[3:]
 
 
-async def test_watchers_tell_a_resting_worker_what_nobody_else_does(postgres_url: str) -> None:
+async def test_watchers_tell_a_resting_worker_what_nobody_else_does(
+    postgres_url: str, quiet: Callable[[aj.Runtime], bool]
+) -> None:
     async with fleet(postgres_url, "far") as [far], one(postgres_url).client() as office:
-        await asyncio.sleep(1.3)  # the first poll of its pool is over
+        await until(lambda: quiet(far))
         async with office.store.engine.begin() as plain:
             with office.override():
                 untold = await echo.options(tx=plain).dispatch(1)
@@ -98,14 +121,65 @@ async def test_watchers_tell_a_resting_worker_what_nobody_else_does(postgres_url
         await until(lambda: not far.statistics()["far"].busy)
 
 
-async def test_a_run_with_limits_is_found_without_a_notification(every_url: str) -> None:
+async def test_a_run_with_limits_is_found_without_a_notification(
+    every_url: str, quiet: Callable[[aj.Runtime], bool]
+) -> None:
     async with one(every_url, "limited") as runtime, one(every_url, "limited").client() as office:
-        await until(lambda: worker_of(runtime)._core.notifier.tells("far"))
-        await asyncio.sleep(1.3)  # the first poll of its pool is over
+        await until(lambda: quiet(runtime))
         async with office.store.engine.begin() as plain:
             with office.override():
                 untold = await limited.options(tx=plain).dispatch()
         await untold.result(timeout=PATIENCE_SECONDS)
+
+
+async def test_workers_rest_while_a_run_waits_for_a_paused_tenant(
+    postgres_url: str, quiet: Callable[[aj.Runtime], bool]
+) -> None:
+    async with fleet(postgres_url, "far") as [far], one(postgres_url).client() as office:
+        await office.limits.pause("tenant=acme")
+        await until(lambda: far.store.limits.lanes.settings)
+        held = await office.dispatch(echo.options(tenant="acme").envelope(1))
+        await until(lambda: "far" in far.store.queues._lanes.lanes and is_resting(far) and quiet(far))
+        await office.limits.resume("tenant=acme")
+        assert await held.result(timeout=PATIENCE_SECONDS) == 1
+
+
+async def test_a_slot_that_another_queue_frees_is_found(every_url: str, quiet: Callable[[aj.Runtime], bool]) -> None:
+    """Nobody notifies of that."""
+    may_end = asyncio.Event()
+
+    @aj.job("fleet:shared", queue="far", limits=[aj.Concurrency(1)])
+    async def shared() -> None:
+        await may_end.wait()
+
+    near, far = (aj.Runtime(store=every_url, jobs=[shared], queues={name: 1}, grace=0) for name in ("near", "far"))
+    async with near:
+        await near.dispatch(shared.options(queue="near").envelope())
+        await until(lambda: near.statistics()["near"].busy)
+        held = await near.dispatch(shared.envelope())
+        async with far:
+            await until(lambda: quiet(far))
+            may_end.set()
+            await held.result(timeout=PATIENCE_SECONDS)
+
+
+async def test_a_watcher_names_few_workers_for_a_lone_delayed_run(
+    postgres_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    told, clock = list[tuple[object, ...]](), VirtualClock()
+    monkeypatch.setattr(notifier, "AWAKE_SECONDS", 3.0)
+    async with one(postgres_url).client() as office:
+        watcher = notifier.Notifier(store=office.store, clock=clock, random=Random())
+        watcher.listener = notifier.Listener(look_now=lambda: told.append(("look",)))
+        monkeypatch.setattr(Store, "notify", lambda _store, *news: told.append(news))
+        await watcher.listen([])
+        for seconds in (1.9, 0.9):
+            watcher._tell_others("far", seconds, clock.monotonic())
+            assert told == []
+            await clock.advance(1.0 if seconds > 1 else 1.1)
+        assert told == [("far", 1), ("look",)]
+        watcher._tell_others("far", 0.5, clock.monotonic())  # another one follows
+        assert told[2:] == [("far",)]
 
 
 async def test_a_young_worker_with_other_schedules_watches_too(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:

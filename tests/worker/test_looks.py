@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import math
+from pathlib import Path
 from random import Random
 
 import pytest
 
 import actorjobs as aj
 from actorjobs.brokers.notifier import Notifier
+from actorjobs.claims import Claim, ClaimRequest, released
 from actorjobs.clock import SystemClock
-from actorjobs.stores import Store
+from actorjobs.stores import Store, looks, queues
+from actorjobs.stores.scan_cursor import ScanCursor
+from actorjobs.worker.lease import new_worker
 from tests.patience import becomes, until
 
 
@@ -65,6 +70,56 @@ async def test_a_look_finds_runs_with_limits_that_the_worker_does_not_know(every
         handle = await before.dispatch(quick.envelope(7))
     async with shop(every_url) as worker:
         assert await worker.runs.wait(handle.id, 60)
+
+
+@aj.job("looks:single", queue="quick", limits=[aj.Concurrency(1, key="customer", by="customer")])
+async def single(customer: int) -> None: ...
+
+
+@aj.job("looks:hourly", queue="quick", limits=[aj.Rate(1, per=3600)])
+async def hourly() -> None: ...
+
+
+@pytest.mark.core
+async def test_a_look_tells_when_limits_let_a_run_through(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queues, "scan_cursor", lambda *_, **__: ScanCursor(slow_seconds=math.inf))
+    request = ClaimRequest(queue="quick", jobs={"looks:single": 1, "looks:hourly": 1}, limit=1000, in_lanes=True)
+    async with aj.Runtime(store=every_url, jobs=[single, hourly]).client() as office:
+        store, me = office.store, new_worker(Path("me.lock"))
+        await store.workers.join(me)
+        await store.queues.declare(["quick"])
+
+        async def hours() -> int | None:
+            """The first look finds the queue, the second its lanes, the third the states of their keys."""
+            *_, look = [await store.queues.look(me.id, ["quick"]) for _ in range(3)]
+            assert look.limited == {"quick"}
+            return round(look.due["quick"] / 3600) if "quick" in look.due else None
+
+        async def claim() -> list[Claim]:
+            claims = list[Claim]()
+            while (batch := (await store.attempts.claim_due([request], me.id))[0]).next_due == 0:
+                claims += batch.claims
+            return claims
+
+        await office.dispatch_many([single.envelope(customer) for customer in (1, 1, 2, 2, 3, 3)])
+        assert await hours() == 0
+        monkeypatch.setattr(queues, "LIVELY_SECONDS", 3600)
+        first, *_ = await claim()
+        assert await hours() == 0
+        monkeypatch.setattr(queues, "LIVELY_SECONDS", 0)
+        assert await hours() is None
+        await office.dispatch_many([hourly.envelope(), hourly.envelope()])
+        assert await hours() == 0
+        await claim()
+        assert await hours() == 1
+        await store.attempts.settle([released(first)])
+        await office.runs.cancel(first.run_id)
+        assert await hours() == 0
+        await claim()
+        assert await hours() == 1
+        await office.dispatch_many([single.envelope(number // 2) for number in range(2 * looks.MOST_LANES)])
+        await claim()
+        assert await hours() == 0  # too many to tell
 
 
 @pytest.mark.parametrize(("due_in", "tells"), [(-5, False), (0, False), (1, False), (60, True)])
