@@ -49,9 +49,24 @@ transactions that cannot follow each other. MySQL and MariaDB: a deadlock, and "
 which MariaDB says instead under `innodb_snapshot_isolation`."""
 
 
-def error_code(error: DBAPIError) -> str | int | None:
-    """The SQLSTATE of PostgreSQL, the number of MySQL and MariaDB."""
-    cause: Any = error.orig
+_ANSWERS: dict[str | int | None, str] = {
+    code: words
+    for codes, words in (
+        (("28P01", 1045, 1698), "refuses the login: check the user and the password in its address"),
+        (("28000", 1130), "does not let this user in: check the user in its address, and from where it may connect"),
+        (("3D000", 1049), "has no such database: check the name in its address, or create the database"),
+        ((1044,), "has no such database, or none for this user: check the name, create it, or grant the user rights"),
+        (("53300", 1040, 1203), "takes no more connections"),
+        (("55P03", 1205), "is locked by another transaction"),
+    )
+    for code in codes
+}
+"""What to say of a server that has answered with such an error."""
+
+
+def error_code(error: BaseException) -> str | int | None:
+    """The SQLSTATE of PostgreSQL, the number of MySQL and MariaDB. The error is SQLAlchemy's or the driver's."""
+    cause: Any = error.orig if isinstance(error, DBAPIError) else error
     arguments: tuple[Any, ...] = getattr(cause, "args", ())
     if arguments and isinstance(arguments[0], int):  # first, because MySQL's errors have a SQLSTATE too
         return arguments[0]
@@ -257,4 +272,5 @@ def unavailable(error: BaseException, url: URL, kind: type[StoreUnavailable] = S
     if url.password:
         text = text.replace(str(url.password), "***")
     why = f"{type(cause).__name__}: {text[:300]}" if text else type(cause).__name__
-    return kind(f"the store at {masked(url)} does not answer: {why}")
+    answer = _ANSWERS.get(error_code(error))
+    return kind(f"the store at {masked(url)} " + (f"{answer} ({why})" if answer else f"does not answer: {why}"))

@@ -37,8 +37,8 @@ SPARE_SECONDS = 8.0
 FEW_OVERLAPS, MANY_OVERLAPS, BRIEF_SECONDS = 10, 40, 0.05
 """If transactions overlap only a few times in that time, one connection is kept. Until they have overlapped many times,
 they wait briefly for an open connection."""
-QUIET_SECONDS = 60.0
-"""If nobody has called it for so long, the next transaction does."""
+CLOSE_SPARE_SECONDS = 60.0
+"""Workers call `close_spare` with each heartbeat. In other processes a transaction calls it, once in this time."""
 ABANDONED_SECONDS = 60
 """The server ends a transaction of ours that is idle for so long: a frozen process must not keep its locks. No less,
 because for a minute an open connection shows that a silent worker lives."""
@@ -85,8 +85,7 @@ class PooledDatabase:
         """`for_application` makes another engine for the application's own queries."""
         self.url = url
         self.at_work = 0
-        self._engine = engine
-        self._pool: Any = engine.pool
+        self._engine: Any = engine
         self._for_application = for_application
         self._async_engine: AsyncEngine | None = None
         self._timeout_seconds = timeout_seconds
@@ -116,7 +115,7 @@ class PooledDatabase:
             with connected() as connection:
                 return work(connection)
 
-        if time.monotonic() - self._counted_since > QUIET_SECONDS:
+        if time.monotonic() - self._counted_since > CLOSE_SPARE_SECONDS:
             await self.close_spare()
         loop = asyncio.get_running_loop()
         for attempt in range(1, RETRIES + 1):
@@ -128,11 +127,11 @@ class PooledDatabase:
                     await self._turns.acquire()
                     turn.callback(self._turns.release)
                     timers.append(loop.call_later(SLOW_SECONDS, self._give_up, turn, timers))
-                if self._pool.checkedout():
+                if self._engine.pool.checkedout():
                     self._overlaps += 1
                     if self._overlaps <= MANY_OVERLAPS:
                         await self._wait_briefly()
-                    self._most = max(self._most, self._pool.checkedout() + 1)
+                    self._most = max(self._most, self._engine.pool.checkedout() + 1)
                 async with asyncio.timeout(self._timeout_seconds):
                     return await greenlet_spawn(perform)
             except ActorJobsError:
@@ -166,7 +165,7 @@ class PooledDatabase:
         """Wait for an open connection: a new one would take longer, and the server much more time."""
         with suppress(TimeoutError):
             async with asyncio.timeout(BRIEF_SECONDS):
-                while self._pool.checkedout() >= max(self._open, 1):
+                while self._engine.pool.checkedout() >= max(self._open, 1):
                     self._has_ended.clear()
                     await self._has_ended.wait()
 
@@ -174,14 +173,14 @@ class PooledDatabase:
         if time.monotonic() - self._counted_since >= SPARE_SECONDS:
             needed = self._most if self._overlaps > FEW_OVERLAPS else 1
             self._most, self._overlaps, self._counted_since = 1, 0, time.monotonic()
-            if self._open > needed and not self._pool.checkedout():
+            if self._open > needed and not self._engine.pool.checkedout():
                 with suppress(ActorJobsError, SQLAlchemyError):  # the server is away, and has no connection of ours
                     await greenlet_spawn(self._keep_only, needed)
 
     def _keep_only(self, needed: int) -> None:
         # The pool gives out open connections first, and of those the one that came back last.
         with ExitStack() as taken:
-            connections = [taken.enter_context(closing(self._pool.connect())) for _ in range(self._open)]
+            connections = [taken.enter_context(closing(self._engine.pool.connect())) for _ in range(self._open)]
             connections.sort(key=lambda one: LISTENS in one.info)
             for spare in connections[:-needed]:
                 spare.invalidate()
@@ -237,7 +236,6 @@ class PooledDatabase:
         if self._async_engine is not None:
             await self._async_engine.dispose()
         await greenlet_spawn(self._engine.dispose)
-        self._pool = self._engine.pool
 
 
 def usual_connections(url: URL) -> int:

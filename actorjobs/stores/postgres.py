@@ -29,7 +29,7 @@ from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
 from actorjobs.stores.columns import EARLIEST, LATEST, MICROSECOND
 from actorjobs.stores.database import Only, OnNews, Problem, Works, error_code, in_background
 from actorjobs.stores.pooled import ABANDONED_SECONDS, LISTENS, Connected, PooledDatabase, pool_options
-from actorjobs.stores.postgres_dialect import CHANNEL, NOTIFY, notified
+from actorjobs.stores.postgres_dialect import CHANNEL, NOTIFY, if_direct, notified
 from actorjobs.stores.postgres_hosts import HOST_TIMEOUT_SECONDS, connect, end_frozen
 
 T = TypeVar("T")
@@ -125,11 +125,6 @@ def _time_read(micros: tuple[int]) -> datetime:
         return LATEST if micros[0] > 0 else EARLIEST
 
 
-def _if_direct(connection: Any, values: str) -> str:
-    """A query that has no row behind a proxy like PgBouncer, which shows another process id."""
-    return f"SELECT {values} WHERE pg_backend_pid() = {connection.get_server_pid()}"
-
-
 async def _connected(**options: Any) -> Any:
     """A connection whose plans go by index, and that can read every time that PostgreSQL can keep.
 
@@ -144,7 +139,7 @@ async def _connected(**options: Any) -> Any:
             "timestamptz", schema="pg_catalog", format="tuple", encoder=_time_written, decoder=_time_read
         )
         settings = ", ".join(f"set_config('{name}', '{value}', false)" for name, value in _SESSION.items())
-        await connection.execute(_if_direct(connection, settings))
+        await connection.execute(if_direct(connection, settings))
     except BaseException:
         connection.terminate()
         raise
@@ -244,7 +239,7 @@ class PostgresDatabase(PooledDatabase):
                 raw = pooled.driver_connection
                 raw.add_termination_listener(on_end)
                 await raw.add_listener(CHANNEL, on_notify)
-                if self._listening is self._engine and await raw.execute(_if_direct(raw, "")) == "SELECT 1":
+                if self._listening is self._engine and await raw.execute(if_direct(raw, "")) == "SELECT 1":
                     pooled.info[LISTENS] = True
                     shared, pooled = pooled, None
                     await greenlet_spawn(shared.close)

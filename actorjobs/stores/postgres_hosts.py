@@ -9,6 +9,7 @@ from itertools import product
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from actorjobs.stores.database import error_code
 from actorjobs.stores.pooled import end_when_silent
 
 HOST_TIMEOUT_SECONDS: Final = 4.0
@@ -42,17 +43,20 @@ async def _to_first(
     """
     wishes = ["standby", "any"] if target_session_attrs == "prefer-standby" else [target_session_attrs]
     servers = sorted(zip(host, port, strict=True), key=lambda server: _found.get(server, _UNKNOWN))
-    problems: list[str] = []
+    problems, errors = list[str](), list[Exception]()
     for wish, server in product(wishes, servers):
         try:
             connection = await _connect(host=server[0], port=server[1], target_session_attrs=wish, **options)
         except Exception as error:
             _found[server] = _SILENT if isinstance(error, TimeoutError) else _UNKNOWN
             problems.append(f"{server[0]}:{server[1]}: {str(error) or 'no answer'}")
+            errors.append(error)
         else:
             _found[server] = _FITS
             _server_of[connection] = server
             return connection
+    if len({error_code(error) for error in errors}) == 1 and hasattr(errors[0], "sqlstate"):
+        raise errors[0]  # all have given the same answer, for example to a wrong password
     raise ConnectionError("; ".join(problems))
 
 

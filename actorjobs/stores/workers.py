@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime, timedelta
+from functools import cache
 
-from sqlalchemy import Connection, and_, delete, false, insert, null, or_, select, update
+from sqlalchemy import Connection, TextClause, and_, delete, false, insert, null, or_, select, update
 
 from actorjobs.stores.columns import MICROSECOND
 from actorjobs.stores.core import Duty, reads, writes
-from actorjobs.stores.lane_sql import statement
+from actorjobs.stores.lane_sql import Words, statement
 from actorjobs.stores.rows import Row, readable, serves_of, serves_text
 from actorjobs.stores.schema import ANSWERS_SQL, FRESH_SECONDS, workers
 from actorjobs.stores.values import Serves, WorkerInfo
@@ -27,6 +28,19 @@ _ELDERS = f"""(SELECT count(*) FROM (
     AND (me.schedules IS NULL OR w.schedules = me.schedules)
   WHERE me.id = :owner AND {ANSWERS_SQL} AND w.beat_at BETWEEN {{now}} - {{fresh}} AND {{now}} + {{fresh}}
   LIMIT {WATCHERS}) elders)"""
+
+
+@cache
+def _beat_sql(words: Words, *, binds_time: bool) -> Sequence[TextClause]:
+    """The statements of a heartbeat. The last one counts the older workers."""
+    now = beat_at = words.now
+    if binds_time:  # this clock may stand still
+        now, beat_at = ":now", "CASE WHEN beat_at = :now THEN :at ELSE :now END"
+    beat = f"UPDATE actorjobs_workers SET beat_at = {beat_at}, loop_lag = :loop_lag WHERE {_ALIVE}"
+    elders = _ELDERS.format(now=now, fresh=words.seconds.format(FRESH_SECONDS))
+    if words.returns:
+        return [statement(words, f"{beat} RETURNING {elders}")]
+    return [statement(words, beat), statement(words, f"SELECT {elders} FROM actorjobs_workers WHERE {_ALIVE}")]
 
 
 class Workers(Duty):
@@ -63,18 +77,10 @@ class Workers(Duty):
     def _beat(self, connection: Connection, owner: str, loop_lag: float) -> int | None:
         self._lock_name(connection, owner)
         dialect, values = self._core.dialect, dict[str, object](owner=owner, loop_lag=loop_lag)
-        words, now, beat_at = dialect.words, dialect.words.now, dialect.words.now
-        if dialect.binds_time:  # this clock may stand still
+        if dialect.binds_time:
             values |= {"now": (at := self._core.clock.now()), "at": at + MICROSECOND}
-            now, beat_at = ":now", "CASE WHEN beat_at = :now THEN :at ELSE :now END"
-        beat = f"UPDATE actorjobs_workers SET beat_at = {beat_at}, loop_lag = :loop_lag WHERE {_ALIVE}"
-        elders = _ELDERS.format(now=now, fresh=words.seconds.format(FRESH_SECONDS))
-        if words.returns:
-            query = f"{beat} RETURNING {elders}"
-        else:
-            connection.execute(statement(words, beat), values)
-            query = f"SELECT {elders} FROM actorjobs_workers WHERE {_ALIVE}"
-        return connection.execute(statement(words, query), values).scalar()
+        results = [connection.execute(one, values) for one in _beat_sql(dialect.words, binds_time=dialect.binds_time)]
+        return results[-1].scalar()
 
     def _lock_name(self, connection: Connection, owner: str) -> None:
         if connection.info.get(_LOCKED) != owner and self._core.dialect.lock_name(connection, owner):

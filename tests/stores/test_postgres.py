@@ -253,7 +253,7 @@ async def test_connections_that_are_not_needed_are_closed(
 
     await asyncio.gather(*(store.now() for _ in range(200)))
     assert await are_open() > 1
-    monkeypatch.setattr(pooled, "QUIET_SECONDS", 0)
+    monkeypatch.setattr(pooled, "CLOSE_SPARE_SECONDS", 0)
     monkeypatch.setattr(pooled, "SPARE_SECONDS", 0)
     async for _ in until():  # the server takes a moment to end a session
         await store.now()

@@ -19,7 +19,16 @@ from actorjobs.clock import Clock, SystemClock
 from actorjobs.model import new_id
 from actorjobs.stores import Store
 from tests.patience import until
-from tests.stores.databases import Begin, opening, transactions_on, write_limit, write_schedule
+from tests.stores.databases import (
+    SECRET,
+    Begin,
+    Stores,
+    is_unavailable,
+    opening,
+    transactions_on,
+    write_limit,
+    write_schedule,
+)
 from tests.stores.suite import OpenStore, StoreSuite
 from tests.stores.suite.accepting import Accepting
 from tests.stores.suite.delivering import Delivering
@@ -174,3 +183,15 @@ async def test_an_open_connection_shows_that_a_silent_worker_lives(any_url: str)
         await theirs.close()
         await asyncio.sleep(0.2)
         assert await ours.workers.without_connection(seen) == seen
+
+
+async def test_a_server_that_refuses_is_not_called_silent(stores: Stores, any_url: str) -> None:
+    url = make_url(any_url)
+    wrong = [(url.set(password=SECRET), "refuses the login"), (url.set(database="nothing"), "has no such database")]
+    if url.get_backend_name() == "postgresql":
+        twice = url.set(password=SECRET).update_query_pairs([("host", f"{url.host}:{url.port}")] * 2)
+        wrong.append((twice, "refuses the login"))
+    for address, words in wrong:
+        told = await is_unavailable(stores, address.render_as_string(hide_password=False))
+        assert words in told
+        assert "does not answer" not in told
