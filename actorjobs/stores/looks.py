@@ -10,11 +10,13 @@ from sqlalchemy import TextClause
 
 from actorjobs.jobs.lanes import Lanes, keys_in
 from actorjobs.stores.gates import SECOND, Gate
-from actorjobs.stores.lane_sql import ENTRIES_AT_ONCE, WORKING_SQL, Words, statement
+from actorjobs.stores.lane_sql import WORKING_SQL, Words, statement
 from actorjobs.stores.schema import RUNNING_SQL, WAITING_SQL
 
-MOST_LANES = 50
+MOST_LANES = 20
 """A look follows so many lanes of a queue. If there are more, only claims find out whether a run may start."""
+FEW_RUNS = 200
+"""MariaDB and MySQL read all runs on the way to the next lane. So they follow several lanes only with so few runs."""
 LIVELY_SECONDS = 2.0
 """Runs at work do not close a lane for so long after one of them has started. Where runs follow each other quickly, a
 slot is free only for moments: workers of other queues have to try for it."""
@@ -28,7 +30,7 @@ def look_sql(words: Words, *, binds_time: bool, with_lanes: bool) -> TextClause:
 
     It takes one seek in the index of due runs for each queue and priority, from `since` on. Only with `is_whole` it
     tells which queues have runs in lanes. With `has_all` it looks at all queues, not only at `queues`.
-    `with_lanes` adds what `LaneFacts` needs, with the states of `keys`.
+    `with_lanes` adds what `LaneFacts` needs: the lanes of the queues in `limited`, and the states of `keys`.
     """
     now = ":now" if binds_time else words.now
     bands = " UNION ALL ".join(f"SELECT {priority} AS priority" for priority in range(10))
@@ -46,14 +48,17 @@ def look_sql(words: Words, *, binds_time: bool, with_lanes: bool) -> TextClause:
         f"(SELECT lane {runs} AND {waiting} AND lane > '' ORDER BY lane LIMIT 1) IS NOT NULL"
         for waiting in words.is_waiting
     )
-    begin, whole = "", f"{mine} AND :is_whole = 1"
-    limited = f"SELECT 'lane', q.name, '{_MORE}', 0, NULL FROM actorjobs_queues q WHERE {whole} AND ({has_lanes})"
+    begin = ""
+    limited = f"""SELECT 'lane', q.name, '{_MORE}', 0, NULL FROM actorjobs_queues q
+  WHERE {mine} AND :is_whole = 1 AND ({has_lanes})"""
     if with_lanes:
+        known = words.in_list.format(column="q.name", name="limited")
         parts = {f"lanes{index}": f"{runs} AND {waiting}" for index, waiting in enumerate(words.is_waiting)}
-        begin = "WITH RECURSIVE " + ", ".join(_lanes_sql(words, *part, whole) for part in parts.items())
+        begin = "WITH RECURSIVE " + ", ".join(_lanes_sql(words, *one, f"{mine} AND {known}") for one in parts.items())
         found = words.as_text.format("found")
         lanes = (f"SELECT 'lane', name, {found}, 0, NULL FROM {table} WHERE found <> ''" for table in parts)
-        limited = f"""{" UNION ALL ".join(lanes)}
+        limited += f""" AND NOT ({known})
+UNION ALL {" UNION ALL ".join(lanes)}
 UNION ALL SELECT 'working', lane, '', count(*), max(claimed_at) {WORKING_SQL}
 UNION ALL SELECT 'key', name, state, 0, NULL FROM actorjobs_limit_keys
   WHERE namespace = :ns AND {words.in_list.format(column="name", name="keys")}"""
@@ -83,9 +88,9 @@ def _lanes_sql(words: Words, table: str, runs: str, queues: str) -> str:
     """A recursive table with the lanes of these `runs` in each queue `q`, by one seek for each lane."""
     first = f"SELECT lane {runs} AND lane > '' ORDER BY lane"
     ends = f"WHEN q.number = {MOST_LANES} THEN '{_MORE}'"
-    if words.seeks == "never":  # it reads all runs of the lanes before, so there must be few
+    if words.seeks == "never":
         ends += f""" WHEN q.found = ({first} DESC LIMIT 1) THEN NULL
-    WHEN ({first} LIMIT 1 OFFSET {ENTRIES_AT_ONCE}) IS NOT NULL THEN '{_MORE}'"""
+    WHEN q.number = 1 AND ({first} LIMIT 1 OFFSET {FEW_RUNS}) IS NOT NULL THEN '{_MORE}'"""
     return f"""{table} (name, found, number) AS (
   SELECT q.name, coalesce(({first} LIMIT 1), ''), 1 FROM actorjobs_queues q WHERE {queues}
   UNION ALL SELECT q.name, CASE {ends}

@@ -47,7 +47,7 @@ class QueueStore(Duty):
         super().__init__(core)
         self._cursor = scan_cursor(core.clock, whole_share=WHOLE_SHARE)
         self._lanes = LaneFacts()
-        """By the last look at everything."""
+        """By the last look. The next one follows the same queues and keys."""
 
     async def declare(self, names: Sequence[str]) -> None:
         """Make sure that these queues have rows."""
@@ -82,9 +82,8 @@ class QueueStore(Duty):
         dialect, clock, search = self._core.dialect, self._core.clock, self._cursor.begin()
         values = {"ns": self._core.namespace, "owner": owner, "queues": dialect.words.pack(names or ())}
         values |= {"since": search.since[0], "is_whole": int(search.is_whole), "has_all": int(names is None)}
-        values |= {"keys": dialect.words.pack(sorted(self._lanes.keys))}
-        with_lanes = search.is_whole and bool(self._lanes.lanes)
-        statement = look_sql(dialect.words, binds_time=dialect.binds_time, with_lanes=with_lanes)
+        values |= {"limited": dialect.words.pack([*self._lanes.lanes]), "keys": dialect.words.pack([*self._lanes.keys])}
+        statement = look_sql(dialect.words, binds_time=dialect.binds_time, with_lanes=bool(self._lanes.lanes))
         rows = connection.execute(statement, {**values, "now": clock.now()} if dialect.binds_time else values)
         facts: list[tuple[Any, ...]] = [*map(tuple, rows)]
         [moment] = (one[-1] for one in facts if one[0] == "now")
@@ -119,11 +118,8 @@ class QueueStore(Duty):
                 case _:
                     if kind != "schedules" or (at is not None and seconds < SOON_SECONDS):
                         look.sweeps.add(kind)
-        if search.is_whole:
-            self._lanes, opens_in = lanes, lanes.opens_in(self._core.lanes, to_micros(now))
-        else:
-            opens_in = dict.fromkeys(self._lanes.lanes, 0.0)
-        look.limited.update(self._lanes.lanes)
+        self._lanes, opens_in = lanes, lanes.opens_in(self._core.lanes, to_micros(now))
+        look.limited.update(lanes.lanes)
         look.due |= {queue: min(seconds, look.due.get(queue, seconds)) for queue, seconds in opens_in.items()}
         return look
 
