@@ -20,6 +20,8 @@ FEW_RUNS = 200
 LIVELY_SECONDS = 2.0
 """Runs at work do not close a lane for so long after one of them has started. Where runs follow each other quickly, a
 slot is free only for moments: workers of other queues have to try for it."""
+_IN_ORDER = "/*!80000 queue {0}, state {0}, */ lane {0}"
+"""The comment speaks to MySQL. Without it, MySQL would sort all runs of the queue; with it, MariaDB would."""
 _MORE = "?"
 """Stands for the lanes that were not read. It has no keys, so it counts as open."""
 
@@ -43,17 +45,13 @@ def look_sql(words: Words, *, binds_time: bool, with_lanes: bool) -> TextClause:
   FROM actorjobs_queues q CROSS JOIN ({bands}) band WHERE {mine}"""
         for waiting in words.is_waiting
     )
-    # As values: an EXISTS may become a join that reads all runs.
-    has_lanes = " OR ".join(
-        f"(SELECT lane {runs} AND {waiting} AND lane > '' ORDER BY lane LIMIT 1) IS NOT NULL"
-        for waiting in words.is_waiting
-    )
+    parts = {f"lanes{index}": f"{runs} AND {waiting}" for index, waiting in enumerate(words.is_waiting)}
+    has_lanes = " OR ".join(f"{_last_lane(words, part)} > ''" for part in parts.values())
     begin = ""
     limited = f"""SELECT 'lane', q.name, '{_MORE}', 0, NULL FROM actorjobs_queues q
   WHERE {mine} AND :is_whole = 1 AND ({has_lanes})"""
     if with_lanes:
         known = words.in_list.format(column="q.name", name="limited")
-        parts = {f"lanes{index}": f"{runs} AND {waiting}" for index, waiting in enumerate(words.is_waiting)}
         begin = "WITH RECURSIVE " + ", ".join(_lanes_sql(words, *one, f"{mine} AND {known}") for one in parts.items())
         found = words.as_text.format("found")
         lanes = (f"SELECT 'lane', name, {found}, 0, NULL FROM {table} WHERE found <> ''" for table in parts)
@@ -84,17 +82,23 @@ UNION ALL SELECT 'waits', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXIST
     return statement(words, sql)
 
 
+def _last_lane(words: Words, runs: str, offset: int = 0) -> str:
+    """The last lane of these runs, as a value: an EXISTS may become a join that reads all runs. "" or NULL if they are
+    in none."""
+    only_lanes = "" if words.seeks == "never" else "AND lane > ''"  # these would read all runs that are in none
+    return f"(SELECT lane {runs} {only_lanes} ORDER BY {_IN_ORDER.format('DESC')} LIMIT 1 OFFSET {offset})"
+
+
 def _lanes_sql(words: Words, table: str, runs: str, queues: str) -> str:
-    """A recursive table with the lanes of these `runs` in each queue `q`, by one seek for each lane."""
-    first = f"SELECT lane {runs} AND lane > '' ORDER BY lane"
+    """A recursive table with the lanes of these `runs` in each queue `q`, from the last to the first."""
     ends = f"WHEN q.number = {MOST_LANES} THEN '{_MORE}'"
     if words.seeks == "never":
-        ends += f""" WHEN q.found = ({first} DESC LIMIT 1) THEN NULL
-    WHEN q.number = 1 AND ({first} LIMIT 1 OFFSET {FEW_RUNS}) IS NOT NULL THEN '{_MORE}'"""
+        first = f"(SELECT lane {runs} AND lane > '' ORDER BY {_IN_ORDER.format('')} LIMIT 1)"
+        ends += f""" WHEN q.number = 1 AND {_last_lane(words, runs, FEW_RUNS)} > ''
+    THEN CASE WHEN q.found = {first} THEN '' ELSE '{_MORE}' END"""
     return f"""{table} (name, found, number) AS (
-  SELECT q.name, coalesce(({first} LIMIT 1), ''), 1 FROM actorjobs_queues q WHERE {queues}
-  UNION ALL SELECT q.name, CASE {ends}
-    ELSE (SELECT lane {runs} AND lane > q.found ORDER BY lane LIMIT 1) END, q.number + 1
+  SELECT q.name, coalesce({_last_lane(words, runs)}, ''), 1 FROM actorjobs_queues q WHERE {queues}
+  UNION ALL SELECT q.name, CASE {ends} ELSE {_last_lane(words, f"{runs} AND lane < q.found")} END, q.number + 1
   FROM {table} q WHERE q.found NOT IN ('', '{_MORE}'))"""
 
 
