@@ -38,10 +38,11 @@ def look_sql(words: Words, *, binds_time: bool, with_lanes: bool) -> TextClause:
     bands = " UNION ALL ".join(f"SELECT {priority} AS priority" for priority in range(10))
     runs = f"FROM actorjobs_runs {words.by_index.format('actorjobs_runs_due')} WHERE namespace = :ns AND queue = q.name"
     mine = f"q.namespace = :ns AND (:has_all = 1 OR {words.in_list.format(column='q.name', name='queues')})"
+    in_order = "/*!80000 queue, state, lane, */ priority, available_at"  # see `_IN_ORDER`
     due = " UNION ALL ".join(
         f"""
   SELECT q.name, (SELECT available_at {runs} AND {waiting} AND lane = '' AND priority = band.priority
-    AND available_at >= :since ORDER BY priority, available_at LIMIT 1) AS at
+    AND available_at >= :since ORDER BY {in_order} LIMIT 1) AS at
   FROM actorjobs_queues q CROSS JOIN ({bands}) band WHERE {mine}"""
         for waiting in words.is_waiting
     )
