@@ -139,7 +139,12 @@ async def test_workers_rest_while_a_run_waits_for_a_paused_tenant(
         await office.limits.pause("tenant=acme")
         await until(lambda: far.store.limits.lanes.settings)
         held = await office.dispatch(echo.options(tenant="acme").envelope(1))
-        await until(lambda: "far" in far.store.queues._lanes.lanes and is_resting(far) and quiet(far))
+
+        async def is_in_its_lane() -> bool:
+            return any(limit.waiting for limit in await office.store.limits.use())
+
+        await becomes(is_in_its_lane)
+        await until(lambda: is_resting(far) and quiet(far))
         await office.limits.resume("tenant=acme")
         assert await held.result(timeout=PATIENCE_SECONDS) == 1
 
