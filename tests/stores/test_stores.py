@@ -115,11 +115,9 @@ async def test_a_batch_does_not_end_while_a_run_is_being_added(any_url: str) -> 
         await store.batches.seal(batch)
         async with store.engine.connect() as connection:
             await store.dispatches.insert_all([envelope(batch=batch)], connection)
-            looking = asyncio.create_task(store.waits.release((), (batch,)))
-            await asyncio.sleep(0.2)
-            assert not looking.done()
+            assert not (await store.waits.release((), (batch,))).ended
             await connection.commit()
-        await looking
+        await store.waits.release((), (batch,))
         assert (await store.batches.get(batch)).ended_at is None
 
 
