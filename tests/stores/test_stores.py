@@ -19,7 +19,16 @@ from actorjobs.clock import Clock, SystemClock
 from actorjobs.model import new_id
 from actorjobs.stores import Store
 from tests.patience import until
-from tests.stores.databases import Begin, opening, transactions_on, write_limit, write_schedule
+from tests.stores.databases import (
+    SECRET,
+    Begin,
+    Stores,
+    is_unavailable,
+    opening,
+    transactions_on,
+    write_limit,
+    write_schedule,
+)
 from tests.stores.suite import OpenStore, StoreSuite
 from tests.stores.suite.accepting import Accepting
 from tests.stores.suite.delivering import Delivering
@@ -106,11 +115,9 @@ async def test_a_batch_does_not_end_while_a_run_is_being_added(any_url: str) -> 
         await store.batches.seal(batch)
         async with store.engine.connect() as connection:
             await store.dispatches.insert_all([envelope(batch=batch)], connection)
-            looking = asyncio.create_task(store.waits.release((), (batch,)))
-            await asyncio.sleep(0.2)
-            assert not looking.done()
+            assert not (await store.waits.release((), (batch,))).ended
             await connection.commit()
-        await looking
+        await store.waits.release((), (batch,))
         assert (await store.batches.get(batch)).ended_at is None
 
 
@@ -174,3 +181,15 @@ async def test_an_open_connection_shows_that_a_silent_worker_lives(any_url: str)
         await theirs.close()
         await asyncio.sleep(0.2)
         assert await ours.workers.without_connection(seen) == seen
+
+
+async def test_a_server_that_refuses_is_not_called_silent(stores: Stores, any_url: str) -> None:
+    url = make_url(any_url)
+    wrong = [(url.set(password=SECRET), "refuses the login"), (url.set(database="nothing"), "has no such database")]
+    if url.get_backend_name() == "postgresql":
+        twice = url.set(password=SECRET).update_query_pairs([("host", f"{url.host}:{url.port}")] * 2)
+        wrong.append((twice, "refuses the login"))
+    for address, words in wrong:
+        told = await is_unavailable(stores, address.render_as_string(hide_password=False))
+        assert words in told
+        assert "does not answer" not in told
