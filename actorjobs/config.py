@@ -140,7 +140,8 @@ def load_settings(**given: Any) -> Settings:
     _tell_of_misspelled(tuple(sorted(name for name in os.environ if name.startswith(PREFIX))))
     code = {name: value for name, value in given.items() if value is not None}
     for setting in FROM_FILES:
-        if setting not in code and os.environ.get(variable := f"{PREFIX}{setting.upper()}_FILE"):
+        # An empty one is a mistake, too: to go on would use another store, or write plain text.
+        if setting not in code and (variable := f"{PREFIX}{setting.upper()}_FILE") in os.environ:
             code[setting] = _read_secret(variable)
     try:
         return Settings(**code)

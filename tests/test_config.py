@@ -26,6 +26,12 @@ def test_an_address_comes_from_a_file(
     assert "did you mean" not in caplog.text
 
 
+def test_an_empty_name_of_a_file_does_not_turn_encryption_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ACTORJOBS_ENCRYPTION_KEYS_FILE", "")
+    with pytest.raises(InvalidOption, match="ACTORJOBS_ENCRYPTION_KEYS_FILE must name a file"):
+        load_settings()
+
+
 @pytest.mark.parametrize("content", [None, b"", b"\xff", f"{ADDRESS}\n{ADDRESS}".encode()])
 def test_a_wrong_file_is_not_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes | None) -> None:
     (tmp_path / "address").write_bytes(content or b"")

@@ -26,7 +26,7 @@ def rotate(
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Encrypt all that is stored with the first key. Exits with 1 if something is left."""
+    """Encrypt all that this namespace has stored with the first key. Exits with 1 if something is left."""
     found = with_client(app_name, lambda runtime: runtime.rotate_keys(dry_run=dry_run, decrypt=decrypt))
     left = {f"with the key {key}, which is missing here": count for key, count in found.missing_keys.items()}
     left |= {f"of {job}, left plain (give the --app with this job)": count for job, count in found.unknown_jobs.items()}

@@ -139,6 +139,11 @@ def _check_by(by: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted(set(cast("tuple[str, ...]", names))))
 
 
+def may_replace(envelope: Envelope) -> bool:
+    """Whether its dispatch may change a run that is there."""
+    return envelope.unique is not None and envelope.unique.get("on_conflict") == "replace"
+
+
 def unique_digest(envelope: Envelope) -> str | None:
     """`Unique.digest` of an envelope. None without `unique`, and for a run that waits for others: it has no place yet,
     because its payload may not be whole. `InvalidOption` if the payload lacks a field of `by`."""

@@ -15,6 +15,7 @@ from actorjobs.errors import ActorJobsError, InvalidOption
 from actorjobs.jobs import RunHandle
 from actorjobs.jobs.current import Transaction, running_context
 from actorjobs.jobs.options import check_text
+from actorjobs.jobs.unique import may_replace
 from actorjobs.model import Envelope, Run, RunFilter
 from actorjobs.operators import current_operator
 from actorjobs.runtime.filters import check_words, moment
@@ -140,7 +141,7 @@ async def dispatch_on_record(runtime: Runtime, envelopes: Sequence[Envelope]) ->
     entry, and do not come this way."""
     is_one = len(envelopes) == 1
     handles = [await runtime.dispatch(envelopes[0])] if is_one else await runtime.dispatch_many(envelopes)
-    if new := [handle.id for handle in handles if not handle.existing]:
+    if new := [handle.id for handle in handles if not handle.existing or may_replace(envelopes[0])]:
         which = f"run {new[0]}" if len(new) == 1 else f"runs {new[0]} to {new[-1]}"
         await runtime.audit.done(
             "dispatch", f"{which} of {envelopes[0].job}", runs=len(new), tenant=envelopes[0].tenant

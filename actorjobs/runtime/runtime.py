@@ -518,7 +518,7 @@ class Runtime(Dispatcher):
         await self._guard.runs()
         rotator = self.store.rotator(decrypts=decrypt, is_dry=dry_run)
         if not dry_run:
-            await self.audit.begins("decrypt" if decrypt else "rotate keys", "all stored values")
+            await self.audit.begins("decrypt" if decrypt else "rotate keys", "the stored values of this namespace")
         return await rotator.rotate()
 
     async def examine(self, *, is_repairing: bool = False) -> list[Finding]:

@@ -17,9 +17,9 @@ SHORTEST_DISTINCT: Final = 8
 SHORTEST_TEXT: Final = 4
 
 _AFTER_ESCAPE = r"(?<=\\[nrt])|(?<=%[0-9A-Fa-f]{2})"
-_WORD = rf"(?:{_AFTER_ESCAPE}|(?<!\w)(?<!\w[.+-]))(?:", r")(?![\w@]|[.+-]\w)"
-"""Around a value. `ada@example.com` is no word of `mary-ada@example.com` or of `ada@example.com.au`."""
-_PART = r"(?<![^\W_])(?<!\w[.+])(?:", r")(?![^\W_]|@|[.+]\w)"
+_WORD = rf"(?:{_AFTER_ESCAPE}|(?<!\w)(?<!\w[.+'\u2019-]))(?:", r")(?![\w@]|[.+-]\w)"
+"""Around a value. `ada@shop.com` is no word of `mary-ada@shop.com`, `d'ada@shop.com` or `ada@shop.com.au`."""
+_PART = r"(?<![^\W_])(?<!\w[.+'\u2019])(?:", r")(?![^\W_]|@|[.+]\w)"
 """The same in keys, where - and _ join the parts, too."""
 
 

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
+from types import EllipsisType
 from typing import Any, Final, Literal, TypeAlias, get_args
 from urllib.parse import urlsplit
 
@@ -50,13 +51,14 @@ class User:
         self,
         *,
         name: str,
-        role: Role | None = None,
+        role: Role | EllipsisType = ...,
         may: Collection[Right] | None = None,
         queues: Collection[str] | None = None,
         jobs: Collection[str] | None = None,
         tenants: Collection[str] | None = None,
     ) -> None:
-        """The user has the rights of the `role` and those in `may`. Without both it is an operator.
+        """The user has the rights of the `role` and those in `may`. Without both it is an operator. `role=None`,
+        as from a failed look-up, is refused.
 
         Rights: `look` (states, times, names), `payloads` (payloads, results and errors, with secrets masked), `retry`
         (retry, replay, reschedule), `cancel`, `queues` (change queues, limits and schedules), `delete`, `dispatch`
@@ -68,13 +70,13 @@ class User:
         given: dict[str, Any] = {"name": name, "role": role, "may": may}  # they may come from a file
         if not name or not isinstance(given["name"], str):
             raise InvalidOption("a user has a name: the audit trail says who did what")
-        if role is not None and role not in [*ROLES]:
+        if role is not ... and role not in [*ROLES]:
             raise InvalidOption(f"there is no role {role!r}: {', '.join(ROLES)}")
         if not isinstance(given["may"], list | tuple | set | frozenset | None):
             raise InvalidOption('may is a list of rights, like ["look", "retry"]')
         if wrong := [right for right in may or () if right not in get_args(Right)]:
             raise InvalidOption(f"there is no right {wrong[0]!r}: {', '.join(get_args(Right))}")
-        preset = ROLES[role or "operator"] if role or may is None else frozenset[Right]()
+        preset = ROLES[role] if role is not ... else ROLES["operator"] if may is None else frozenset[Right]()
         object.__setattr__(self, "name", name)
         object.__setattr__(self, "may", preset.union(may or ()))
         object.__setattr__(self, "scope", Scope.of(queues=queues, jobs=jobs, tenants=tenants))

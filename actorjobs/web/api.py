@@ -214,8 +214,7 @@ async def dispatch(visit: Visit) -> Any:
     options["idempotency_key"] = visit.request.headers.get("idempotency-key")
     given: Any = {name: value for name, value in options.items() if value is not None}
     envelope = visit.runtime.envelope(asked.job, asked.payload, **given)
-    if not scope.has(envelope):
-        raise scope.refusal()
+    scope.check_dispatch(envelope, visit.runtime.definition(asked.job).queue)
     [handle] = await dispatch_on_record(visit.runtime, [envelope])
     return {"id": handle.id, "existing": handle.existing}
 

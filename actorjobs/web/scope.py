@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from actorjobs.errors import InvalidOption, PolicyDenied
+from actorjobs.jobs.unique import may_replace
+from actorjobs.model import Envelope
 from actorjobs.policy import Target
 
 KINDS: Final = ("queues", "jobs", "tenants")
@@ -55,6 +57,13 @@ class Scope:
         """Whether this run, envelope or schedule is inside."""
         own = {"queues": what.queue, "jobs": what.job, "tenants": what.tenant}
         return all(own[kind] in names for kind, names in self._limits.items())
+
+    def check_dispatch(self, envelope: Envelope, usual_queue: str) -> None:
+        """`PolicyDenied` unless the run is inside, and its job belongs there: else `queue` would start any job."""
+        if not self.has(envelope) or usual_queue not in (self.queues or [usual_queue]):
+            raise self.refusal()
+        if self.queues is not None and may_replace(envelope):
+            raise PolicyDenied(f"{envelope.job} may replace a run in any queue: that needs a user without `queues`")
 
     def has_queue(self, name: str) -> bool:
         """Whether all runs of this queue are inside."""

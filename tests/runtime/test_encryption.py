@@ -101,6 +101,10 @@ async def shows(runtime: aj.Runtime, word: str) -> bool:
     return any(word in text for text in await stored(runtime))
 
 
+async def findings(runtime: aj.Runtime) -> list[str]:
+    return [one.level for one in await runtime.examine() if one.check == "encryption"]
+
+
 async def do_everything(runtime: aj.Runtime, clock: aj.VirtualClock) -> aj.RunHandle[str]:
     """Leave the address in each place that can hold one. Returns a run that waits for a message."""
     await order.options(meta={"of": EMAIL}, idempotency_key="k").dispatch(1, EMAIL)
@@ -225,8 +229,12 @@ async def test_a_worker_without_the_key_loses_nothing(
         assert seen == ["looked up"] * 2
         assert not len(await runtime.runs.list(state=["dead_lettered", "canceled"]))
         assert any(aj.Keys(OLD).ids[0] in one.reason for one in (await runtime.check_pending()).misfits)
+        assert "error" in await findings(runtime)
     async with with_keys(OLD, NEW) as runtime:
         await clock.advance(minutes=2)
+        assert await findings(runtime) == ["warning"]  # the first run was dispatched without a key
+        await runtime.rotate_keys()
+        assert await findings(runtime) == []
         assert {*seen} == {"looked up", f"{EMAIL} own", "after", "then", "tick"}
         assert (await runtime.runs.get(waiting.id)).result == f"{EMAIL} yes"
 

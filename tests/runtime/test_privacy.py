@@ -229,6 +229,13 @@ async def test_the_same_on_mariadb_and_mysql(mariadb_url: str, caplog: pytest.Lo
     await erases_everywhere(mariadb_url, caplog)
 
 
+@pytest.mark.parametrize("is_key", [False, True])
+def test_an_apostrophe_is_a_part_of_an_address(is_key: bool) -> None:
+    person = Person(["payload.email=brien@example.com"])
+    assert not person.is_in("""{"email":"o'brien@example.com"}""", is_key=is_key)
+    assert person.is_in("no mailbox 'brien@example.com'", is_key=is_key)
+
+
 def test_each_column_with_text_is_searched_or_known_to_be_about_nobody() -> None:
     searched = {(key.table, name) for key, names in privacy.SEARCHED.values() for name in names}
     searched |= {(table, name) for table, names in privacy.WITH_RUNS.items() for name in names}

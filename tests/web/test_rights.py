@@ -236,6 +236,7 @@ async def test_live_updates_tell_nothing_of_other_runs(
     ("options", "says"),
     [
         ({"role": "boss"}, "no role 'boss'"),
+        ({"role": None}, "no role None"),
         ({"may": "look"}, "list of rights"),
         ({"may": ["act"]}, "no right 'act'"),
         ({"tenants": "acme"}, "list of whole names"),
@@ -247,6 +248,21 @@ async def test_live_updates_tell_nothing_of_other_runs(
 def test_a_user_that_cannot_be_meant_is_refused(options: dict[str, Any], says: str) -> None:
     with pytest.raises(aj.InvalidOption, match=says):
         User(**{"name": "ann", **options})
+
+
+async def test_a_queue_in_the_scope_leads_to_no_other_jobs_and_runs(runs_url: str) -> None:
+    @aj.job("pay:out", queue="pay", unique=aj.Unique(["order"], on_conflict="replace"))
+    async def pay(order: int, to: str) -> None: ...
+
+    async with aj.Runtime(store=runs_url, jobs=[pay, order], queues={"late": 1}).client() as runtime:
+        users, run = Users(Shop(runtime, None)), await pay.options(queue="late").dispatch(1, "ada")  # type: ignore[arg-type]
+        for queue, asked in (("pay", {"job": "pay:out"}), ("late", {"job": "shop:order", "queue": "late"})):
+            users.be(queues=[queue])
+            payload = {"order": 1, "to": "eve"} if queue == "pay" else {"id": 1}
+            assert (await users.ask("POST", "/api/v1/runs", {**asked, "payload": payload})).status_code == 403
+        users.be(jobs=["pay:out"])
+        await users.ask("POST", "/api/v1/runs", {"job": "pay:out", "payload": {"order": 1, "to": "bob"}})
+        assert [one.target for one in await runtime.audit.list()] == [f"run {run.id} of pay:out"]
 
 
 async def test_an_empty_scope_has_nothing(shop: Shop, users: Users) -> None:
