@@ -8,7 +8,7 @@ from typing import Any
 
 import sentry_sdk
 
-from actorjobs.jobs.current import find_dispatcher
+from actorjobs.jobs.current import find_dispatcher, running_context
 from actorjobs.model import ErrorInfo, Observation, Run, RunState
 from actorjobs.worker.surroundings import around_calls
 
@@ -30,7 +30,8 @@ class SentryObserver:
         """Send what there is to tell of this."""
         is_over = observation.state is RunState.DEAD_LETTERED
         is_retried = observation.state is RunState.RETRYING and self._each_failure
-        if observation.run_id and observation.job and (is_over or is_retried):
+        is_news = observation.event not in ("deleted", "rescheduled")  # these have the state that the run had before
+        if observation.run_id and observation.job and is_news and (is_over or is_retried):
             run = await find_dispatcher(observation.job).runs.get(observation.run_id)
             with sentry_sdk.new_scope() as scope:
                 scope.clear()
@@ -76,4 +77,6 @@ def _exception(error: ErrorInfo) -> Mapping[str, Any]:
 @asynccontextmanager
 async def _own_scope() -> AsyncGenerator[None]:
     with sentry_sdk.isolation_scope():
+        if (ctx := running_context()) is not None and ctx.traceparent is not None:
+            sentry_sdk.continue_trace({"sentry-trace": "-".join(ctx.traceparent.split("-")[1:3])})
         yield

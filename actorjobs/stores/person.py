@@ -61,8 +61,13 @@ class _Condition:
             return False
         if (self.part if is_key else self.word).search(text):
             return True
-        value, paths = parsed(text), (self.path, ["payload", *self.path])  # the second is that in an envelope
-        return bool(self.path) and any(self.equals(one) for path in paths for one in _values_at(value, path))
+        value = parsed(text)
+        envelopes = _values_at(value, ["payload"])
+        return any(self.equals(one) for payload in (value, *envelopes) for one in self.values_in(payload))
+
+    def values_in(self, payload: Any) -> list[Any]:
+        """What a payload has in this field. Tasks of Django and Celery may have their arguments in `kwargs`."""
+        return [*_values_at(payload, self.path), *_values_at(payload, ["kwargs", *self.path])] if self.path else []
 
 
 class Person:
@@ -87,7 +92,7 @@ class Person:
 
     def owns(self, payload: Any) -> bool | None:
         """True if the fields of a payload name only this person, False if they name others, None if it has none."""
-        named = [[*map(one.equals, _values_at(payload, one.path))] for one in self._conditions if one.path]
+        named = [[*map(one.equals, one.values_in(payload))] for one in self._conditions]
         return any(all(some) for some in named if some) if any(named) else None
 
 

@@ -318,8 +318,11 @@ def _begin_in_turn(connection: sqlite3.Connection, database: str, timeout: float
     many seconds. So only one process at a time asks SQLite, the one that has locked the file `-turn`. The last
     writer has to queue behind it.
     """
-    import fcntl  # not on Windows, where clients of other databases import this module
-
+    try:
+        import fcntl
+    except ImportError:  # Windows, where only clients run: they do not write all the time
+        connection.execute("BEGIN IMMEDIATE")
+        return
     deadline = time.monotonic() + timeout
     file = _open_turn(database)
     try:

@@ -25,6 +25,7 @@ asyncio.run(main())
 """
 
 
-def test_a_client_dispatches_without_file_locks(postgres_url: str) -> None:
-    command = [sys.executable, "-c", CLIENT, postgres_url]
-    assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "queued\n"
+def test_a_client_dispatches_without_file_locks(postgres_url: str, sqlite_url: str) -> None:
+    for url in (postgres_url, sqlite_url):
+        command = [sys.executable, "-c", CLIENT, url]
+        assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "queued\n"

@@ -47,12 +47,14 @@ async def export() -> None:
     raise OSError("disk full")
 
 
-async def test_a_dead_letter_is_one_event(sqlite_url: str) -> None:
-    async with aj.Runtime(jobs=[charge], store=sqlite_url, observers=[SentryObserver()]):
+async def test_a_dead_letter_is_one_event(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    async with aj.Runtime(jobs=[charge], store=sqlite_url, observers=[SentryObserver()]) as runtime:
         failed = await charge.options(tenant="acme").dispatch(1)
         await until(lambda: EVENTS)
-        await (await charge.dispatch(2)).result(timeout=60)
+        other = await runtime.runs.wait((await charge.dispatch(2)).id, timeout=60)
         run = await failed.run()
+        await runtime.runs.delete(run.id)
+    assert "an observer failed" not in caplog.text
     event, message = EVENTS
     [error] = event["exception"]["values"]
     assert (error["type"], error["value"]) == ("ValueError", "no such card")
@@ -61,7 +63,7 @@ async def test_a_dead_letter_is_one_event(sqlite_url: str) -> None:
     assert event["contexts"]["run"]["id"] == run.id
     assert event["contexts"]["trace"]["trace_id"] == run.trace_id
     assert (event["level"], event["release"], event["transaction"]) == ("error", "shop@7", "shop:charge")
-    assert message["tags"] == {"order": 2}
+    assert (message["tags"], message["contexts"]["trace"]["trace_id"]) == ({"order": 2}, other.trace_id)
 
 
 async def test_each_failure_if_asked(sqlite_url: str) -> None:

@@ -236,6 +236,12 @@ def test_an_apostrophe_is_a_part_of_an_address(is_key: bool) -> None:
     assert person.is_in("no mailbox 'brien@example.com'", is_key=is_key)
 
 
+def test_the_arguments_of_a_task_are_fields() -> None:
+    by_name, by_position = '{"args":[],"kwargs":{"n":42}}', '{"args":[7,42],"kwargs":{}}'
+    assert [Person(["payload.n=42"]).is_in(one) for one in (by_name, by_position)] == [True, False]
+    assert [Person(["payload.args=42"]).is_in(one) for one in (by_name, by_position)] == [False, True]
+
+
 def test_each_column_with_text_is_searched_or_known_to_be_about_nobody() -> None:
     searched = {(key.table, name) for key, names in privacy.SEARCHED.values() for name in names}
     searched |= {(table, name) for table, names in privacy.WITH_RUNS.items() for name in names}
