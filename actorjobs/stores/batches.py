@@ -442,7 +442,7 @@ def take_steps(core: StoreCore, connection: Connection, steps: Mapping[str, Next
         except (TypeError, ValueError, ActorJobsError):
             values = {"finally_at": now, "canceled_at": now}  # damaged, which the batch says
         else:
-            core.add_runs(connection, rows)
+            core.add_runs(connection, core.namespace, rows)
             called += new
         connection.execute(update(batches).where(mine).values(**values))
     return taken, called
