@@ -33,8 +33,6 @@ MOST_PER_PAGE: Final = 1000
 LONGEST_VERB: Final = 32
 LEFT_OUT: Final = "…"
 """Stands for what may come from a payload."""
-WORK_OF_HANDLERS: Final = frozenset({"send", "cancel"})
-"""Handlers do this to other runs as a part of their work, as often as they dispatch."""
 
 _is_covered = ContextVar("actorjobs_audit_covered", default=False)
 
@@ -181,7 +179,8 @@ def _name(by: str | None) -> str:
 
 
 def _is_routine(act: str) -> bool:
-    return act in WORK_OF_HANDLERS and running_context() is not None and current_operator() is None
+    """Whether code does this as a part of its work, maybe as often as it dispatches."""
+    return current_operator() is None and (act == "send" or (act == "cancel" and running_context() is not None))
 
 
 def _message(run_id: str, name: str) -> str:

@@ -28,8 +28,10 @@ async def test_each_change_by_code_is_on_record_once(every_url: str) -> None:
     async with aj.Runtime(store=every_url, jobs=[mail]).client() as runtime:
         runs, later = runtime.runs, datetime(2100, 1, 1, tzinfo=UTC)
         run = await mail.options(tenant="acme").dispatch(ADDRESS)
+        await runs.send(run.id, "routine")
         assert await trail(runtime) == []
-        await runs.send(run.id, "go", ADDRESS)
+        with aj.acting_as("code"):
+            await runs.send(run.id, "go", ADDRESS)
         await runs.reschedule(run.id, later)
         await run.cancel(reason="a mistake")
         await run.cancel()  # changes nothing
@@ -114,7 +116,8 @@ async def test_no_entry_has_data_of_a_payload(make_runtime: MakeRuntime) -> None
     async with make_runtime(mail).client() as runtime:
         run = await mail.options(idempotency_key=ADDRESS, tags=[ADDRESS]).dispatch(ADDRESS)
         await runtime.limits.set(f"email={ADDRESS}", concurrency=1)
-        await runtime.runs.send(run.id, "go", ADDRESS)
+        with aj.acting_as("ann"):
+            await runtime.runs.send(run.id, "go", ADDRESS)
         await runtime.runs.cancel_many(payload={"email": ADDRESS}, search=ADDRESS, tag=ADDRESS, idempotency_key=ADDRESS)
         assert [one async for one in runtime.runs.export(search=ADDRESS)]
         told = await trail(runtime)
@@ -144,9 +147,10 @@ async def test_a_message_in_a_transaction_is_on_record_with_its_commit(
     async with make_runtime(mail).client() as runtime:
         run = await mail.dispatch(ADDRESS)
         async with AsyncSession(runtime.store.engine) as session:
-            await runtime.runs.send(run.id, "lost", tx=session)
-            await session.rollback()
-            await runtime.runs.send(run.id, "kept", tx=session)
+            with aj.acting_as("bob"):
+                await runtime.runs.send(run.id, "lost", tx=session)
+                await session.rollback()
+                await runtime.runs.send(run.id, "kept", tx=session)
             await session.commit()
 
         def send() -> None:
@@ -158,7 +162,7 @@ async def test_a_message_in_a_transaction_is_on_record_with_its_commit(
         await asyncio.to_thread(send)
         assert [(one.by, one.target.split()[1]) for one in await runtime.audit.list()] == [
             ("ann", "sync"),
-            ("code", "kept"),
+            ("bob", "kept"),
         ]
 
 
