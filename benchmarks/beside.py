@@ -67,7 +67,7 @@ def compare(commit: str, store: str, turns: int) -> None:
     for name in SIZES:
         with ExitStack() as stack:
             with_key = {"ACTORJOBS_ENCRYPTION_KEYS": aj.Keys.generate()} if commit == ENCRYPTION else {}
-            builds = (None, with_key), (None if with_key else commit, {})
+            builds = (None, with_key), (None if with_key else commit, dict[str, str]())
             processes = [stack.enter_context(_process(build, store, name, variables)) for build, variables in builds]
             pairs = [[_seconds(one, name) for one in processes] for _ in range(turns + 3)][3:]
             ratios = [theirs / ours for ours, theirs in pairs]

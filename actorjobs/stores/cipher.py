@@ -17,7 +17,7 @@ from actorjobs.claims import Claim
 from actorjobs.encryption import ENCRYPTED, Keys
 from actorjobs.jobs.definition import Definition
 
-T = TypeVar("T", str, "str | None")
+T = TypeVar("T", bound="str | None")
 R = TypeVar("R", bound=Mapping[str, Any])
 
 COLUMNS: Final[Mapping[str, Sequence[str]]] = {
@@ -41,9 +41,9 @@ class Cipher:
         self.keys = keys
         self.jobs: Mapping[str, Definition] = {} if jobs is None else jobs
 
-    def encrypt(self, job: str, owner: str, text: T, column: str = "") -> T:
+    def encrypt(self, job: str, owner: str, text: T, column: str = "") -> T | str:
         """The text as it is stored for a run of this job. For a job that is unknown here all of it is encrypted."""
-        if self.keys is None or not text or text.startswith(ENCRYPTED):
+        if self.keys is None or not isinstance(text, str) or not text or text.startswith(ENCRYPTED):
             return text
         definition = self.jobs.get(job)
         if definition is not None and not definition.encrypt:
@@ -62,7 +62,7 @@ class Cipher:
             text = self.encrypt(job, owner, text)
         return text
 
-    def decrypt(self, owner: str, text: T) -> T:
+    def decrypt(self, owner: str, text: T) -> T | str:
         """The text as it was before it was stored, if this process has the key."""
         stored: object = text  # in a damaged row of SQLite it may be anything
         if self.keys is not None and isinstance(stored, str) and stored.startswith(ENCRYPTED):
