@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar, cast
 
 import orjson
 
-from actorjobs.claims import Claim
+from actorjobs.claims import ClaimedBatch
 from actorjobs.encryption import ENCRYPTED, Keys
 from actorjobs.jobs.definition import Definition
 
@@ -76,11 +76,14 @@ class Cipher:
         owner = str(row.get("run_id") or row.get("id") or row.get("name"))
         return {**row, **{name: self.decrypt(owner, row[name]) for name in ENCRYPTABLE if row.get(name)}}
 
-    def decrypt_claim(self, claim: Claim) -> None:
-        """The same in place: a copy would take longer than the decryption."""
-        for name in ("payload", "constructor_args", "meta", "checkpoint"):
-            if text := getattr(claim, name):
-                setattr(claim, name, self.decrypt(claim.run_id, text))
+    def decrypt_claims(self, batches: Sequence[ClaimedBatch]) -> None:
+        """The same in place, because a copy would take longer than the decryption."""
+        claims: list[Any] = [claim for batch in batches for claim in batch.claims]
+        for claim in claims:
+            claim.payload = self.decrypt(claim.run_id, claim.payload)
+            if claim.constructor_args or claim.meta or claim.checkpoint:
+                for name in ("constructor_args", "meta", "checkpoint"):
+                    setattr(claim, name, self.decrypt(claim.run_id, getattr(claim, name)))
 
 
 def _picked(text: str, paths: Sequence[str]) -> str:
