@@ -110,7 +110,7 @@ async def test_each_role_can_do_its_work(database: Database, broker: str, rabbit
             assert len(await client.runs.list()) == 3
             operation = await client.store.operations.begin("replay", f"run {run.id}")  # as the dashboard does
             await client.store.operations.go_on(operation, 1, 1)
-            assert len(await client.audit.list()) == 5
+            assert [one.act for one in await client.audit.list()] == ["replay", "retry", "cancel", "pause"]
             await client.runs.cancel(replayed.id)
             await client.runs.delete(run.id)
             await client.dispatch_many([flaky.envelope() for _ in range(3)])
