@@ -34,15 +34,23 @@ async def test_a_bridge_that_is_killed_loses_nothing_and_doubles_nothing(shop: S
                 assert bridge.poll() is None
                 await asyncio.sleep(0.02)
 
+        async def is_empty() -> bool:
+            return not await shop.count(shop.queue)
+
         bridge = shop.start_bridge(sqlite_url, "--prefetch=10")  # not so fast
         await accepted(bridge, 1)
         bridge.kill()
         bridge.wait()
         assert await shop.count(shop.queue)
-        bridge = shop.start_bridge(sqlite_url)
-        await accepted(bridge, MESSAGES)
-        bridge.send_signal(signal.SIGTERM)
-        assert bridge.wait(PATIENCE_SECONDS) == 0
+        # A message whose run is there already comes again, maybe after all others. A bridge that stops gives it back.
+        for _ in range(3):
+            bridge = shop.start_bridge(sqlite_url)
+            await accepted(bridge, MESSAGES)
+            await becomes(is_empty)
+            bridge.send_signal(signal.SIGTERM)
+            assert bridge.wait(PATIENCE_SECONDS) == 0
+            if await is_empty():
+                break
         numbers = Counter(run.payload["x"] for run in (await runtime.runs.list(limit=2 * MESSAGES)).runs)
     assert numbers == Counter(range(MESSAGES))
     assert await shop.count(shop.queue) == 0
