@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Awaitable, Callable
 from typing import Annotated
 
-import orjson
 import typer
 
 from actorjobs.cli.changes import change
@@ -90,7 +88,7 @@ def export(name: Name, dry_run: DryRun = False, app_name: AppOption = None) -> N
     async def work(runtime: Runtime) -> int:
         count = 0
         async for one in runtime.runs.export(tenant=name):
-            sys.stdout.write(orjson.dumps(one, default=str, option=orjson.OPT_NON_STR_KEYS).decode() + "\n")
+            print_json(one)
             count += 1
         return count
 

@@ -62,8 +62,9 @@ class Registry:
     def check_readable(self) -> None:
         """`InvalidOption` if a job would store a field as plain text without saying so, or a secret: the store has the
         key of each limit as plain text, or as a digest if the field is secret."""
+        queues = self.queues
         for job in self.definitions:
-            queue, hidden = self.queues[job.queue], job.hidden_fields
+            queue, hidden = queues[job.queue], job.hidden_fields
             counted = {*names_in(queue.fair_by)}.union(*(limit.fields for limit in (*job.limits, *queue.limits)))
             counted &= {*(job.payload.fields or counted)} - {"tenant"}
             counted -= hidden.intersection(name for limit in job.limits for name in limit.fields)

@@ -8,8 +8,8 @@ from datetime import datetime
 from typing_extensions import Unpack
 
 from actorjobs.errors import RunNotFound
-from actorjobs.model import Run, RunFilter
-from actorjobs.runtime.filters import Criteria, chosen
+from actorjobs.model import Run
+from actorjobs.runtime.filters import Criteria, listable
 from actorjobs.stores.values import ErrorGroup
 from actorjobs.worker.core import Core
 
@@ -26,11 +26,11 @@ class Errors:
 
     async def list(self, **criteria: Unpack[Criteria]) -> Sequence[ErrorGroup]:
         """The 200 largest groups, the largest first. With the criteria of `runs.list`, only such runs count."""
-        return await self._readable(await self._store.errors.list(None, await self._listable(criteria)))
+        return await self._readable(await self._store.errors.list(None, await listable(self._guard, criteria)))
 
     async def get(self, group_id: str, **criteria: Unpack[Criteria]) -> ErrorGroup:
         """`RunNotFound` if no run fails for this cause any more."""
-        found = await self._readable(await self._store.errors.list(group_id, await self._listable(criteria)))
+        found = await self._readable(await self._store.errors.list(group_id, await listable(self._guard, criteria)))
         if not found:
             raise RunNotFound(f"no run fails with an error of group {group_id[:16]!r} any more")
         return found[0]
@@ -48,9 +48,4 @@ class Errors:
 
     async def lately(self, **criteria: Unpack[Criteria]) -> Mapping[str, Mapping[datetime, int]]:
         """For each group, how many of the failing runs were accepted in each half hour of the last day."""
-        return await self._store.errors.lately(await self._listable(criteria))
-
-    async def _listable(self, criteria: Criteria) -> RunFilter:
-        where = chosen(None, criteria)
-        await self._guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
-        return where
+        return await self._store.errors.lately(await listable(self._guard, criteria))

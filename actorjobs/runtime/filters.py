@@ -10,6 +10,7 @@ from typing import Any, TypeAlias, TypedDict
 
 from actorjobs.errors import InvalidOption
 from actorjobs.model import RunFilter, RunState
+from actorjobs.policy import Guard
 from actorjobs.stores.words import words_of
 
 LOWEST_RATE = 0.01
@@ -106,6 +107,13 @@ def chosen(where: RunFilter | None, criteria: Mapping[str, Any]) -> RunFilter:
     if not isinstance(where, RunFilter):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise InvalidOption(f"the filter is an aj.RunFilter, not a value of type {type(where).__name__}")
     return run_filter(**{name: getattr(where, name) for name in _CRITERIA})
+
+
+async def listable(guard: Guard, criteria: Criteria) -> RunFilter:
+    """A checked filter. `PolicyDenied` unless these runs may be listed."""
+    where = chosen(None, criteria)
+    await guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
+    return where
 
 
 def has_criteria(where: RunFilter) -> bool:
