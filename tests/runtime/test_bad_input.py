@@ -556,3 +556,18 @@ async def test_the_worker_s_log_tells_of_failures(make_runtime: MakeRuntime, cap
     assert "(bad:raises): attempt 1 failed: ValueError" in line
     assert line.endswith("the run is dead_lettered")
     assert line.isprintable()
+
+
+async def test_a_handler_that_cancels_its_run_causes_no_warning(
+    make_runtime: MakeRuntime, caplog: pytest.LogCaptureFixture
+) -> None:
+    @aj.job("bad:cancels")
+    async def cancels() -> None:
+        raise aj.Cancel("the order was withdrawn")
+
+    caplog.set_level("INFO", logger="actorjobs")
+    async with make_runtime(cancels) as runtime:
+        handle = await cancels.dispatch()
+        await runtime.runs.wait(handle.id, timeout=60)
+    told = [(one.levelname, one.exc_text) for one in caplog.records if "was withdrawn" in one.getMessage()]
+    assert told == [("INFO", None)]
