@@ -23,6 +23,7 @@ from actorjobs.cli import (
     schedules,
     tenants,
     topology,
+    trial,
 )
 from actorjobs.cli.app_loader import load_app, service_name_of
 from actorjobs.cli.check import check
@@ -58,11 +59,12 @@ app.add_typer(topology.app, name="topology")
 app.add_typer(make.app, name="make")
 app.add_typer(celery.bridge_app, name="bridge")
 app.add_typer(celery.migrate_app, name="migrate")
-app.add_typer(celery.try_app, name="try")
+app.add_typer(trial.app, name="try")
 app.command()(dispatch)
 app.command()(check)
 app.command()(doctor)
 app.command()(dashboard)
+app.command(hidden=True)(trial.trial)
 
 
 def _show_version(is_asked: bool) -> None:

@@ -6,7 +6,6 @@ import asyncio
 import logging
 import os
 import signal
-from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from types import ModuleType
@@ -14,15 +13,12 @@ from typing import Annotated, Any
 
 import typer
 
-from actorjobs.background import start_task
 from actorjobs.cli.app_loader import import_failed, load_app, look_here, service_name_of
 from actorjobs.cli.connection import AppArgument
-from actorjobs.cli.dashboard import DEFAULT_PORT, serve
-from actorjobs.cli.output import print_error, print_line
+from actorjobs.cli.output import print_line
 from actorjobs.cli.scaffold.files import write_new
 from actorjobs.config import EMBEDDED
 from actorjobs.errors import InvalidOption
-from actorjobs.model import RunState
 from actorjobs.runtime import Runtime
 from actorjobs.telemetry.logs import configure_logs
 from actorjobs.telemetry.setup import configure
@@ -30,8 +26,6 @@ from actorjobs.telemetry.setup import configure
 bridge_app = typer.Typer(help="Make runs of what the producers of another system publish.", no_args_is_help=True)
 
 migrate_app = typer.Typer(help="Write jobs for the tasks of another system.", no_args_is_help=True)
-
-try_app = typer.Typer(help="Perform one task of another system here, beside its workers.", no_args_is_help=True)
 
 
 @bridge_app.command("celery")
@@ -56,10 +50,10 @@ def bridge(
     names = [name for text in queues or [] for name in text.split(",") if name]
     if not names:
         raise InvalidOption("which queues? Name those that Celery producers publish to: -Q celery")
-    integration = _integration()
+    integration = load_integration()
     configure_logs(logging.INFO, "text")
     runtime = load_app(app_name)
-    app = None if celery_app is None else _application(celery_app)[0]
+    app = None if celery_app is None else load_celery_app(celery_app)[0]
     address = url or (runtime.settings.broker_url if app is None else None)
     if address == EMBEDDED:
         raise InvalidOption("where is Celery's broker? Give --app myproj.celery:app, or --url redis://host/0")
@@ -77,9 +71,9 @@ def migrate(
     to: Annotated[Path | None, typer.Option(metavar="FILE", help="The new module. Default: it is printed.")] = None,
 ) -> None:
     """Write jobs, schedules and a runtime for a Celery application, and list what needs a person."""
-    app, name = _application(celery_app)
+    app, name = load_celery_app(celery_app)
     module = {} if to is None else {"module": ".".join(Path(os.path.relpath(to)).with_suffix("").parts)}
-    migration = _integration().migrate(app, name, **module)
+    migration = load_integration().migrate(app, name, **module)
     if to is None:
         typer.echo(migration.source, nl=False)
         return
@@ -92,47 +86,9 @@ def migrate(
         print_line(note)
 
 
-@try_app.command("celery")
-def try_celery(
-    celery_app: Annotated[str, typer.Argument(metavar="CELERY_APP", help="As for celery -A: myproj.celery:app.")],
-    task: Annotated[str | None, typer.Option(help="The name of the task: shop.tasks.send_mail.")] = None,
-    port: Annotated[int, typer.Option(min=0, max=65535, help="The port of the dashboard.")] = DEFAULT_PORT,
-) -> None:
-    """Perform one task here until SIGTERM or SIGINT, beside Celery's workers, and show it on the dashboard.
-
-    Nothing has to be changed or deployed, and nothing stays. At the end it finishes the tasks that it has begun.
-    """
-    app, place = _application(celery_app)
-    if task not in app.tasks:
-        names = sorted(one for one in app.tasks if not one.startswith("celery."))
-        meant = [one for one in names if task and task in one] or names
-        raise InvalidOption(f"which task? Give --task one of these: {', '.join(meant)}")
-    configure_logs(logging.WARNING, "text")
-    from actorjobs.integrations.celery.trial_folders import cut_off_tasks, trial_folder
-
-    for line in asyncio.run(cut_off_tasks()):
-        print_error(line)
-    with trial_folder() as folder:
-        bridge = _integration().TrialBridge(app, place=place, task=task, folder=folder)
-        counts = asyncio.run(_try(bridge.runtime, bridge, port))
-    print_line(f"{task}: {', '.join(f'{count} {state}' for state, count in counts.items() if count) or 'no messages'}")
-
-
-async def _try(runtime: Runtime, bridge: AbstractAsyncContextManager[object], port: int) -> Mapping[RunState, int]:
-    """Perform what the bridge takes until a signal arrives. Returns the number of runs by state."""
-    async with runtime:
-        # The dashboard catches the signals. It starts first, so that none ends the process with a task in hand.
-        dashboard = start_task(serve(runtime, "127.0.0.1", port))
-        async with bridge:
-            await dashboard
-            for number in (signal.SIGINT, signal.SIGTERM):
-                signal.signal(number, signal.SIG_DFL)  # a second signal does not wait for the tasks
-        return await runtime.runs.count_by_state()
-
-
-def _application(name: str) -> tuple[Any, str]:
+def load_celery_app(name: str) -> tuple[Any, str]:
     """The Celery application that `celery -A` finds by this name, and its place as module:attribute."""
-    integration = _integration()
+    integration = load_integration()
     look_here()
     try:
         found: tuple[Any, str] = integration.find_application(name)
@@ -143,7 +99,7 @@ def _application(name: str) -> tuple[Any, str]:
     return found
 
 
-def _integration() -> ModuleType:
+def load_integration() -> ModuleType:
     """`actorjobs.integrations.celery`. `InvalidOption` if Celery is not installed."""
     try:
         from actorjobs.integrations import celery

@@ -22,6 +22,7 @@ import pytest
 from actorjobs import __version__
 from actorjobs.stores.schema import HEAD
 from tests.cli.conftest import Here, Shell
+from tests.processes import children_of, is_alive
 from tests.rabbit.ports import free_port
 
 
@@ -410,23 +411,9 @@ def test_children_do_not_outlive_their_parent(shell: Shell) -> None:
     time.sleep(2)
     parent.kill()
     parent.wait()
-    wait_for(lambda: not any(_is_alive(pid) for pid in children))
+    wait_for(lambda: not any(is_alive(pid) for pid in children))
     assert parent.stdout is not None
     parent.stdout.close()
-
-
-def children_of(pid: int) -> list[int]:
-    done = subprocess.run(["ps", "-o", "pid=", "--ppid", str(pid)], capture_output=True, text=True, check=False)
-    return sorted(int(line) for line in done.stdout.split())
-
-
-def _is_alive(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    with open(f"/proc/{pid}/stat", encoding="utf-8") as stat:
-        return stat.read().split()[2] != "Z"
 
 
 @pytest.mark.long

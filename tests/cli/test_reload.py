@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -14,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Here, Shell
+from tests.processes import children_of, is_alive
 
 SECONDS = 300.0
 QUEUE = """
@@ -68,8 +68,7 @@ class Reloading:
         return child
 
     def children(self) -> list[int]:
-        ps = ["ps", "-o", "pid=", "--ppid", str(self.process.pid)]
-        return [int(line) for line in subprocess.run(ps, capture_output=True, check=False).stdout.split()]
+        return children_of(self.process.pid)
 
     def close(self) -> None:
         if self.process.poll() is None:
@@ -94,14 +93,6 @@ def wait_until(check: Callable[[], object]) -> None:
     while not check():
         assert time.monotonic() < deadline, "it did not happen in time"
         time.sleep(0.05)
-
-
-def is_alive(pid: int) -> bool:
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8")
-    except OSError:
-        return False
-    return stat.rpartition(")")[2].split()[0] != "Z"
 
 
 def start_sleeping(here: Here, seconds: float) -> str:

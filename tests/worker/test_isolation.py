@@ -23,6 +23,7 @@ from actorjobs.worker.isolation import messages, process, process_pool, protocol
 from actorjobs.worker.isolation.messages import Garbled
 from tests.conftest import MakeRuntime
 from tests.patience import until
+from tests.processes import is_alive
 from tests.worker import isolated_jobs as jobs
 from tests.worker.isolated_jobs import Odd, Services, Work
 from tests.worker.test_batches import ended
@@ -30,13 +31,6 @@ from tests.worker.test_batches import ended
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
 
 ROOT = Path(__file__).parents[2]
-
-
-def is_alive(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except OSError:
-        return False
 
 
 def children() -> set[int]:

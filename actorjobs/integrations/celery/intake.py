@@ -8,6 +8,7 @@ import logging
 import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeAlias
@@ -112,25 +113,30 @@ class Intake:
         self._is_closing.set()
         await asyncio.to_thread(self._thread.join, CLOSE_SECONDS)
 
-    async def acknowledge(self, message: Message) -> None:
-        """In `take`: acknowledge the message now. If its connection is lost, it may come again all the same."""
-        done = asyncio.Event()
+    async def acknowledge(self, message: Message) -> bool:
+        """In `take`: acknowledge the message now. False if its connection was lost before, so that it comes again. If
+        that is lost just now, it may come again all the same."""
+        done = Future[bool]()
 
         def answer(connection: Any) -> None:
+            is_in_time = _is_unanswered(message, connection)
             try:
-                if _is_unanswered(message, connection):
+                if is_in_time:
                     message.ack()
                     message.channel.basic_qos(0, self._prefetch, False)  # RabbitMQ replies to this, not to an ack
             finally:
-                self._loop.call_soon_threadsafe(done.set)
+                done.set_result(is_in_time or message.acknowledged)
 
+        done.set_running_or_notify_cancel()  # the thread answers it even if nobody waits any more
         self._answers.put(answer)
-        await done.wait()
+        return await asyncio.wrap_future(done)
 
     # in the event loop
 
     def _receive(self, name: str, message: Message) -> None:
         if not self._takes_more:
+            if self._is_guest:  # what it has in hand may take hours
+                self._answers.put(lambda connection: self._end(connection, message, name, LeftToOthers()))
             return
         task = start_task(self._deal_with(name, message))
         self._in_hand.add(task)
@@ -175,6 +181,7 @@ class Intake:
                 self._log.note(error)
             except Exception as failure:  # each transport has errors of its own
                 self._log.note(f"{type(failure).__name__}: {failure}")
+            self._answer(self._connection)  # no message has come on this one: they all come again
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(tell, error)
             self._is_closing.wait(AGAIN_SECONDS)
@@ -184,9 +191,11 @@ class Intake:
         consumers, checked_at = dict[str, Consumer](), -AGAIN_SECONDS
         is_redis = connection.transport.driver_type == "redis"
         while not self._is_closing.is_set() or not self._answers.empty():
+            while consumers and not self._takes_more:
+                consumers.popitem()[1].cancel()
             if time.monotonic() - checked_at >= AGAIN_SECONDS:
                 checked_at = time.monotonic()
-                for name in self._queues:
+                for name in self._queues if self._takes_more else ():
                     if name not in consumers and (consumer := self._consumer(connection, name)) is not None:
                         consumers[name] = consumer
                 connection.heartbeat_check()
@@ -201,9 +210,12 @@ class Intake:
             else:
                 with suppress(TimeoutError):
                     connection.drain_events(timeout=seconds)
-            with suppress(Empty):
-                while True:
-                    self._answers.get_nowait()(connection)
+            self._answer(connection)
+
+    def _answer(self, connection: Any) -> None:
+        with suppress(Empty):
+            while True:
+                self._answers.get_nowait()(connection)
 
     def _consumer(self, connection: Any, name: str) -> Consumer | None:
         """None while the queue is missing, which does not stop the others."""

@@ -57,6 +57,8 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     seconds = soft_limit(facts) or task.soft_time_limit or task.app.conf.task_soft_time_limit
     with _preparing:
         tracer = _tracer(task)
+    if facts.get("is_trial"):
+        ctx.checkpoint_sync(has_begun=True)  # only now the trial acknowledges the message, or refuses to go on
     with _time_limit(seconds if has_time_limits(task.app) else None):
         result, info, *_ = tracer(task_id, args, kwargs, request)
     if wanted:  # also if the task has caught `Retry`

@@ -8,19 +8,22 @@ import os
 import sys
 from collections.abc import Awaitable
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, Self
 
 from celery import Celery
 
-from actorjobs.errors import Cancel, InvalidOption, PayloadInvalid, ProcessDied, RunStateConflict
+from actorjobs.config import EMBEDDED
+from actorjobs.errors import BrokerUnavailable, Cancel, InvalidOption, PayloadInvalid, ProcessDied, RunStateConflict
 from actorjobs.integrations.celery.bridge import accept_message
 from actorjobs.integrations.celery.delayed import has_quorum_queues
 from actorjobs.integrations.celery.intake import Intake, LeftToOthers, Message
 from actorjobs.integrations.celery.migration import migrate
 from actorjobs.integrations.celery.migration.tasks import queue_of
 from actorjobs.integrations.celery.names import job_name
+from actorjobs.integrations.celery.performing import calls_task
 from actorjobs.integrations.celery.results import CeleryObserver
 from actorjobs.integrations.celery.trial_folders import ACKS_LATE, NAMESPACE, STORE
 from actorjobs.jobs import Definition, JobContext
@@ -40,8 +43,8 @@ class TrialBridge:
     """Performs the messages of one task while it is open, as one more consumer of its queue. All other messages, and
     what follows the task, are left to Celery's workers.
 
-    A message is acknowledged when a worker of Celery's would do so: before the task begins, or with `acks_late` when it
-    is over. At the end, the tasks that have begun are finished, and the other messages return.
+    A message is acknowledged when a worker of Celery's would do so: just before the first line of the task, or with
+    `acks_late` when it is over. At the end, the tasks that have begun are finished, and the other messages return.
     """
 
     def __init__(self, app: Celery, *, place: str, task: str, folder: Path) -> None:
@@ -66,10 +69,11 @@ class TrialBridge:
         self._tell_celery = CeleryObserver(app)
         self.runtime = Runtime(
             store=f"sqlite:///{folder / STORE}",
+            broker=EMBEDDED,  # whatever the environment says: it must not take the messages of real workers
             namespace=NAMESPACE,
             jobs=[job],
             queues={job.queue: self._concurrency},
-            middleware=[self._begin],
+            middleware=[self._around],
             observers=[self._observe],
         )
         """It has to be open while the bridge is."""
@@ -107,7 +111,7 @@ class TrialBridge:
             raise LeftToOthers from error
         finally:
             del self._in_hand[message.delivery_info["id"]]
-        if run.id not in self._begun and run.state is not RunState.EXPIRED:
+        if self._returns(run.id, run.state):
             raise LeftToOthers
 
     async def _ended(self, run_id: str) -> Run:
@@ -121,23 +125,37 @@ class TrialBridge:
                 await runs.cancel(run_id, reason=_RETURNED)
         return await over
 
-    async def _begin(self, ctx: JobContext[Any], call_next: CallNext) -> Any:
-        """The middleware around the task."""
-        if not self._closes.is_set():
-            self._begun.add(ctx.run_id)
-            if not self._task.acks_late:
-                await self._queue.acknowledge(self._in_hand[ctx.meta["celery"]["delivery"]])
-            try:
-                return await call_next()
-            except ProcessDied:
-                if not (self._task.acks_late and self._task.reject_on_worker_lost):
-                    raise
-        self._begun.discard(ctx.run_id)
-        raise Cancel(_RETURNED)
+    async def _around(self, ctx: JobContext[Any], call_next: CallNext) -> Any:
+        """The middleware around the task. Whatever fails before the task has begun, its message returns."""
+        self._begun.discard(ctx.run_id)  # an earlier attempt has asked for this one
+        ctx.after_checkpoint = partial(self._begin, ctx)
+        try:
+            return await call_next()
+        except Exception as error:
+            if isinstance(error, ProcessDied) and self._task.acks_late and self._task.reject_on_worker_lost:
+                self._begun.discard(ctx.run_id)
+            if ctx.run_id in self._begun:
+                raise
+            if not self._closes.is_set():
+                logger.warning("left to Celery's workers: %s", error)
+            raise Cancel(_RETURNED) from None
+
+    async def _begin(self, ctx: JobContext[Any]) -> None:
+        """`call_task` is ready for the first line of the task, in whatever process, and waits for this."""
+        if self._closes.is_set() or ctx.cancel_reason is not None:
+            raise Cancel(_RETURNED)
+        self._begun.add(ctx.run_id)
+        message = self._in_hand.get(ctx.meta["celery"]["delivery"])  # none for a replay on the dashboard
+        if message is not None and not self._task.acks_late and not await self._queue.acknowledge(message):
+            self._begun.discard(ctx.run_id)
+            raise BrokerUnavailable("the connection on which its message came was lost")
 
     def _observe(self, seen: Observation) -> Awaitable[None] | None:
-        has_returned = seen.state is RunState.CANCELED and seen.run_id not in self._begun
-        return None if has_returned else self._tell_celery(seen)
+        return None if self._returns(seen.run_id, seen.state) else self._tell_celery(seen)
+
+    def _returns(self, run_id: str | None, state: RunState | None) -> bool:
+        """Whether Celery's workers get the message of a run that has ended in this state."""
+        return run_id not in self._begun and state is not RunState.EXPIRED
 
 
 def _written_job(app: Celery, place: str, task: str, folder: Path) -> Definition:
@@ -152,6 +170,8 @@ def _written_job(app: Celery, place: str, task: str, folder: Path) -> Definition
     if job is None:
         why = [note for note in written.notes if task in note]
         raise InvalidOption("; ".join([f"there can be no job for {task}", *why]))
+    if not calls_task(job):
+        raise InvalidOption(f"{task} is an errback, which Celery calls where another task fails: try that one")
     return job
 
 

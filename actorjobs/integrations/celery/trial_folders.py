@@ -46,8 +46,8 @@ async def _told_of(folder: Path) -> list[str]:
     store = await open_store(url, namespace=NAMESPACE, clock=SystemClock())
     try:
         await store.open()
-        # A message is acknowledged only after its run was claimed.
-        runs = await store.runs.list(RunFilter(state=(RunState.RUNNING,)), limit=1000, cursor=None, seconds=60)
+        running = await store.runs.list(RunFilter(state=(RunState.RUNNING,)), limit=1000, cursor=None, seconds=60)
+        runs = [run for run in running if run.checkpoint]  # `call_task` writes it before the task begins
     except ActorJobsError as error:
         return [f"a killed trial has left {folder}, which cannot be read: {error}"]
     finally:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
 import subprocess
 import sys
 import textwrap
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -17,6 +19,7 @@ import pytest
 from kombu import Connection, Queue
 
 from tests.patience import PATIENCE_SECONDS
+from tests.processes import children_of
 
 PROJECT = Path(__file__).parent / "project"
 
@@ -29,6 +32,16 @@ from shop.tasks import *
 from shop.mails import *
 sent = {}
 """
+
+
+def kill_all(process: Process) -> None:
+    """Kill it and its children at the same moment, as when a machine dies."""
+    pids = [process.pid, *children_of(process.pid)]
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+    process.wait(PATIENCE_SECONDS)
 
 
 class Shop:
@@ -94,12 +107,17 @@ class Shop:
         """What the tasks have written."""
         return self._log.read_text(encoding="utf-8").splitlines() if self._log.exists() else []
 
+    def allow(self, what: str) -> None:
+        """Let what waits for this word go on: see `wait_for_file` in the application."""
+        Path(f"{self._log}.{what}").touch()
+
     async def count(self, queue: str) -> int | None:
         """The number of messages that wait in a queue. None without such a queue."""
         return await asyncio.to_thread(self._count, queue)
 
     def _count(self, name: str) -> int | None:
-        with Connection(self.url) as connection:
+        options = json.loads(self.environment.get("SHOP_OPTIONS", "{}"))
+        with Connection(self.url, transport_options=options) as connection:
             queue: Any = Queue(name, channel=connection.default_channel, no_declare=True)
             try:
                 return int(queue.queue_declare(passive=True).message_count)
@@ -109,7 +127,8 @@ class Shop:
     async def close(self) -> None:
         for process in self._started:
             with process:
-                process.kill()
+                if process.poll() is None:
+                    kill_all(process)
         await asyncio.to_thread(self._delete)
 
     def _delete(self) -> None:

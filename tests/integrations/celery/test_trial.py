@@ -3,27 +3,42 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import shutil
 import signal
+import subprocess
+import sys
 import tempfile
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from actorjobs.integrations.celery.trial_folders import STORE, cut_off_tasks, trial_folder
-from tests.integrations.celery.conftest import Shop
-from tests.patience import PATIENCE_SECONDS, until
+from actorjobs.integrations.celery.trial_folders import PREFIX, STORE, cut_off_tasks, trial_folder
+from tests.integrations.celery.conftest import Shop, kill_all
+from tests.patience import PATIENCE_SECONDS, becomes, until
+from tests.processes import children_of, is_alive
+from tests.rabbit.proxy import Proxy
 
 pytestmark = pytest.mark.long
 
 COUNT = 100
+HOLD = ("actorjobs", "try", "celery", "shop", "--task=shop.habits.hold", "--port=0")
+SEND_TWO = "from shop.habits import hold; sent = {number: hold.delay(number) for number in (1, 2)}"
+
+
+async def has_waiting(shop: Shop, count: int) -> None:
+    async def is_so() -> bool:
+        return (await shop.count(shop.queue) or 0) == count  # on Redis, an empty queue does not exist
+
+    await becomes(is_so)
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGKILL])
-async def test_nothing_is_lost_when_it_ends(shop: Shop, broker: str, tmp_path: Path, stop: signal.Signals) -> None:
+async def test_nothing_is_lost_or_doubled_when_it_ends(
+    shop: Shop, broker: str, tmp_path: Path, stop: signal.Signals
+) -> None:
     shop.set_visibility(3600)
     await shop.produce(f"""
         for number in range({COUNT}): chain(add.s(number), greet.s())()
@@ -33,36 +48,102 @@ async def test_nothing_is_lost_when_it_ends(shop: Shop, broker: str, tmp_path: P
         trial = shop.start("actorjobs", "try", "celery", "shop", "--task=shop.tasks.add", "--port=0", stdout=file)
     await until(lambda: shop.log)
     assert not [line for line in shop.log if line.startswith("greet")]
+    [second] = children_of(trial.pid)
     trial.send_signal(stop)
-    trial.wait(PATIENCE_SECONDS)
-    if stop is signal.SIGKILL:
-        shop.set_visibility(5)
-    shop.start_worker()
-    expected = {f"add {number} 1" for number in range(COUNT)} | {f"greet {number + 1}" for number in range(COUNT)}
-    await until(lambda: not expected - {*shop.log})
-    twice = [line for line, count in Counter(shop.log).items() if count > 1]
-    if stop is signal.SIGTERM:
-        assert not twice
-        assert "shop.tasks.add: " in output.read_text(encoding="utf-8")
-    elif broker == "rabbitmq":  # with a short visibility timeout, others perform things twice, too
-        assert max(Counter(shop.log).values()) <= 2  # what it had not acknowledged yet
+    assert trial.wait(PATIENCE_SECONDS) == (0 if stop is signal.SIGTERM else -stop)
+    await until(lambda: not is_alive(second))
+    worker = shop.start_worker()
+    expected = [f"add {number} 1" for number in range(COUNT)] + [f"greet {number + 1}" for number in range(COUNT)]
+    await until(lambda: {*expected} <= {*shop.log})
+    await has_waiting(shop, 0)
+    worker.terminate()
+    worker.wait(PATIENCE_SECONDS)
+    assert sorted(shop.log) == sorted(expected)
+    assert ("shop.tasks.add: " in output.read_text(encoding="utf-8")) == (stop is signal.SIGTERM)
+    assert not [name for name in os.listdir(tmp_path) if name.startswith(PREFIX)]
 
 
-async def test_a_task_that_a_kill_cuts_off_does_not_begin_again_and_is_named(shop: Shop, tmp_path: Path) -> None:
-    shop.environment["SHOP_SETTINGS"] = '{"worker_concurrency": 1, "worker_pool": "threads"}'
-    sent = await shop.produce("from shop.habits import hold; sent = {number: hold.delay(number) for number in (1, 2)}")
-    trial = shop.start("actorjobs", "try", "celery", "shop", "--task=shop.habits.hold", "--port=0")
+@pytest.mark.parametrize(
+    ("broker", "pool", "stops"),
+    [
+        ("rabbitmq", "prefork", [signal.SIGKILL]),
+        ("valkey", "threads", [signal.SIGHUP]),
+        ("valkey", "prefork", [signal.SIGINT, signal.SIGTERM]),
+    ],
+)
+async def test_a_task_that_has_begun_outlives_the_command_and_holds_up_no_others(
+    shop: Shop, broker: str, pool: str, stops: list[signal.Signals]
+) -> None:
+    shop.environment["SHOP_SETTINGS"] = json.dumps({"worker_concurrency": 1, "worker_pool": pool})
+    await shop.produce(SEND_TWO)
+    trial = shop.start(*HOLD, stdout=subprocess.PIPE)
     await until(lambda: shop.log)
-    trial.kill()
-    trial.wait(PATIENCE_SECONDS)
+    [second] = children_of(trial.pid)
+    for stop in stops:
+        trial.send_signal(stop)
+    trial.communicate(timeout=PATIENCE_SECONDS)  # nobody reads what the task prints from now on
+    await shop.produce("for number in range(3): add.delay(number)")
+    await has_waiting(shop, 4)
+    assert is_alive(second)
+    shop.allow("go")
+    await until(lambda: not is_alive(second))
+    assert shop.log in (["hold 1", "held 1"], ["hold 2", "held 2"])
+    await has_waiting(shop, 4)
+
+
+@pytest.mark.parametrize("end", ["stopped", "killed", "dies"])
+async def test_a_message_is_not_acknowledged_while_a_child_process_starts(shop: Shop, tmp_path: Path, end: str) -> None:
+    await shop.produce(SEND_TWO)
+    trial = shop.start(*HOLD, SHOP_CHILD=end)
+    await until(lambda: len(shop.log) > (2 if end == "dies" else 0))  # three starts for two messages: one has returned
+    if end == "killed":
+        kill_all(trial)
+    else:
+        trial.terminate()
+        assert trial.wait(PATIENCE_SECONDS) == 0
+    await has_waiting(shop, 2)
+    assert {*shop.log} == {"a child starts"}
+    assert await asyncio.to_thread(cut_off_in, tmp_path) == ""
+
+
+async def test_a_task_does_not_begin_if_the_broker_has_taken_its_message_back(shop: Shop, tmp_path: Path) -> None:
+    await shop.produce("from shop.habits import hold; hold.delay(1)")
+    output = tmp_path / "output"
+    async with Proxy(shop.url) as proxy:
+        with output.open("wb") as file:
+            trial = shop.start(*HOLD, stderr=file, SHOP_CHILD="waits", SHOP_BROKER=proxy.url)
+        await until(lambda: shop.log)
+        proxy.refuse()
+        proxy.reset()
+        await until(lambda: "does not answer" in output.read_text(encoding="utf-8"))
+        shop.allow("start")
+        await until(lambda: "on which its message came was lost" in output.read_text(encoding="utf-8"))
+        trial.terminate()
+        assert trial.wait(PATIENCE_SECONDS) == 0
+    await has_waiting(shop, 1)
+    assert shop.log == ["a child starts"]
+
+
+def cut_off_in(folder: Path) -> str:
+    """What the next trial would say."""
+    code = f"import asyncio, {cut_off_tasks.__module__} as one; print(*asyncio.run(one.cut_off_tasks()), end='')"
+    return subprocess.check_output([sys.executable, "-c", code], env=os.environ | {"TMPDIR": str(folder)}, text=True)
+
+
+async def test_a_task_that_is_cut_off_with_all_processes_is_named_and_not_repeated(shop: Shop, tmp_path: Path) -> None:
+    shop.environment["SHOP_SETTINGS"] = '{"worker_concurrency": 1, "worker_pool": "threads"}'
+    sent = await shop.produce(SEND_TWO)
+    trial = shop.start(*HOLD)
+    await until(lambda: shop.log)
+    kill_all(trial)
     while not (waiting := await shop.count(shop.queue)):  # until RabbitMQ has noticed
         await asyncio.sleep(0.02)
     assert (len(shop.log), waiting) == (1, 1)
     cut_off = sent[shop.log[0].removeprefix("hold ")]
     output = tmp_path / "output"
     with output.open("wb") as file:
-        shop.start("actorjobs", "try", "celery", "shop", "--task=shop.habits.hold", "--port=0", stderr=file)
-    await until(lambda: len(shop.log) == 2)
+        shop.start(*HOLD, stderr=file)
+    await until(lambda: len(shop.log) == 2 and "Delete" in output.read_text(encoding="utf-8"))
     [told] = [line for line in output.read_text(encoding="utf-8").splitlines() if "cut off" in line]
     assert f"shop.habits.hold[{cut_off}]" in told
     assert "may not be performed again" in told
@@ -81,14 +162,23 @@ async def test_a_folder_stays_while_its_trial_lives_and_goes_if_nothing_was_cut_
 
 async def test_what_it_cannot_perform_stays_with_the_workers(shop: Shop, tmp_path: Path) -> None:
     await shop.produce("app.send_task('shop.tasks.add', ('many',)); add.delay(1)")
-    shop.start("actorjobs", "try", "celery", "shop", "--task=shop.tasks.add", "--port=0")
+    elsewhere = "amqp://127.0.0.1:1"  # the broker of real workers is none of its business
+    shop.start(
+        "actorjobs", "try", "celery", "shop", "--task=shop.tasks.add", "--port=0", ACTORJOBS_BROKER_URL=elsewhere
+    )
     await until(lambda: shop.log)
     assert shop.log == ["add 1 1"]
     assert await shop.count(f"{shop.queue}.refused") is None
 
 
-@pytest.mark.parametrize("is_quorum", [True])
-@pytest.mark.parametrize(("task", "words"), [("add", "may return to a quorum queue"), ("none", "shop.tasks.add")])
+@pytest.mark.parametrize(
+    ("is_quorum", "task", "words"),
+    [
+        (True, "add", "may return to a quorum queue"),
+        (False, "none", "shop.tasks.add"),
+        (False, "report_error", "errback"),
+    ],
+)
 async def test_what_it_cannot_do_is_said(shop: Shop, tmp_path: Path, task: str, words: str) -> None:
     output = tmp_path / "output"
     with output.open("wb") as file:

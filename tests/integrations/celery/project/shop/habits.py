@@ -4,7 +4,7 @@ import os
 import signal
 import time
 
-from celery import Task
+from celery import Task, signals
 from celery.exceptions import Ignore, MaxRetriesExceededError, Reject, SoftTimeLimitExceeded
 
 from shop.celery import app
@@ -143,7 +143,25 @@ def dawdle(seconds):
 @app.task(acks_late=False)
 def hold(number):
     written(f"hold {number}")
-    time.sleep(3600)
+    wait_for_file("go")
+    print(f"printed {number}", flush=True)
+    written(f"held {number}")
+
+
+def wait_for_file(name):
+    while not os.path.exists(f"{os.environ['SHOP_LOG']}.{name}"):
+        time.sleep(0.01)
+
+
+def _start_child(**_):
+    written("a child starts")
+    if os.environ["SHOP_CHILD"] == "dies":
+        os._exit(1)
+    wait_for_file("start")
+
+
+if "SHOP_CHILD" in os.environ:
+    signals.worker_process_init.connect(_start_child)
 
 
 app.finalize()
