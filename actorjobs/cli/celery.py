@@ -72,7 +72,7 @@ def migrate(
 ) -> None:
     """Write jobs, schedules and a runtime for a Celery application, and list what needs a person."""
     app, name = load_celery_app(celery_app)
-    module = {} if to is None else {"module": ".".join(Path(os.path.relpath(to)).with_suffix("").parts)}
+    module = {} if to is None else {"module": _module_of(to)}
     migration = load_integration().migrate(app, name, **module)
     if to is None:
         typer.echo(migration.source, nl=False)
@@ -84,6 +84,12 @@ def migrate(
     print_line(f"wrote {to} (jobs: {migration.jobs}, schedules: {migration.schedules})")
     for note in migration.notes:
         print_line(note)
+
+
+def _module_of(file: Path) -> str:
+    """The name by which this file is imported here. If it is elsewhere, its folder has to be on the path."""
+    parts = Path(os.path.relpath(file)).with_suffix("").parts
+    return file.stem if os.pardir in parts else ".".join(parts)
 
 
 def load_celery_app(name: str) -> tuple[Any, str]:

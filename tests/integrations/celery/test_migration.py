@@ -134,6 +134,19 @@ def test_no_file_is_overwritten(run: Run, tmp_path: Path) -> None:
     assert "is no Celery application" in run("actorjobs", "migrate", "celery", "shop.celery:queue", status=2)
 
 
+@pytest.mark.long
+def test_a_file_elsewhere_a_class_as_scheduler_and_the_jobs_are_named_as_people_would(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "tides.py").write_text(
+        "from celery import Celery, beat\nclass Tides(beat.PersistentScheduler): ...\n"
+        "app = Celery()\napp.conf.beat_scheduler = Tides\n@app.task\ndef rise(): ...\n"
+    )
+    output = run("actorjobs", "migrate", "celery", "tides", "--to", "moved.py")
+    assert "(jobs: 1, schedules: 0)" in output
+    assert "left out: tides.py:4: schedules that Tides keeps or makes" in output
+    output = run("actorjobs", "migrate", "celery", "store.celery:app", "--to", f"../{tmp_path.name}_jobs.py")
+    assert f'"observers": "{tmp_path.name}_jobs.OBSERVERS"' in output
+
+
 def test_an_error_of_the_application_is_one_line(run: Run, tmp_path: Path) -> None:
     source = "from celery import Celery\napp = Celery()\napp.autodiscover_tasks(['tasks'], related_name=None)\n"
     (tmp_path / "broken.py").write_text(f"{source}import logging\nlogging.basicConfig()\n")
@@ -151,7 +164,7 @@ def test_a_django_project_gets_a_module_of_its_own_kind(run: Run, tmp_path: Path
     added = f'ACTORJOBS = {{{places}, "queues": {{{queues}}}}}'
     assert f"add to the settings: {added}" in output
     assert "refuses messages whose serializer is yaml" in output
-    assert "left out: store/settings.py:12: schedules in the database of django_celery_beat" in output
+    assert "left out: store/settings.py:12: schedules that django_celery_beat keeps or makes" in output
     run("ruff", "check", "--isolated", "orders/jobs.py")
     run("ruff", "format", "--isolated", "--line-length=120", "--check", "orders/jobs.py")
     with (tmp_path / "store" / "settings.py").open("a", encoding="utf-8") as settings:

@@ -39,6 +39,7 @@ class Migration:
     notes: Sequence[str]
     """One line each. What does something else than in Celery comes first."""
     jobs: int
+    """Without those for Celery's own tasks."""
     schedules: int
 
 
@@ -86,7 +87,7 @@ def migrate(app: Celery, name: str, module: str = "myapp.jobs", *, is_django: bo
     return Migration(
         source=for_django(parts, homes) if is_django else with_runtime(parts),
         notes=parts.notes,
-        jobs=len(written),
+        jobs=len({job for key, job in jobs.items() if not key.startswith("celery.")}),
         schedules=len(schedules),
     )
 

@@ -80,9 +80,9 @@ def note_settings(app: Celery, settings: Sources, notes: Notes) -> None:
         text = "tasks that arrive together start in any order, unless the bridge has --prefetch 1"
         notes.add(settings.place("worker_concurrency"), Kind.DIFFERS, text)
     if (scheduler := app.conf.beat_scheduler) != _SCHEDULER or "django_celery_beat" in sys.modules:
-        name = "django_celery_beat" if scheduler == _SCHEDULER else scheduler
+        name = "django_celery_beat" if scheduler == _SCHEDULER else getattr(scheduler, "__name__", scheduler)
         place = settings.place("beat_scheduler") or settings.place(name)
-        text = f"schedules in the database of {name}: write them as schedules= or with runtime.schedules.put()"
+        text = f"schedules that {name} keeps or makes: write them as schedules= or with runtime.schedules.put()"
         notes.add(place, Kind.LEFT_OUT, text)
     for name, signal in sorted(vars(signals).items()):
         if isinstance(signal, Signal) and name not in _SENT:
