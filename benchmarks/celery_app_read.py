@@ -74,7 +74,7 @@ def _differences(task: Any, job: Definition) -> Iterator[str]:
         hard = soft = None
     if hard != job.timeout:
         yield f"time limit {hard}, timeout {job.timeout}"
-    if soft and "SoftTimeLimitExceeded" in function_of(task).__code__.co_names:
+    if soft and job.isolation is None and not job.is_async:
         yield "soft time limit"
     if task.rate_limit:
         yield "rate limit"

@@ -69,11 +69,12 @@ def bridge(
 def migrate(
     celery_app: Annotated[str, typer.Argument(metavar="CELERY_APP", help="The application: myproj.celery:app.")],
     to: Annotated[Path | None, typer.Option(metavar="FILE", help="The new module. Default: it is printed.")] = None,
+    types: Annotated[bool, typer.Option(help="Check arguments against the type hints, which Celery does not.")] = True,
 ) -> None:
     """Write jobs, schedules and a runtime for a Celery application, and list what needs a person."""
     app, name = load_celery_app(celery_app)
     module = {} if to is None else {"module": _module_of(to)}
-    migration = load_integration().migrate(app, name, **module)
+    migration = load_integration().migrate(app, name, with_types=types, **module)
     if to is None:
         typer.echo(migration.source, nl=False)
         return

@@ -106,6 +106,8 @@ def trial(celery_app: str, task: str = "", port: int = DEFAULT_PORT) -> None:
         print_error(line)
     with trial_folder() as folder:
         bridge = load_integration().TrialBridge(application, place=place, task=task, folder=folder)
+        for line in bridge.notes:
+            print_error(line)
         counts = asyncio.run(_try(bridge.runtime, bridge, port))
     print_line(f"{task}: {', '.join(f'{count} {state}' for state, count in counts.items() if count) or 'no messages'}")
 

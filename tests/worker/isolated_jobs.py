@@ -14,6 +14,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 import weakref
 from collections.abc import AsyncGenerator
@@ -89,12 +90,12 @@ def facts(ctx: aj.JobContext[Any]) -> dict[str, Any]:
 
 @aj.job("iso:facts", isolation="process", retry=ONCE)
 async def tell(payload: Work, ctx: aj.JobContext[Any]) -> dict[str, Any]:
-    return await asyncio.to_thread(facts, ctx)
+    return await asyncio.to_thread(facts, ctx) | {"is_main": threading.current_thread() is threading.main_thread()}
 
 
 @aj.job("iso:facts-sync", isolation="process", retry=ONCE)
 def tell_sync(payload: Work, ctx: aj.JobContext[Any]) -> dict[str, Any]:
-    return facts(ctx)
+    return facts(ctx) | {"is_main": threading.current_thread() is threading.main_thread()}
 
 
 @aj.job("iso:echo", isolation="process", retry=ONCE)

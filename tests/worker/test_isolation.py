@@ -64,8 +64,9 @@ async def test_a_handler_sees_all_it_would_see_here(make_runtime: MakeRuntime) -
             assert told["app"] == told["pid"]  # the context was opened anew
             assert told["stdin"] == ""
             seen.append(told)
-        [child] = children()
-        assert [told["pid"] for told in seen] == [child, child]  # reused
+        assert {told["pid"] for told in seen} == children()
+        assert (await (await jobs.tell_sync.dispatch(Work())).result(timeout=60))["pid"] == seen[1]["pid"]  # reused
+        assert [told["is_main"] for told in seen] == [True, True]
         assert seen[0]["fds"] < 12
     assert not children()
 
@@ -109,7 +110,7 @@ async def test_signals_from_threads_and_task_groups_of_the_child(make_runtime: M
             ):
                 run, ended = await ends_as(await dispatching)
                 assert (run.state, ended, run.failures) == (state, outcomes, failures)
-        assert len(children()) == 1
+        assert len(children()) == 2  # one for each kind of handler
 
 
 async def test_large_values_and_invalid_ones(make_runtime: MakeRuntime) -> None:

@@ -6,8 +6,18 @@ import threading
 from typing import Any
 from weakref import WeakSet
 
+from celery.app.backends import by_url
+
 _lock = threading.Lock()
 _made = WeakSet[Any]()
+
+
+def import_backend(app: Any) -> None:
+    """Call this before a store is open. It connects to nothing.
+
+    The database backend imports `sqlalchemy.orm`, and meanwhile the store's statements would fail in other threads: see
+    `findings/sqlalchemy_core_fails_while_the_orm_is_imported.sh`."""
+    by_url(app.backend_cls or app.conf.result_backend, app.loader)
 
 
 def prepare_backend(app: Any) -> None:

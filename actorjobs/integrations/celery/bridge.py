@@ -47,6 +47,7 @@ class CeleryBridge:
         wrong address."""
         if isinstance(queues, str) or not queues:
             raise InvalidOption("queues= takes the names of Celery's queues, as in queues=['celery']")
+        self._runtime = runtime
         self._names = queues
         self._app = app
         take = partial(accept_message, runtime)
@@ -56,7 +57,8 @@ class CeleryBridge:
         if self._app is not None:
             await asyncio.to_thread(declare_delayed_delivery, self._app)
         await self._queues.open()
-        logger.info("making runs of what Celery producers publish to %s", ", ".join(self._names))
+        names = ", ".join(self._names)
+        logger.info("making runs of what Celery producers publish to %s, in %s", names, self._runtime.store.url)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -70,12 +72,12 @@ async def accept_message(runtime: Runtime, message: Message) -> str:
     with within_trace_of(texts):
         # A guest returns messages all the time, and its store does not outlive it: each delivery is a new one.
         suffix = delivery["id"] if delivery["is_guest"] else ""
-        accepted = await _accept(runtime, *plan_message(runtime.find, message, suffix=suffix))
+        accepted = await _accept(runtime, *plan_message(runtime, message, suffix=suffix))
         if accepted.existing and not delivery.get("redelivered"):
             # Either the store's first answer was lost, or the application has sent an equal message.
             facts: Any = (await runtime.runs.get(accepted.run_id)).meta.get("celery", {})
             if facts.get("delivery") != delivery["id"]:
-                accepted = await _accept(runtime, *plan_message(runtime.find, message, suffix=delivery["id"]))
+                accepted = await _accept(runtime, *plan_message(runtime, message, suffix=delivery["id"]))
     return accepted.run_id
 
 

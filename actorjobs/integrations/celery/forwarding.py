@@ -13,8 +13,8 @@ from actorjobs.jobs.current import current_context
 
 
 async def forward(app: Celery, task: str, /, *args: Any, **kwargs: Any) -> None:
-    """In a handler: publish this Celery task, and return when RabbitMQ has it. Its id is that of the run, also when the
-    run is retried. The routes of the Celery application choose the queue."""
+    """In a handler: publish this Celery task, and return when the broker has it. Its id is that of the run, also when
+    the run is retried. The routes of the Celery application choose the queue."""
     task_id = current_context().run_id
 
     def send() -> None:

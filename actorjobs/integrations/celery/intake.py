@@ -40,7 +40,8 @@ HEARTBEAT_SECONDS: Final = 20
 
 Message: TypeAlias = Any
 """A message of kombu, whose types say less than is true. Its `delivery_info` also has an `id`, which is new at each
-delivery, the kind of the `broker`, and `is_guest` of the intake. Its body is still compressed, if it was."""
+delivery, its `queue`, the kind of the `broker`, and `is_guest` of the intake. Its body is still compressed, if it
+was."""
 Take = Callable[[Message], Awaitable[object]]
 """Deals with a message. After an error that is not one of `LATER`, the message is refused."""
 
@@ -79,6 +80,7 @@ class Intake:
         self._prefetch = prefetch
         self._is_guest = is_guest
         self._priority = priority
+        self._id = uuid4().hex
         self._answers = SimpleQueue[Callable[[Any], None]]()
         """What the thread has to tell the broker. Each gets the connection."""
         self._in_hand = set[asyncio.Task[None]]()
@@ -190,6 +192,8 @@ class Intake:
         """Until the connection is lost, or this is closed."""
         consumers, checked_at = dict[str, Consumer](), -AGAIN_SECONDS
         is_redis = connection.transport.driver_type == "redis"
+        if is_redis:
+            redis_lists.return_messages(connection.default_channel, self._id)
         while not self._is_closing.is_set() or not self._answers.empty():
             while consumers and not self._takes_more:
                 consumers.popitem()[1].cancel()
@@ -206,7 +210,7 @@ class Intake:
                 # Who has waited for the longest gets the next message, so a guest must not begin again too often.
                 seconds = seconds if self._is_guest else min(seconds, POLL_SECONDS)
                 channels = {name: one.channel for name, one in consumers.items()}
-                redis_lists.receive(channels, seconds, self._priority, is_guest=self._is_guest)
+                redis_lists.receive(channels, seconds, self._priority, self._id, is_guest=self._is_guest)
             else:
                 with suppress(TimeoutError):
                     connection.drain_events(timeout=seconds)
@@ -228,7 +232,7 @@ class Intake:
 
             def received(message: Message) -> None:
                 own = {"id": uuid4().hex, "broker": connection.transport.driver_type, "is_guest": self._is_guest}
-                message.delivery_info = {**message.delivery_info, **own}
+                message.delivery_info = {**message.delivery_info, **own, "queue": name}
                 self._loop.call_soon_threadsafe(self._receive, name, message)
 
             consumer = Consumer(

@@ -57,6 +57,8 @@ class Call:
     """What follows when all tasks of its group are done."""
     is_immutable: bool = False
     """Whether it does not take the result of the call before."""
+    queue: str | None = None
+    """The queue of Celery's from which its message has come."""
 
     @property
     def facts(self) -> Mapping[str, Any]:
@@ -102,6 +104,7 @@ def read_message(message: Message) -> tuple[Call, str]:
         errbacks=embed.get("errbacks") or (),
         chain=embed.get("chain") or (),
         chord=embed.get("chord"),
+        queue=message.delivery_info["queue"],
     )
     # The id alone is not enough: retries and `self.replace()` use it again, and so may the application.
     content = [call.id, *map(headers.get, _TELL_APART), args, kwargs, embed, message.properties.get(PUBLISHED_AS)]

@@ -1,8 +1,11 @@
-"""The names of jobs for Celery tasks."""
+"""The names of jobs and queues for Celery tasks."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
+from functools import cache
+from typing import Any
 
 _FOREIGN = re.compile(r"[^a-z0-9._:-]+")
 
@@ -14,3 +17,23 @@ def job_name(task: str) -> str:
     `shop.tasks.SendMail` becomes `shop.tasks.sendmail`.
     """
     return _FOREIGN.sub("-", task.lower()).lstrip("._:-")
+
+
+def queue_name(queue: str) -> str:
+    """The queue of the runs for a queue of Celery's."""
+    return job_name(queue).replace(":", "-")
+
+
+def route_of(task: Any) -> Mapping[str, Any]:
+    """The options with which this task is sent, unless a call has others."""
+    route: Mapping[str, Any] = task.app.amqp.router.route(
+        {"queue": getattr(task, "queue", None)}, task.name, (), {}, task
+    )
+    return route
+
+
+@cache
+def queue_of(task: Any) -> str:
+    """The queue of Celery's to which this task is sent."""
+    queue = route_of(task)["queue"]
+    return str(getattr(queue, "name", queue))

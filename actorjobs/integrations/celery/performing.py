@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import ctypes
+import signal
 import socket
 import threading
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import cache, partial
 from inspect import Parameter, signature
 from typing import Any, Final, cast
 
 from celery import signals, states
+from celery.app.task import Context
 from celery.app.trace import build_tracer, setup_worker_optimizations
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.saferepr import saferepr
@@ -27,7 +29,7 @@ from actorjobs.jobs.current import current_context
 
 POSITIONAL: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 _RETRY: Final = "celery_retry"
-"""The key of the checkpoint with the arguments and the number of the retry that `self.retry()` has asked for."""
+"""The key of the checkpoint with what `self.retry()` has asked for: arguments, number and expiry."""
 _retries = ContextVar[list[Any] | None]("celery_retries")
 """The signatures that `self.retry()` would have published."""
 _preparing = threading.Lock()
@@ -39,8 +41,8 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
 
     The task gets a request as there, and what it does with it has the same effect: `self.retry()`, `Ignore`, `Reject`,
     `self.replace()`, the hooks of its class, signals, the result backend. What follows the task, such as a chain, a
-    chord or errbacks, is published by Celery. `SoftTimeLimitExceeded` is raised between two lines of Python, so not
-    while the task waits for something. Celery decides about retries: the job has `retry=aj.Retry(attempts=1)`.
+    chord or errbacks, is published by Celery. Without `isolation=`, `SoftTimeLimitExceeded` does not interrupt a call
+    that waits. Celery decides about retries: the job has `retry=aj.Retry(attempts=1)`.
     """
     ctx = current_context()
     facts: Mapping[str, Any] = ctx.meta.get("celery") or {}
@@ -48,8 +50,13 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     task_id = facts.get("id") or ctx.run_id
     request = _request(task, ctx, facts, task_id)
     if (asked := ctx.state.get(_RETRY)) is not None:
-        args, kwargs, retries = read_json(asked)
-        request |= {"retries": retries, "parent_id": task_id}  # in Celery, the task has published its retry
+        args, kwargs, retries, expires = read_json(asked)
+        # In Celery, the task has published its retry.
+        request |= {"retries": retries, "expires": expires, "parent_id": task_id}
+        if expires and moment_of(expires) < datetime.now(UTC):
+            prepare_backend(task.app)
+            task.backend.mark_as_revoked(task_id, "expired", request=Context(request))
+            raise Cancel("the task has expired before its retry")
     most = task.app.amqp.argsrepr_maxsize
     request |= {"argsrepr": saferepr(tuple(args), most), "kwargsrepr": saferepr(kwargs, most)}
     wanted = list[Any]()
@@ -88,10 +95,9 @@ def calls_task(definition: Definition) -> bool:
     return code is not None and call_task.__name__ in code.co_names
 
 
-def ignores_time_limits(definition: Definition) -> bool:
-    """Whether `migrate` has written this job for an application without time limits. Its messages may name some."""
-    app = getattr(definition.handler, "__globals__", {}).get("celery_app")
-    return app is not None and not has_time_limits(app)
+def application_of(definition: Definition) -> Any:
+    """The Celery application for which `migrate` has written this job, or None."""
+    return getattr(definition.handler, "__globals__", {}).get("celery_app")
 
 
 def _as_called(
@@ -126,9 +132,18 @@ def _time_limit(seconds: float | None) -> Generator[None]:
         return
     thread, lock, is_over = ctypes.c_ulong(threading.get_ident()), threading.Lock(), False
 
+    def signaled(*_: object) -> None:
+        if not is_over:
+            raise SoftTimeLimitExceeded
+
+    if is_main := threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGUSR1, signaled)  # as in Celery. It stays, because the signal may come late
+
     def interrupt() -> None:
         with lock:
-            if not is_over:
+            if is_main and not is_over:
+                signal.pthread_kill(thread.value, signal.SIGUSR1)
+            elif not is_over:
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(SoftTimeLimitExceeded))
 
     timer = threading.Timer(seconds, interrupt)
@@ -194,6 +209,9 @@ def _later(ctx: JobContext[Any], retry: Any) -> Snooze:
     when: Any = retry.options.get("countdown") or retry.options.get("eta") or 0.0
     if isinstance(when, datetime | str):
         when = (moment_of(when) - datetime.now(UTC)).total_seconds()
-    wanted = [[*retry.args], {**retry.kwargs}, retry.options["retries"]]
+    expires: Any = retry.options.get("expires")
+    if isinstance(expires, int | float):
+        expires = datetime.now(UTC) + timedelta(seconds=expires)
+    wanted = [[*retry.args], {**retry.kwargs}, retry.options["retries"], expires and moment_of(expires).isoformat()]
     ctx.checkpoint_sync(**{_RETRY: dumps(wanted)})
     return Snooze(max(when, 0.0))

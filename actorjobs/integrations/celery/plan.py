@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import zip_longest
 from typing import Any, Final, cast
 
@@ -16,19 +16,18 @@ from actorjobs.frozen import frozen
 from actorjobs.integrations.celery.fields import with_others
 from actorjobs.integrations.celery.intake import Message
 from actorjobs.integrations.celery.message import Call, read_message, read_signature, soft_limit
-from actorjobs.integrations.celery.names import job_name
-from actorjobs.integrations.celery.performing import calls_task, ignores_time_limits
+from actorjobs.integrations.celery.names import job_name, queue_name, queue_of
+from actorjobs.integrations.celery.performing import application_of, calls_task, has_time_limits
 from actorjobs.jobs import ArgsDispatchable, Definition, Dispatchable
 from actorjobs.jobs.payloads import ParametersPayload
 from actorjobs.jobs.step_names import DISPATCH
 from actorjobs.model import After, Envelope
+from actorjobs.runtime import Runtime
 
 logger = logging.getLogger("actorjobs.broker")
 
 MOST_RUNS: Final = 1000
 """One message must not keep the others waiting."""
-
-FindJob = Callable[[str], Definition | None]
 
 
 @frozen
@@ -39,26 +38,28 @@ class Planned:
     errbacks: Sequence[Envelope]
 
 
-def plan_message(find: FindJob, message: Message, *, suffix: str = "") -> tuple[MessageRuns, str]:
+def plan_message(runtime: Runtime, message: Message, *, suffix: str = "") -> tuple[MessageRuns, str]:
     """The runs for a message, and its key. The `suffix` tells two equal messages apart.
     `PayloadInvalid`, which names the task, if there can be no runs."""
     try:
         call, key = read_message(message)
         key += suffix
-        plan = MessageRuns(find, key)
+        plan = MessageRuns(runtime, key)
         plan.add(call)
     except Exception as error:  # also what Celery raises for a message that it cannot read
         reason = str(error) if isinstance(error, ActorJobsError) else f"{type(error).__name__}: {error}"
-        raise PayloadInvalid(f"Celery task {message.headers.get('task')}: {reason}") from error
+        name, task_id = map(message.headers.get, ("task", "id"))
+        raise PayloadInvalid(f"Celery task {name}: {reason} (id {task_id})") from error
     return plan, key
 
 
 class MessageRuns:
     """All runs for one message. Planned again, they have the same idempotency keys."""
 
-    def __init__(self, find: FindJob, key: str) -> None:
+    def __init__(self, runtime: Runtime, key: str) -> None:
         """`key` belongs to the message."""
-        self._find = find
+        self._find = runtime.find
+        self._queues = runtime.declared_queues
         self._key = key
         self._count = 0
         self.runs: list[Planned] = []
@@ -125,7 +126,9 @@ class MessageRuns:
         if calls_task(definition):
             passed = {"passed": [len(call.args) + takes_result, [*call.kwargs]]}
             options["meta"] = {"celery": {**call.facts, **passed, **call.left_to_celery}}
-            options["timeout"] = None if ignores_time_limits(definition) else options["timeout"]
+            if (app := application_of(definition)) is not None:
+                options["timeout"] = options["timeout"] if has_time_limits(app) else None
+                options |= self._chosen_queue(app.tasks.get(call.task), call)
         else:
             options["timeout"] = soft_limit(call.facts) or options["timeout"]
             options["priority"] = options["priority"] or None  # its own
@@ -134,6 +137,12 @@ class MessageRuns:
         if call.is_immutable:
             return _with_arguments(definition, call.args, call.kwargs, options | {"after": before})
         return _with_result(definition, call.args, call.kwargs, options, before)
+
+    def _chosen_queue(self, task: Any, call: Call) -> Mapping[str, str]:
+        """The option for a call that was sent to another queue than that of its task, if the runtime has one for it."""
+        if task is None or call.queue is None or call.queue == queue_of(task):
+            return {}
+        return {"queue": name} if (name := queue_name(call.queue)) in self._queues else {}
 
 
 def _with_arguments(

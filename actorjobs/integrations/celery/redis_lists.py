@@ -38,17 +38,27 @@ return taken
 """
 
 
-def receive(channels: Mapping[str, Any], seconds: float, priority: int, *, is_guest: bool = False) -> None:
+def return_messages(channel: Any, owner: str) -> None:
+    """Put back what this owner has received and not acknowledged. Redis does not do so when a connection is lost."""
+    with channel.conn_or_acquire() as client:
+        index = (channel.global_keyprefix or "") + channel.unacked_index_key
+        for tag, _ in [*client.zscan_iter(index, match=f"{owner}*", count=1000)]:
+            channel.qos.restore_by_tag(tag.decode())
+
+
+def receive(channels: Mapping[str, Any], seconds: float, priority: int, owner: str, *, is_guest: bool = False) -> None:
     """Hand messages to the consumers of these channels, one for each queue. If there are none, wait up to `seconds` for
     one of this priority in the first queue: Redis can wait for only one list without removing the message."""
     free = [(name, channel) for name, channel in channels.items() if channel.qos.can_consume()]
     if not free:
         time.sleep(seconds)
-    elif not sum(_receive(*one) for one in free):
-        _receive(*free[0], seconds=seconds, priority=priority, is_guest=is_guest)
+    elif not sum(_receive(*one, owner) for one in free):
+        _receive(*free[0], owner, seconds=seconds, priority=priority, is_guest=is_guest)
 
 
-def _receive(name: str, channel: Any, *, seconds: float = 0.0, priority: int = 0, is_guest: bool = False) -> int:
+def _receive(
+    name: str, channel: Any, owner: str, *, seconds: float = 0.0, priority: int = 0, is_guest: bool = False
+) -> int:
     lists = [name + ARRIVED, *(channel._q_for_pri(name, step) for step in channel.priority_steps)]
     prefix: str = channel.global_keyprefix or ""
     keys = [prefix + key for key in (channel.unacked_key, channel.unacked_index_key, *lists)]
@@ -57,7 +67,7 @@ def _receive(name: str, channel: Any, *, seconds: float = 0.0, priority: int = 0
             source = prefix + channel._q_for_pri(name, priority)
             pipe.blmove(source, prefix + lists[0] if is_guest else source, seconds, "RIGHT", "RIGHT")
         most = channel.qos.can_consume_max_estimate()
-        pipe.eval(_TAKE, len(keys), *keys, most, uuid4().hex, time.time(), dumps(name))
+        pipe.eval(_TAKE, len(keys), *keys, most, owner + uuid4().hex, time.time(), dumps(name))
         taken: Sequence[tuple[bytes, bytes]] = pipe.execute()[-1]
         for tag, text in taken:
             try:

@@ -11,12 +11,14 @@ from celery import Celery
 from celery.app.task import Context
 
 from actorjobs.errors import Cancel, ProcessDied
-from actorjobs.integrations.celery.backend import prepare_backend
+from actorjobs.integrations.celery.backend import import_backend, prepare_backend
 from actorjobs.integrations.celery.message import left_of
 from actorjobs.jobs.current import find_dispatcher
 from actorjobs.model import Observation, Outcome, RunState
 
 _REVOKED: Final = {RunState.CANCELED, RunState.EXPIRED}
+_LOST: Final = {error.__name__ for error in (ProcessDied, SystemExit, KeyboardInterrupt)}
+"""Each of them ends a process of Celery's."""
 
 
 class CeleryObserver:
@@ -28,10 +30,11 @@ class CeleryObserver:
     """
 
     def __init__(self, app: Celery) -> None:
+        import_backend(app)
         self._app: Any = app
 
     def __call__(self, seen: Observation) -> Awaitable[None] | None:
-        was_killed = seen.event in (Outcome.TIMED_OUT, Outcome.LOST) or seen.error == ProcessDied.__name__
+        was_killed = seen.event in (Outcome.TIMED_OUT, Outcome.LOST) or seen.error in _LOST
         has_failed = seen.state is RunState.DEAD_LETTERED and was_killed
         is_revoked = seen.state in _REVOKED and seen.error != Cancel.__name__ and seen.event != "deleted"
         return self._report(seen) if has_failed or is_revoked else None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
 import sys
 from collections.abc import Awaitable
 from contextlib import suppress
@@ -13,16 +14,18 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, Self
 
-from celery import Celery
+from celery import Celery, states
+from celery.backends.base import DisabledBackend
+from celery.backends.rpc import RPCBackend
 
 from actorjobs.config import EMBEDDED
 from actorjobs.errors import BrokerUnavailable, Cancel, InvalidOption, PayloadInvalid, ProcessDied, RunStateConflict
+from actorjobs.integrations.celery.backend import prepare_backend
 from actorjobs.integrations.celery.bridge import accept_message
 from actorjobs.integrations.celery.delayed import has_quorum_queues
 from actorjobs.integrations.celery.intake import Intake, LeftToOthers, Message
-from actorjobs.integrations.celery.migration import migrate
-from actorjobs.integrations.celery.migration.tasks import queue_of
-from actorjobs.integrations.celery.names import job_name
+from actorjobs.integrations.celery.migration import Migration, migrate
+from actorjobs.integrations.celery.names import job_name, queue_of
 from actorjobs.integrations.celery.performing import calls_task
 from actorjobs.integrations.celery.results import CeleryObserver
 from actorjobs.integrations.celery.trial_folders import ACKS_LATE, NAMESPACE, STORE
@@ -36,6 +39,8 @@ logger = logging.getLogger("actorjobs.broker")
 
 LOOKED_AT: Final = 100
 """Messages at a time. Those of other tasks return to the head of the queue, where they are in the way."""
+_WORKERS_ONLY: Final = re.compile("handles the signal|remote control")
+"""The notes of `migrate` about what only Celery's workers do."""
 _RETURNED: Final = "Celery's workers get it back"
 
 
@@ -55,9 +60,15 @@ class TrialBridge:
                 "a message may return to a quorum queue only a few times: give the task a queue of its own in "
                 "task_routes, and take that one with `actorjobs bridge celery`"
             )
-        job = _written_job(app, place, task, folder)
+        written = migrate(app, place, is_django=False, with_types=False)
+        job = _imported_job(written, task, folder)
         self._name = task
         self._task: Any = app.tasks[task]
+        self.notes = [
+            f"this is one more worker of queue {queue_of(self._task)}: all of its tasks may start in another order",
+            *(note for note in written.notes if _WORKERS_ONLY.search(note)),
+        ]
+        """What a person has to know before it starts."""
         if self._task.acks_late:
             (folder / ACKS_LATE).touch()
         self._concurrency = _concurrency(app)
@@ -105,6 +116,8 @@ class TrialBridge:
             raise LeftToOthers
         self._in_hand[message.delivery_info["id"]] = message
         try:
+            if await asyncio.to_thread(self._is_revoked, message.headers.get("id")):
+                raise LeftToOthers
             run = await self._ended(await accept_message(self.runtime, message))
         except PayloadInvalid as error:
             logger.warning("left to Celery's workers: %s", error)
@@ -113,6 +126,12 @@ class TrialBridge:
             del self._in_hand[message.delivery_info["id"]]
         if self._returns(run.id, run.state):
             raise LeftToOthers
+
+    def _is_revoked(self, task_id: str) -> bool:
+        """Celery's workers write it to the result backend when they hear of it. Without one, only they know."""
+        prepare_backend(self._task.app)
+        backend = self._task.backend
+        return not isinstance(backend, DisabledBackend | RPCBackend) and backend.get_state(task_id) == states.REVOKED
 
     async def _ended(self, run_id: str) -> Run:
         """The run when it is over. If this closes before its task has begun, it is canceled."""
@@ -158,9 +177,8 @@ class TrialBridge:
         return run_id not in self._begun and state is not RunState.EXPIRED
 
 
-def _written_job(app: Celery, place: str, task: str, folder: Path) -> Definition:
-    """The job that `migrate` writes for a task, in a module in this folder."""
-    written = migrate(app, place, is_django=False)
+def _imported_job(written: Migration, task: str, folder: Path) -> Definition:
+    """The job that was written for a task, from a module in this folder."""
     module = folder / "actorjobs_trial.py"
     module.write_text(written.source, encoding="utf-8")
     sys.path.append(str(folder))  # of child processes, too

@@ -4,6 +4,7 @@ In the worker:  process_pool     starts, reuses and ends children
                 process          one child
                 request_handler  does what a handler in a child asks for: progress, checkpoints, dispatches
 In the child:   child            its program
+                main_thread      where `def` handlers run
                 pipe             its connection to the worker
 In both:        messages, protocol, places, logs
 

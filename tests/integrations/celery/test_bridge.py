@@ -14,6 +14,7 @@ from kombu import Connection, Queue
 
 import actorjobs as aj
 from actorjobs.integrations.celery import Celery, CeleryBridge, ModelFields, call_errback, return_refused
+from actorjobs.integrations.celery.intake import Intake
 from tests.integrations.celery.conftest import Shop
 from tests.integrations.celery.jobs import JOBS, Missing
 from tests.patience import PATIENCE_SECONDS, until
@@ -209,6 +210,7 @@ async def test_a_task_id_that_is_used_again_is_told_from_a_message_that_comes_ag
     assert jobs == {"shop.tasks.add": times + 1, "shop.tasks.fetch": times, "shop.tasks.report": 2 * times}
 
 
+@pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 async def test_a_lost_connection_loses_and_doubles_nothing(shop: Shop, sqlite_url: str) -> None:
     await shop.produce("for number in range(400): add.delay(number)")
     async with aj.Runtime(jobs=JOBS, store=sqlite_url).client() as runtime, Proxy(shop.url) as proxy:
@@ -225,7 +227,31 @@ async def test_a_lost_connection_loses_and_doubles_nothing(shop: Shop, sqlite_ur
             await accepted(400)
         runs = (await runtime.runs.list(limit=1000)).runs
     assert sorted(run.payload["x"] for run in runs) == [*range(400)]
-    assert await shop.count(shop.queue) == 0
+    assert not await shop.count(shop.queue)
+
+
+@pytest.mark.parametrize("broker", ["valkey"])
+async def test_on_redis_what_came_on_a_lost_connection_comes_again_at_once(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    await shop.produce("add.delay(1)")
+    taken = list[Any]()
+
+    async def take(message: Any) -> None:
+        taken.append(message.headers["id"])
+        await until(lambda: len(taken) > 1)
+
+    async with Proxy(shop.url) as proxy:
+        intake = Intake(Connection(proxy.url), queues=[shop.queue], take=take, prefetch=10)
+        await intake.open()
+        await until(lambda: taken)
+        proxy.refuse()  # also to kombu, which tries to give the message back when it closes the connection
+        proxy.reset()
+        await until(lambda: "does not answer" in caplog.text)
+        proxy.heal()
+        await until(lambda: len(taken) > 1)
+        await intake.close()
+    assert taken == [taken[0]] * 2
 
 
 @aj.job("shop.tasks.total")

@@ -119,7 +119,7 @@ async def test_on_redis_a_message_that_never_reaches_its_consumer_comes_again(
         channel.connection._callbacks[queue.name] = die
         asyncio.get_running_loop().call_later(0.5, publish, queue, "one") if waits else publish(queue, "one")
         with pytest.raises(SystemError):
-            await asyncio.to_thread(redis_lists.receive, {queue.name: channel}, PATIENCE_SECONDS, 0)
+            await asyncio.to_thread(redis_lists.receive, {queue.name: channel}, PATIENCE_SECONDS, 0, "me")
     other = Connection(valkey_server, transport_options={**own, "visibility_timeout": 0.001})
     intake = Intake(other, queues=[queue.name], take=take, prefetch=1)
     await intake.open()
@@ -137,7 +137,7 @@ async def test_on_redis_a_bridge_that_is_cut_off_as_a_message_arrives_leaves_it_
         channel.basic_qos(prefetch_count=1)
         with channel.conn_or_acquire() as own:
             number = str(own.client_id())
-        receive = asyncio.to_thread(redis_lists.receive, {queue.name: channel}, PATIENCE_SECONDS, 0)
+        receive = asyncio.to_thread(redis_lists.receive, {queue.name: channel}, PATIENCE_SECONDS, 0, "me")
         receiving = asyncio.create_task(receive)
         await until(lambda: "b" in client.client_list(client_id=[number])[0]["flags"])  # it is blocked
         client.pipeline(transaction=False).lpush(queue.name, "one").client_kill_filter(_id=number).execute()

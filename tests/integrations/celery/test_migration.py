@@ -48,7 +48,7 @@ def test_the_written_module_works_at_once(run: Run, tmp_path: Path) -> None:
     for words in (
         "differs: shop/celery.py:16: close_pool handles the signal worker_process_shutdown, which workers do not send "
         "here: open and close in context= of the runtime",
-        "differs: shop/habits.py:105: SoftTimeLimitExceeded does not interrupt",
+        "differs: shop/celery.py:33: each worker starts all schedules",
         "differs: type hints are checked",
         "left out: shop/celery.py:40 (high water): a schedule with times of its own: Tides",
         "left out: shop/celery.py:41 (payday): Celery wants both",
@@ -118,6 +118,13 @@ print(json.dumps(options))
         assert line in source
 
 
+def test_how_workers_stop_and_renew_their_children_is_carried_over(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SHOP_SETTINGS", '{"worker_max_tasks_per_child": 3, "worker_max_memory_per_child": 200000}')
+    source = run("actorjobs", "migrate", "celery", "shop")
+    for words in ("isolation=aj.Process(renew_after=3),", "grace=24 * 3600,", "not replaced when it has grown"):
+        assert words in source
+
+
 def test_priorities_on_redis_are_turned_round(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOP_BROKER", "redis://localhost")
     jobs = {one.split('"')[1]: one for one in run("actorjobs", "migrate", "celery", "shop").split("@aj.job(")[1:]}
@@ -161,10 +168,12 @@ def test_a_django_project_gets_a_module_of_its_own_kind(run: Run, tmp_path: Path
     output = run("actorjobs", "migrate", "celery", "store.celery:app", "--to", "orders/jobs.py")
     places = '"observers": "orders.jobs.OBSERVERS", "schedules": "orders.jobs.SCHEDULES"'
     queues = '"celery": os.cpu_count() or 1, "reports": os.cpu_count() or 1'
-    added = f'ACTORJOBS = {{{places}, "queues": {{{queues}}}}}'
+    added = f'ACTORJOBS = {{{places}, "grace": 24 * 3600, "queues": {{{queues}}}}}'
     assert f"add to the settings: {added}" in output
     assert "refuses messages whose serializer is yaml" in output
-    assert "left out: store/settings.py:12: schedules that django_celery_beat keeps or makes" in output
+    assert (
+        "left out: store/settings.py:12: schedules that django_celery_beat.schedulers:DatabaseScheduler keeps" in output
+    )
     run("ruff", "check", "--isolated", "orders/jobs.py")
     run("ruff", "format", "--isolated", "--line-length=120", "--check", "orders/jobs.py")
     with (tmp_path / "store" / "settings.py").open("a", encoding="utf-8") as settings:

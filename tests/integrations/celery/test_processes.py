@@ -125,6 +125,10 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         count.delay(UUID(int=7))
         count.delay(number=Decimal("1.5"))
         written(f"lost: {type(vanish.delay().get(propagate=False)).__name__}")
+        written(f"left: {type(leave.delay().get(propagate=False)).__name__}")
+        written(f"spoiled: {type(spoil.delay().get(propagate=False)).__name__}")
+        wake.delay()
+        complain.delay(7, "late", "none")
         chord([twice.s(number) for number in (3, 1, 2)])(label.s())
         chain(weigh.s("g"), group(label.s(), twice.s()), label.s())()
         chain(weigh.s("h"), label.s().set(countdown=0.1))()
@@ -136,6 +140,7 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         *("label ['ii', 'jj']", "label [None, 'gggg']", "label {'parcel': 'full', 'rest': 1}"),
         *("left a note at door", "no room for d", "nobody answers at 7", "signed by ann", "success bill", "swept yard"),
         *("waited too long", "lost: WorkerLostError", "count Decimal('1.5') [] {'number': Decimal('1.5')}"),
+        *("left: WorkerLostError", "spoil", "spoiled: TaskRevokedError", "woken", "complaint of 7"),
         *("ring 0 eager=False", "ring 1 eager=False"),
         "request 2020-01-01T00:00:00Z expires (1,) {'b': 2} other",
         *("route True 3, for ann", "its own parent: True"),
@@ -144,6 +149,26 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
     await until(lambda: not {*expected} - {*shop.log})
     # One of the application's schedules sends each half minute, and a slow test takes longer than that.
     assert sorted(line for line in shop.log if not line.startswith("send ")) == sorted(expected)
+
+
+async def test_a_call_that_chooses_a_queue_is_performed_there_and_without_types_as_it_was_sent(
+    shop: Shop, sqlite_url: str, tmp_path: Path
+) -> None:
+    migration = shop.start("actorjobs", "migrate", "celery", "shop", "--no-types", f"--to={tmp_path}/moved.py")
+    await shop.produce(f"add.apply_async(('1', '2'), queue='{shop.queue}.mails')")
+    assert migration.wait(PATIENCE_SECONDS) == 0
+    assert "does not work" not in (tmp_path / "moved.py").read_text(encoding="utf-8")
+    shop.environment["PYTHONPATH"] += f"{os.pathsep}{tmp_path}"
+    shop.environment["ACTORJOBS_STORE_URL"] = sqlite_url
+    shop.start("actorjobs", "worker", "moved:runtime", "-Q", f"{shop.queue}.mails")
+    shop.start("actorjobs", "bridge", "celery", "moved:runtime", "-Q", f"{shop.queue}.mails", "--url", shop.url)
+    async with aj.Runtime(store=sqlite_url).client() as runtime:
+
+        async def done() -> list[aj.Run]:
+            return [*(await runtime.runs.list(job="shop.tasks.add", state="succeeded")).runs]
+
+        await becomes(done)
+        assert [(run.queue, run.result) for run in await done()] == [(f"{shop.queue}.mails", "12")]
 
 
 async def test_a_pool_of_threads_has_no_time_limits(shop: Shop, tmp_path: Path) -> None:

@@ -161,13 +161,21 @@ async def test_a_folder_stays_while_its_trial_lives_and_goes_if_nothing_was_cut_
 
 
 async def test_what_it_cannot_perform_stays_with_the_workers(shop: Shop, tmp_path: Path) -> None:
-    await shop.produce("app.send_task('shop.tasks.add', ('many',)); add.delay(1)")
+    await shop.produce("""
+        app.send_task("shop.tasks.add", (1, 2, 3))
+        app.backend.mark_as_revoked(add.delay(5).id)  # as a worker does when it hears of a revoke()
+        add.delay("1", "2")
+    """)
+    shop.environment["SHOP_SETTINGS"] = '{"worker_concurrency": 3}'
     elsewhere = "amqp://127.0.0.1:1"  # the broker of real workers is none of its business
-    shop.start(
+    trial = shop.start(
         "actorjobs", "try", "celery", "shop", "--task=shop.tasks.add", "--port=0", ACTORJOBS_BROKER_URL=elsewhere
     )
     await until(lambda: shop.log)
-    assert shop.log == ["add 1 1"]
+    trial.terminate()
+    assert trial.wait(PATIENCE_SECONDS) == 0
+    await has_waiting(shop, 2)
+    assert shop.log == ["add 1 2"]
     assert await shop.count(f"{shop.queue}.refused") is None
 
 

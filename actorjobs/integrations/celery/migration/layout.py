@@ -24,6 +24,7 @@ Each job calls the function of its task. Move the code here, one task after the 
 {imports}
 celery_app = {name}
 '''
+_GRACE: Final = "24 * 3600"
 _OBSERVERS: Final = f"[{HERE}.CeleryObserver(celery_app)]"
 
 
@@ -46,6 +47,7 @@ def with_runtime(parts: Parts) -> str:
     options = _list("jobs", [job.name for job in parts.jobs])
     options += _list("schedules", [one.source for one in parts.schedules])
     options += wrapped("queues={", _items(parts.queues), "},")
+    options += f"grace={_GRACE},  # as in Celery, a worker that is stopped waits for its tasks\n"
     options += f"observers={_OBSERVERS},\n"
     runtime = f"\n\nruntime = aj.Runtime(\n{indent(options, INDENT)})\n"
     return f"{_head(parts, has_runtime=True)}celery_app.loader.import_default_modules()\n{_jobs(parts)}{runtime}"
@@ -68,7 +70,8 @@ def notes_for_django(module: str, queues: Mapping[str, str], *, has_schedules: b
     )
     names = ("observers", "schedules") if has_schedules else ("observers",)
     places = "".join(f'"{name}": "{module}.{name.upper()}", ' for name in names)
-    yield f'Django: add to the settings: ACTORJOBS = {{{places}"queues": {{{", ".join(_items(queues))}}}}}'
+    others = f'"grace": {_GRACE}, "queues": {{{", ".join(_items(queues))}}}'
+    yield f"Django: add to the settings: ACTORJOBS = {{{places}{others}}}"
     yield (
         "Django: start manage.py migrate, then manage.py actorjobs worker, and the bridge with "
         "manage.py actorjobs bridge celery -Q ... --app ..."

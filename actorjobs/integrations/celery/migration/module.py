@@ -8,7 +8,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from celery import Celery
 from celery.schedules import crontab
@@ -21,10 +21,14 @@ from actorjobs.integrations.celery.migration.schedules import WrittenSchedule, w
 from actorjobs.integrations.celery.migration.settings import note_calls, note_settings, settings_of
 from actorjobs.integrations.celery.migration.tasks import PROCESSES, WrittenJob, function_of, write_job
 from actorjobs.integrations.celery.migration.types import TypeWriter
-from actorjobs.integrations.celery.names import job_name
+from actorjobs.integrations.celery.names import job_name, queue_name
 
 _ABOUT_PROCESSES: Final = (
     "isolation='process' is what Celery's workers do: leave it out where threads are fine, it is faster"
+)
+_ABOUT_SCHEDULES: Final = (
+    "each worker starts all schedules, whatever its queues: beside celery beat they run twice, so stop that first, "
+    "or leave the schedules out until you do"
 )
 _CLEANUP: Final = "celery.backend_cleanup"
 _OF_RESULTS: Final = {_CLEANUP, "celery.accumulate", "celery.chord_unlock"}
@@ -43,15 +47,17 @@ class Migration:
     schedules: int
 
 
-def migrate(app: Celery, name: str, module: str = "myapp.jobs", *, is_django: bool | None = None) -> Migration:
+def migrate(
+    app: Celery, name: str, module: str = "myapp.jobs", *, is_django: bool | None = None, with_types: bool = True
+) -> Migration:
     """The jobs and schedules for the application at `name`, which is module:attribute. Connects to nothing. `module` is
     what the result will be, as in "orders.jobs". A Django project gets no runtime, because it has one. The tasks
-    have to be imported, as by `find_application`."""
+    have to be imported, as by `find_application`. Without types, the jobs take any argument as it was sent."""
     app.finalize()
-    settings, notes, types = settings_of(name.partition(":")[0]), Notes(), TypeWriter()
+    settings, notes, types = settings_of(name.partition(":")[0]), Notes(), TypeWriter(with_hints=with_types)
     note_settings(app, settings, notes)
     tasks, aliases = _tasks(app)
-    note_calls([task for key, task in tasks.items() if not key.startswith("celery.")], notes)
+    note_calls([task for key, task in tasks.items() if not key.startswith("celery.")], notes, with_types=with_types)
     names = Counter(map(job_name, tasks))
     jobs: dict[str, WrittenJob] = {}
     defined: dict[str, Any] = {"aj": actorjobs, "celery_app": app, "__name__": "migrated"}
@@ -71,6 +77,8 @@ def migrate(app: Celery, name: str, module: str = "myapp.jobs", *, is_django: bo
             one.source, defined, types, note
         ):
             schedules.append(one)
+    if schedules and app.conf.beat_schedule:
+        notes.add(settings.place("beat_schedule"), Kind.DIFFERS, _ABOUT_SCHEDULES)
     is_django = "DJANGO_SETTINGS_MODULE" in os.environ if is_django is None else is_django
     queues = _queues(app, jobs.values(), schedules)
     if app.conf.worker_concurrency and len(queues) > 1:
@@ -114,6 +122,8 @@ def _schedules(app: Celery) -> Mapping[str, Any]:
 def _queues(app: Celery, jobs: Iterable[WrittenJob], schedules: Iterable[WrittenSchedule]) -> dict[str, str]:
     """The concurrency of each queue, as source code: that of Celery's workers, by default the number of processors."""
     names = {job.queue for job in jobs} | {one.queue for one in schedules if one.queue is not None}
+    # A call may choose any of them. Those of a broadcast have no lasting names.
+    names |= {queue_name(name) for name, one in cast("Any", app.amqp).queues.items() if not one.auto_delete}
     return dict.fromkeys(sorted(names), str(app.conf.worker_concurrency or "os.cpu_count() or 1"))
 
 

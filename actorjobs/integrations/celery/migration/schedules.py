@@ -14,9 +14,9 @@ from actorjobs.errors import InvalidOption
 from actorjobs.frozen import frozen
 from actorjobs.integrations.celery.message import run_priority
 from actorjobs.integrations.celery.migration.notes import Kind, Note
-from actorjobs.integrations.celery.migration.tasks import broker_of, queue_name
+from actorjobs.integrations.celery.migration.tasks import broker_of
 from actorjobs.integrations.celery.migration.text import INDENT, literal
-from actorjobs.integrations.celery.names import job_name
+from actorjobs.integrations.celery.names import job_name, queue_name
 
 
 @frozen

@@ -79,6 +79,9 @@ def note_settings(app: Celery, settings: Sources, notes: Notes) -> None:
     if app.conf.worker_concurrency == 1:
         text = "tasks that arrive together start in any order, unless the bridge has --prefetch 1"
         notes.add(settings.place("worker_concurrency"), Kind.DIFFERS, text)
+    if app.conf.worker_max_memory_per_child:
+        text = "a child process is not replaced when it has grown: see --max-memory of the worker, and aj.Process"
+        notes.add(settings.place("max_memory_per_child"), Kind.DIFFERS, text)
     if (scheduler := app.conf.beat_scheduler) != _SCHEDULER or "django_celery_beat" in sys.modules:
         name = "django_celery_beat" if scheduler == _SCHEDULER else getattr(scheduler, "__name__", scheduler)
         place = settings.place("beat_scheduler") or settings.place(name)
@@ -93,13 +96,13 @@ def note_settings(app: Celery, settings: Sources, notes: Notes) -> None:
                 notes.add(place_of(handler), Kind.DIFFERS, text)
 
 
-def note_calls(tasks: Collection[Any], notes: Notes) -> None:
+def note_calls(tasks: Collection[Any], notes: Notes, *, with_types: bool) -> None:
     """Note what differs for all tasks, and where the application speaks to Celery's workers."""
     if early := sum(not task.acks_late for task in tasks):
         text = f"without acks_late=True ({early} tasks): if a worker dies, Celery forgets them, here they start again"
         notes.add(None, Kind.DIFFERS, text)
-    if typed := sum(_has_hints(task) for task in tasks):
-        text = f"type hints are checked ({typed} tasks): for an int, '7' becomes 7 and None is refused; Any takes all"
+    if with_types and (typed := sum(_has_hints(task) for task in tasks)):
+        text = f"type hints are checked ({typed} tasks): int makes 7 of '7', str refuses a UUID; --no-types takes all"
         notes.add(None, Kind.DIFFERS, text)
     tops = {type(task).__module__.partition(".")[0] for task in tasks}
     for place in Sources(sorted(one for one in [*sys.modules] if _is_in(one, tops))).find(_CONTROL):

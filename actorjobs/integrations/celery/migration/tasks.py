@@ -9,14 +9,13 @@ from inspect import Parameter
 from typing import Any, Final
 
 from celery import Task
-from celery.exceptions import SoftTimeLimitExceeded
 
 from actorjobs.frozen import frozen
 from actorjobs.integrations.celery.message import run_priority
 from actorjobs.integrations.celery.migration.notes import Kind, Note
 from actorjobs.integrations.celery.migration.text import INDENT, literal, quoted, wrapped
 from actorjobs.integrations.celery.migration.types import ANY, HERE, TypeWriter
-from actorjobs.integrations.celery.names import job_name
+from actorjobs.integrations.celery.names import job_name, queue_name, queue_of, route_of
 from actorjobs.integrations.celery.performing import POSITIONAL, has_time_limits
 
 _NAMED: Final = {Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD}
@@ -34,7 +33,7 @@ _CALL: Final[Any] = vars(Task)["__call__"]
 PROCESSES: Final = {"prefork", "processes", "solo"}
 """Pools of Celery's workers in which a task has its process for itself."""
 _PERIODS: Final = {"s": 1, "m": 60, "h": 3600}
-_ERRBACK: Final = re.compile(r"\w+ (exc|err)\w* (tb|trace)\w*( .*)?")
+_ERRBACK: Final = re.compile(r"_*(req\w*|context|ctx|task)? _*(exc|err)\w* _*(tb|trace)\w*( .*)?")
 """The parameters of a function that Celery calls after a failure: `def on_error(request, exc, traceback)`."""
 
 
@@ -66,7 +65,7 @@ def write_job(task: Any, aliases: Sequence[str], name: str, types: TypeWriter, n
     source = wrapped(f"def {name}(", declared, f") -> {result}:{excuse}")
     before = "" if result == "None" else "return "
     call = wrapped(f"{INDENT}{before}{HERE}.call_task(", [f"celery_app.tasks[{_name(task)}]", *passed], ")")
-    return WrittenJob(name=name, source=_decorator(task, options) + source + call, queue=_queue(task))
+    return WrittenJob(name=name, source=_decorator(task, options) + source + call, queue=queue_name(queue_of(task)))
 
 
 def _write_errback(
@@ -78,7 +77,7 @@ def _write_errback(
     passed = [f"celery_app.tasks[{_name(task)}]", "ctx", "request", *(one.name for one in others)]
     source = wrapped(f"async def {name}(", declared, ") -> None:")
     call = wrapped(f"{INDENT}await {HERE}.call_errback(", passed, ")")
-    return WrittenJob(name=name, source=_decorator(task, kept) + source + call, queue=_queue(task))
+    return WrittenJob(name=name, source=_decorator(task, kept) + source + call, queue=queue_name(queue_of(task)))
 
 
 def _decorator(task: Any, options: Mapping[str, str]) -> str:
@@ -101,11 +100,7 @@ def _parameters(task: Any, types: TypeWriter) -> list[Parameter]:
     into the ones for other arguments: then Celery's function takes its own default."""
     given = [*signature_of(task).parameters.values()]
     kinds: dict[Any, Parameter] = {one.kind: one for one in given}
-    unwritable = [
-        index
-        for index, one in enumerate(given)
-        if one.default is not Parameter.empty and literal(one.default) is None and types.value(one.default) is None
-    ]
+    unwritable = [index for index, one in enumerate(given) if not _has_writable_default(one, types)]
     places = [
         one for index, one in enumerate(given) if one.kind in POSITIONAL and index < min(unwritable, default=index + 1)
     ]
@@ -118,6 +113,14 @@ def _parameters(task: Any, types: TypeWriter) -> list[Parameter]:
     return [*places, *filter(None, (listed, *named, others))]
 
 
+def _has_writable_default(parameter: Parameter, types: TypeWriter) -> bool:
+    """True also without one. One that is no literal, such as a `Decimal`, needs its type to come back out of JSON."""
+    default = parameter.default
+    if default is Parameter.empty or literal(default) is not None:
+        return True
+    return types.text(parameter.annotation, default) is not None and types.value(default) is not None
+
+
 def signature_of(task: Any) -> inspect.Signature:
     try:
         return inspect.signature(task.run, eval_str=True)
@@ -128,8 +131,8 @@ def signature_of(task: Any) -> inspect.Signature:
 def _declaration(parameter: Parameter, types: TypeWriter) -> str:
     if parameter.kind in _OTHERS:
         return f"{parameter.name}: {_OTHERS[parameter.kind]}"
-    default, annotation = parameter.default, parameter.annotation
-    text = None if annotation is Parameter.empty else types.text(annotation, default)
+    default = parameter.default
+    text = types.text(parameter.annotation, default)
     if default is Parameter.empty:
         return f"{parameter.name}: {text or ANY}"
     return f"{parameter.name}: {text or ANY} = {literal(default) or types.value(default)}"
@@ -141,21 +144,17 @@ def _options(task: Any, note: Note) -> Mapping[str, str]:
         note(Kind.DIFFERS, f"the bridge refuses messages whose serializer is {task.serializer}: set serializer='json'")
     if task.acks_late and task.reject_on_worker_lost:
         note(Kind.DIFFERS, "reject_on_worker_lost: if only its child process dies, the run is dead-lettered")
-    options = {"queue": quoted(_queue(task)), "retry": "aj.Retry(attempts=1)"}
-    if priority := run_priority(_route(task).get("priority", task.priority), broker_of(task.app)):
+    options = {"queue": quoted(queue_name(queue_of(task))), "retry": "aj.Retry(attempts=1)"}
+    if priority := run_priority(route_of(task).get("priority", task.priority), broker_of(task.app)):
         options["priority"] = str(priority)
     hard, soft = (getattr(task, one) or task.app.conf[f"task_{one}"] for one in ("time_limit", "soft_time_limit"))
     if not has_time_limits(task.app):
         hard = soft = None
     if hard:
         options["timeout"] = str(hard)
-    if hard or task.app.conf.worker_pool in PROCESSES:  # a thread cannot be killed
-        options["isolation"] = '"process"'
-    if (
-        soft
-        and SoftTimeLimitExceeded.__name__ in getattr(function_of(task), "__code__", signature_of.__code__).co_names
-    ):
-        note(Kind.DIFFERS, "SoftTimeLimitExceeded does not interrupt a call that waits: it is raised afterwards")
+    if hard or soft or task.app.conf.worker_pool in PROCESSES:  # a thread cannot be killed or interrupted
+        most = task.app.conf.worker_max_tasks_per_child
+        options["isolation"] = f"aj.Process(renew_after={most})" if most else '"process"'
     if isinstance(expires := getattr(task, "expires", None), int | float):
         options["expires_in"] = str(expires)
     if task.rate_limit:
@@ -172,25 +171,3 @@ def _options(task: Any, note: Note) -> Mapping[str, str]:
 def broker_of(app: Any) -> str:
     """The kind of the application's broker, or its address, which begins with the kind."""
     return str(app.conf.broker_transport or app.conf.broker_write_url)
-
-
-def _route(task: Any) -> Mapping[str, Any]:
-    route: Mapping[str, Any] = task.app.amqp.router.route(
-        {"queue": getattr(task, "queue", None)}, task.name, (), {}, task
-    )
-    return route
-
-
-def queue_of(task: Any) -> str:
-    """The queue of Celery's to which this task is sent."""
-    queue = _route(task)["queue"]
-    return str(getattr(queue, "name", queue))
-
-
-def _queue(task: Any) -> str:
-    return queue_name(queue_of(task))
-
-
-def queue_name(queue: str) -> str:
-    """The queue of the runs for a queue of Celery's."""
-    return job_name(queue).replace(":", "-")

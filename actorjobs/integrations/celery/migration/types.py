@@ -26,7 +26,9 @@ _MODULE = re.compile(r"(?<![\w.])([A-Za-z_][\w.]*)\.\w+")
 class TypeWriter:
     """Writes types, and notes which modules have to be imported for them."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, with_hints: bool = True) -> None:
+        """`with_hints` is whether parameters and results get their types."""
+        self._with_hints = with_hints
         self.modules = {"typing", HERE}
 
     @property
@@ -35,8 +37,10 @@ class TypeWriter:
         return {name: sys.modules[name] for name in {module.partition(".")[0] for module in self.modules}}
 
     def text(self, annotation: Any, default: Any = Parameter.empty) -> str | None:
-        """The type of a parameter, which also allows its default. None if it cannot be imported or cannot come out of
-        JSON."""
+        """The type of a parameter, which also allows its default. None if it has none, or one that cannot be imported
+        or cannot come out of JSON."""
+        if annotation is Parameter.empty or not self._with_hints:
+            return None
         try:
             ParametersPayload([Parameter("value", Parameter.KEYWORD_ONLY, annotation=annotation)])
         except InvalidOption:

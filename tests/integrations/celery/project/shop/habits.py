@@ -105,10 +105,31 @@ def count(self, number):
 @app.task(soft_time_limit=0.5, time_limit=60)
 def wait():
     try:
-        while True:
-            time.sleep(0.01)
+        time.sleep(3600)
     except SoftTimeLimitExceeded:
         written("waited too long")
+
+
+@app.task
+def wake():
+    signal.signal(signal.SIGUSR2, signal.SIG_IGN)  # only in the main thread
+    written("woken")
+
+
+@app.task(acks_late=False)
+def leave():
+    raise SystemExit(1)
+
+
+@app.task(bind=True)
+def spoil(self):
+    written("spoil")
+    raise self.retry(countdown=0.2, expires=0.1)
+
+
+@app.task
+def complain(user_id, error_message, traceback):
+    written(f"complaint of {user_id}")
 
 
 @app.task(base=Signed, typing=False)
