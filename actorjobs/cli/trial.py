@@ -38,12 +38,16 @@ def try_celery(
     celery_app: Annotated[str, typer.Argument(metavar="CELERY_APP", help="As for celery -A: myproj.celery:app.")],
     task: Annotated[str | None, typer.Option(help="The name of the task: shop.tasks.send_mail.")] = None,
     port: Annotated[int, typer.Option(min=0, max=65535, help="The port of the dashboard.")] = DEFAULT_PORT,
+    force: Annotated[
+        bool, typer.Option("--force", help="Start although handlers of worker_init are not called.")
+    ] = False,
 ) -> None:
     """Perform one task here until SIGTERM or SIGINT, beside Celery's workers, and show it on the dashboard.
 
     Nothing has to be changed or deployed, and nothing stays. Tasks that have begun are finished, even if you kill it.
     """
-    raise typer.Exit(_run_detached(["trial", f"--task={task or ''}", f"--port={port}", "--", celery_app]))
+    options = [f"--task={task or ''}", f"--port={port}", "--force" if force else "--no-force"]
+    raise typer.Exit(_run_detached(["trial", *options, "--", celery_app]))
 
 
 def _run_detached(arguments: Sequence[str]) -> int:
@@ -92,7 +96,7 @@ class _Output:
             self._stream.flush()
 
 
-def trial(celery_app: str, task: str = "", port: int = DEFAULT_PORT) -> None:
+def trial(celery_app: str, task: str = "", port: int = DEFAULT_PORT, force: bool = False) -> None:
     """The second process of `try celery`. It stops when its standard input closes."""
     application, place = load_celery_app(celery_app)
     if task not in application.tasks:
@@ -105,7 +109,7 @@ def trial(celery_app: str, task: str = "", port: int = DEFAULT_PORT) -> None:
     for line in asyncio.run(cut_off_tasks()):
         print_error(line)
     with trial_folder() as folder:
-        bridge = load_integration().TrialBridge(application, place=place, task=task, folder=folder)
+        bridge = load_integration().TrialBridge(application, place=place, task=task, folder=folder, force=force)
         for line in bridge.notes:
             print_error(line)
         counts = asyncio.run(_try(bridge.runtime, bridge, port))

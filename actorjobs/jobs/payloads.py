@@ -63,6 +63,11 @@ class PartialPayloads:
             ["", *names] if given and names and not first else names
         )
 
+    def is_dict(self, name: str) -> bool:
+        """Whether this field has the type `dict` or `Mapping`, with whatever in it."""
+        kind = unaliased(self._annotations.get(name))
+        return (get_origin(kind) or kind) in (dict, Mapping)
+
     def defaults(self, names: Collection[str]) -> Any:
         """The JSON value of the defaults of these fields."""
         given = {name: default for name, default in self._defaults.items() if name in names}
@@ -253,7 +258,8 @@ def _fields_of(kind: Any) -> Mapping[str, FieldInfo]:
     if not isclass(kind):  # such as a mark in Annotated
         return {}
     if not hasattr(kind, "__pydantic_fields__") and is_dataclass(kind):
-        kind = pydantic_dataclass(cast("Any", kind))  # another class: the plain one stays as it is
+        plain = cast("Any", kind)
+        kind = pydantic_dataclass(plain, frozen=plain.__dataclass_params__.frozen)  # a subclass: the plain one stays
     return cast("Mapping[str, FieldInfo]", getattr(kind, "__pydantic_fields__", {}))
 
 

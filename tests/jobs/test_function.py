@@ -569,6 +569,21 @@ def test_what_is_not_printed_is_hidden_wherever_it_stands() -> None:
     assert definition_of(place).hidden_fields == definition_of(both).hidden_fields == {"number", "code"}
 
 
+@pytest.mark.parametrize(
+    "options", ["frozen", "slots", "kw_only", "order", "unsafe_hash", "frozen slots kw_only order"]
+)
+def test_a_dataclass_of_any_kind_is_a_parameter(options: str) -> None:
+    fields = [("number", str, dataclasses.field(repr=False)), ("holder", str, "")]
+    kind = dataclasses.make_dataclass("Card", fields, **cast("Any", dict.fromkeys(options.split(), True)))
+
+    async def pay(card: Any, amount: int) -> None: ...
+
+    pay.__annotations__["card"] = kind
+    paying = job("test:pay")(pay)
+    assert definition_of(paying).hidden_fields == {"number"}
+    assert paying.envelope(kind(number="7"), 1).payload == {"card": {"number": "7", "holder": ""}, "amount": 1}
+
+
 @dataclasses.dataclass
 class Scan:
     path: str

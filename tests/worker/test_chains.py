@@ -70,7 +70,7 @@ async def test_each_step_takes_what_it_was_not_given_from_the_result_before(make
 
 @aj.job("test:charge")
 async def charge(order: int) -> dict[str, int]:
-    return {"order": order, "cents": 4200}
+    return {"order": order, "paid": 4200}
 
 
 @aj.job("test:invoice")
@@ -89,11 +89,11 @@ async def remind(note: dict[str, int] | None = None) -> str:
 
 
 async def test_a_parameter_that_may_be_an_object_takes_the_whole_result(make_runtime: MakeRuntime) -> None:
-    """As in Celery. A field of the same name comes first, and what has a default needs nothing."""
+    """As in Celery. Unless it is a dict, a field of the same name comes first, and what has a default needs nothing."""
     async with make_runtime(charge, invoice, archive, remind):
         for step, result in (
-            (invoice.step(), "en {'order': 7, 'cents': 4200}"),
-            (invoice.step(language="de"), "de {'order': 7, 'cents': 4200}"),
+            (invoice.step(), "en {'order': 7, 'paid': 4200}"),
+            (invoice.step(language="de"), "de {'order': 7, 'paid': 4200}"),
             (archive.step(), "new 7"),
             (remind.step(), "None"),
         ):

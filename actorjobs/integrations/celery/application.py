@@ -18,7 +18,9 @@ def find_application(name: str) -> tuple[Celery, str]:
     `InvalidOption` if there is none. Errors of the application's own code are not caught.
     """
     module, _, attribute = name.partition(":")
-    import_module(module)  # its errors are clearer than those of `find_app`
+    imported = import_module(module)  # its errors are clearer than those of `find_app`
+    if attribute == "app" and not hasattr(imported, attribute):  # people take it for the usual name
+        name, attribute = module, ""
     try:
         app = find_app(name)
     except (AttributeError, ModuleNotFoundError) as error:

@@ -34,11 +34,12 @@ def with_others(
 ) -> tuple[Sequence[Any], Mapping[str, Any]]:
     """The arguments of a call, with those that the job does not name in the parameters for them."""
     marked = {mark: name for name, marks in payload.marks.items() for mark in marks if isinstance(mark, Others)}
+    if named := marked.get(Others.NAMED):
+        own = {*payload.fields} - {*marked.values()}  # a keyword may be called "args" or "kwargs"
+        unknown = {name: value for name, value in kwargs.items() if name not in own}
+        kwargs = {name: value for name, value in kwargs.items() if name in own} | {named: unknown}
     if listed := marked.get(Others.LISTED):
         number = payload.fields.index(listed)
         kwargs = {**kwargs, listed: [*args[number:]]} if len(args) > number else kwargs
         args = args[:number]
-    if named := marked.get(Others.NAMED):
-        unknown = {name: value for name, value in kwargs.items() if name not in payload.fields}
-        kwargs = {name: value for name, value in kwargs.items() if name not in unknown} | {named: unknown}
     return args, kwargs

@@ -9,6 +9,7 @@ from celery import Celery
 from kombu.pools import producers
 
 from actorjobs.integrations.celery.backend import prepare_backend
+from actorjobs.integrations.celery.intake import confirming
 from actorjobs.jobs.current import current_context
 
 
@@ -19,7 +20,7 @@ async def forward(app: Celery, task: str, /, *args: Any, **kwargs: Any) -> None:
 
     def send() -> None:
         prepare_backend(app)
-        connection = app.connection_for_write(transport_options={"confirm_publish": True})
+        connection = confirming(app.connection_for_write())
         with producers[connection].acquire(block=True) as producer:
             app.send_task(task, args, kwargs, task_id=task_id, producer=producer)
 

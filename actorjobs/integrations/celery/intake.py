@@ -74,7 +74,7 @@ class Intake:
     ) -> None:
         """`is_guest` if `take` leaves to others what it refuses: then there are no queues for that. `priority` is
         the usual one of the messages: on Redis, the others are found by polling."""
-        self._connection = connection
+        self._connection = confirming(connection)
         self._queues = queues
         self._take = take
         self._prefetch = prefetch
@@ -173,7 +173,7 @@ class Intake:
         while not self._is_closing.is_set():
             error: BaseException | None = None
             try:
-                with _opened(self._connection, heartbeat=HEARTBEAT_SECONDS) as connection:
+                with self._connection.clone(heartbeat=HEARTBEAT_SECONDS) as connection:
                     connection.connect()
                     self._loop.call_soon_threadsafe(tell, None)
                     self._log.over()
@@ -289,13 +289,14 @@ def _publish(connection: Any, name: str, message: Message, headers: dict[str, An
 
 def return_refused(connection: Any, queues: Sequence[str]) -> dict[str, int]:
     """Move what was refused back to these queues. Returns the number of messages of each."""
-    with _opened(connection) as opened:
+    with confirming(connection) as opened:
         return {name: _return(opened, name) for name in queues}
 
 
-def _opened(connection: Any, **options: Any) -> Any:
-    """Another one like it, whose broker confirms what is published."""
-    return connection.clone(transport_options={**connection.transport_options, "confirm_publish": True}, **options)
+def confirming(connection: Any) -> Any:
+    """Another one like it, on which RabbitMQ confirms what is published. Other transports may refuse the option."""
+    more = {"confirm_publish": True} if connection.transport.driver_type == "amqp" else {}
+    return connection.clone(transport_options={**connection.transport_options, **more})
 
 
 def _return(connection: Any, name: str) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import os
 import signal
 import socket
 import threading
@@ -29,7 +30,7 @@ from actorjobs.jobs.current import current_context
 
 POSITIONAL: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 _RETRY: Final = "celery_retry"
-"""The key of the checkpoint with what `self.retry()` has asked for: arguments, number and expiry."""
+"""The key of the checkpoint with what `self.retry()` has asked for: arguments, and changes to the request."""
 _retries = ContextVar[list[Any] | None]("celery_retries")
 """The signatures that `self.retry()` would have published."""
 _preparing = threading.Lock()
@@ -50,10 +51,9 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     task_id = facts.get("id") or ctx.run_id
     request = _request(task, ctx, facts, task_id)
     if (asked := ctx.state.get(_RETRY)) is not None:
-        args, kwargs, retries, expires = read_json(asked)
-        # In Celery, the task has published its retry.
-        request |= {"retries": retries, "expires": expires, "parent_id": task_id}
-        if expires and moment_of(expires) < datetime.now(UTC):
+        args, kwargs, changed = read_json(asked)
+        request |= {**changed, "parent_id": task_id}  # in Celery, the task has published its retry
+        if request["expires"] and moment_of(request["expires"]) < datetime.now(UTC):
             prepare_backend(task.app)
             task.backend.mark_as_revoked(task_id, "expired", request=Context(request))
             raise Cancel("the task has expired before its retry")
@@ -65,6 +65,7 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     with _preparing:
         tracer = _tracer(task)
     if facts.get("is_trial"):
+        _outlive_sigterm()
         ctx.checkpoint_sync(has_begun=True)  # only now the trial acknowledges the message, or refuses to go on
     with _time_limit(seconds if has_time_limits(task.app) else None):
         result, info, *_ = tracer(task_id, args, kwargs, request)
@@ -79,7 +80,13 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
             raise Cancel(f"the task is to be ignored: {info.retval}")
         case states.REJECTED:
             rejected: Any = info.retval
-            raise Snooze() if rejected.requeue and task.acks_late else Fail(f"the task was rejected: {rejected.reason}")
+            if rejected.requeue and task.acks_late:
+                raise Snooze
+            if not rejected.requeue:  # the main process of a Celery worker does this
+                is_kept = not task.ignore_result or task.store_errors_even_if_ignored
+                told = Context({**request, "args": args, "kwargs": kwargs})
+                task.backend.mark_as_failure(task_id, rejected, request=told, store_result=is_kept)
+            raise Fail(f"the task was rejected: {rejected.reason}")
         case _:
             raise info.retval
 
@@ -159,6 +166,14 @@ def _time_limit(seconds: float | None) -> Generator[None]:
 
 
 @cache
+def _outlive_sigterm() -> None:
+    """systemd and `pkill` send SIGTERM to the child processes of a trial, too. They have to finish their tasks."""
+    if threading.current_thread() is threading.main_thread():
+        before = signal.signal(signal.SIGTERM, lambda *_: None)  # programs that it starts would inherit SIG_IGN
+        os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, before))
+
+
+@cache
 def _prepare(app: Any) -> None:
     """What Celery does once in each of its processes."""
     setup_worker_optimizations(app)
@@ -205,13 +220,15 @@ def _request(task: Any, ctx: JobContext[Any], facts: Mapping[str, Any], task_id:
 
 
 def _later(ctx: JobContext[Any], retry: Any) -> Snooze:
-    """What makes the run start again, with the arguments and the number that Celery has given to the retry."""
-    when: Any = retry.options.get("countdown") or retry.options.get("eta") or 0.0
-    if isinstance(when, datetime | str):
-        when = (moment_of(when) - datetime.now(UTC)).total_seconds()
-    expires: Any = retry.options.get("expires")
-    if isinstance(expires, int | float):
-        expires = datetime.now(UTC) + timedelta(seconds=expires)
-    wanted = [[*retry.args], {**retry.kwargs}, retry.options["retries"], expires and moment_of(expires).isoformat()]
+    """What makes the run start again, with the arguments, number and times that Celery has given to the retry."""
+    now = datetime.now(UTC)
+
+    def moment(value: Any) -> datetime:
+        return now + timedelta(seconds=value) if isinstance(value, int | float) else moment_of(value)
+
+    options = retry.options
+    times = {"eta": options.get("countdown") or options.get("eta"), "expires": options.get("expires")}
+    changed = {name: moment(value).isoformat() if value else None for name, value in times.items()}
+    wanted = [[*retry.args], {**retry.kwargs}, {**changed, "retries": options["retries"]}]
     ctx.checkpoint_sync(**{_RETRY: dumps(wanted)})
-    return Snooze(max(when, 0.0))
+    return Snooze(max((moment(times["eta"] or 0) - now).total_seconds(), 0.0))

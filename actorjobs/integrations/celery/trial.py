@@ -41,6 +41,7 @@ LOOKED_AT: Final = 100
 """Messages at a time. Those of other tasks return to the head of the queue, where they are in the way."""
 _WORKERS_ONLY: Final = re.compile("handles the signal|remote control")
 """The notes of `migrate` about what only Celery's workers do."""
+_STARTS: Final = re.compile("handles the signal (worker_init|worker_ready|celeryd_init|celeryd_after_setup),")
 _RETURNED: Final = "Celery's workers get it back"
 
 
@@ -52,9 +53,10 @@ class TrialBridge:
     `acks_late` when it is over. At the end, the tasks that have begun are finished, and the other messages return.
     """
 
-    def __init__(self, app: Celery, *, place: str, task: str, folder: Path) -> None:
+    def __init__(self, app: Celery, *, place: str, task: str, folder: Path, force: bool = False) -> None:
         """`place` is that of the application. The job's module and an empty store are made in `folder`.
-        `InvalidOption` for quorum queues, and if there can be no job."""
+        `InvalidOption` for quorum queues, if there can be no job, and without `force` if the application sets
+        something up when a worker starts."""
         if has_quorum_queues(app):
             raise InvalidOption(
                 "a message may return to a quorum queue only a few times: give the task a queue of its own in "
@@ -62,6 +64,12 @@ class TrialBridge:
             )
         written = migrate(app, place, is_django=False, with_types=False)
         job = _imported_job(written, task, folder)
+        if not force and (starts := [note for note in written.notes if _STARTS.search(note)]):
+            places = ", ".join(note.split(": ")[1] for note in starts)
+            raise InvalidOption(
+                f"the handlers for the start of a worker at {places} are not called here, so the task might fail. "
+                "If it does not need them, say --force"
+            )
         self._name = task
         self._task: Any = app.tasks[task]
         self.notes = [

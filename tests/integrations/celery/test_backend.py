@@ -1,4 +1,4 @@
-"""Celery's result backend is made once before threads use it."""
+"""Celery's result backend is made once before threads use it, and hears how a task has ended."""
 
 from __future__ import annotations
 
@@ -49,3 +49,37 @@ print(*log[:2], sep=", ")
 def test_no_thread_makes_its_backend_before_the_first_one_is_there(sqlite_url: str) -> None:
     command = [sys.executable, "-c", PROGRAM, sqlite_url]
     assert subprocess.check_output(command, text=True, timeout=PATIENCE_SECONDS) == "begins, is made\n"
+
+
+def test_the_observer_imports_the_orm_before_a_store_could_stumble_over_it() -> None:
+    program = """
+import sys
+from actorjobs.integrations.celery import Celery, CeleryObserver
+app = Celery(backend="db+postgresql://127.0.0.1:1/none")
+print("sqlalchemy.orm" in sys.modules, CeleryObserver(app) and "sqlalchemy.orm" in sys.modules)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False True\n"
+
+
+def test_a_rejected_task_has_failed(sqlite_url: str) -> None:
+    program = """
+import asyncio, sys, celery.exceptions, actorjobs as aj
+from actorjobs.integrations.celery import Celery, call_task
+app = Celery(backend="cache+memory://")
+
+@app.task
+def task():
+    raise celery.exceptions.Reject("full", requeue=False)
+
+@aj.job("shop.task")
+def job() -> None:
+    call_task(task)
+
+async def main():
+    async with aj.Runtime(jobs=[job], store=sys.argv[1]) as runtime:
+        run = await runtime.runs.wait((await job.dispatch()).id)
+        print(run.state, task.AsyncResult(run.id).state)
+
+asyncio.run(main())
+"""
+    assert subprocess.check_output([sys.executable, "-c", program, sqlite_url], text=True) == "dead_lettered FAILURE\n"

@@ -145,9 +145,10 @@ def test_no_file_is_overwritten(run: Run, tmp_path: Path) -> None:
 def test_a_file_elsewhere_a_class_as_scheduler_and_the_jobs_are_named_as_people_would(run: Run, tmp_path: Path) -> None:
     (tmp_path / "tides.py").write_text(
         "from celery import Celery, beat\nclass Tides(beat.PersistentScheduler): ...\n"
-        "app = Celery()\napp.conf.beat_scheduler = Tides\n@app.task\ndef rise(): ...\n"
+        "celery = Celery()\ncelery.conf.beat_scheduler = Tides\n@celery.task\ndef rise(a, b): ...\n"
     )
-    output = run("actorjobs", "migrate", "celery", "tides", "--to", "moved.py")
+    output = run("actorjobs", "migrate", "celery", "tides:app", "--to", "moved.py")
+    assert "to do: 2 parameters have no type" in output
     assert "(jobs: 1, schedules: 0)" in output
     assert "left out: tides.py:4: schedules that Tides keeps or makes" in output
     output = run("actorjobs", "migrate", "celery", "store.celery:app", "--to", f"../{tmp_path.name}_jobs.py")

@@ -74,6 +74,14 @@ async def test_delayed_messages_arrive_although_no_celery_worker_was_ever_there(
     assert run.attempted_at >= run.available_at
 
 
+async def test_a_database_is_a_broker_too(shop: Shop, sqlite_url: str, tmp_path: Path) -> None:
+    shop.environment["SHOP_BROKER"] = f"sqla+sqlite:///{tmp_path}/broker.db"
+    sent = await shop.produce("sent['id'] = add.delay(1, 2)")
+    shop.start_bridge(sqlite_url, "--app", "shop.celery:app")
+    async with aj.Runtime(jobs=JOBS, store=sqlite_url) as runtime:
+        assert (await ended(runtime, 1))[sent["id"]].result == 3
+
+
 async def test_a_retry_of_a_celery_worker_goes_on_as_a_run(shop: Shop, sqlite_url: str, tmp_path: Path) -> None:
     worker = shop.start_worker()
     sent = await shop.produce(f"sent['id'] = fetch.delay('{tmp_path}/missing')")
@@ -128,6 +136,8 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         written(f"left: {type(leave.delay().get(propagate=False)).__name__}")
         written(f"spoiled: {type(spoil.delay().get(propagate=False)).__name__}")
         wake.delay()
+        relay.delay(1, 2, args=[3], kwargs={"four": 4})
+        unlock.delay("gate")
         complain.delay(7, "late", "none")
         chord([twice.s(number) for number in (3, 1, 2)])(label.s())
         chain(weigh.s("g"), group(label.s(), twice.s()), label.s())()
@@ -141,9 +151,10 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         *("left a note at door", "no room for d", "nobody answers at 7", "signed by ann", "success bill", "swept yard"),
         *("waited too long", "lost: WorkerLostError", "count Decimal('1.5') [] {'number': Decimal('1.5')}"),
         *("left: WorkerLostError", "spoil", "spoiled: TaskRevokedError", "woken", "complaint of 7"),
+        *("relay 1 (2,) {'args': [3], 'kwargs': {'four': 4}}", "unlock gate with key"),
         *("ring 0 eager=False", "ring 1 eager=False"),
         "request 2020-01-01T00:00:00Z expires (1,) {'b': 2} other",
-        *("route True 3, for ann", "its own parent: True"),
+        *("route True 3, for ann", "its own parent: True, True"),
         f"count {UUID(int=7)!r} [{UUID(int=7)!r}] {{}}",
     ]
     await until(lambda: not {*expected} - {*shop.log})

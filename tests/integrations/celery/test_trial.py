@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -89,6 +90,28 @@ async def test_a_task_that_has_begun_outlives_the_command_and_holds_up_no_others
     await until(lambda: not is_alive(second))
     assert shop.log in (["hold 1", "held 1"], ["hold 2", "held 2"])
     await has_waiting(shop, 4)
+
+
+async def test_a_sigterm_to_all_of_its_processes_cuts_off_nothing(shop: Shop) -> None:
+    await shop.produce("from shop.habits import hold; hold.delay(1)")
+    trial = shop.start(*HOLD)
+    await until(lambda: shop.log)
+    [second] = children_of(trial.pid)
+    for pid in (*children_of(second), second, trial.pid):
+        os.kill(pid, signal.SIGTERM)
+    shop.allow("go")
+    assert trial.wait(PATIENCE_SECONDS) == 0
+    assert shop.log == ["hold 1", "held 1"]
+
+
+async def test_an_application_that_prepares_its_workers_needs_force(shop: Shop) -> None:
+    await shop.produce("from shop.habits import hold; hold.delay(1)")
+    trial = shop.start(*HOLD, stderr=subprocess.PIPE, SHOP_INIT="yes")
+    said = trial.communicate(timeout=PATIENCE_SECONDS)[1].decode()
+    assert (trial.returncode, shop.log) == (2, [])
+    assert re.search(r"shop/habits.py:\d+ are not called here.*--force", said)
+    shop.start(*HOLD, "--force", SHOP_INIT="yes")
+    await until(lambda: shop.log)
 
 
 @pytest.mark.parametrize("end", ["stopped", "killed", "dies"])

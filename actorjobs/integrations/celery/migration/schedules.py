@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -14,7 +13,7 @@ from actorjobs.errors import InvalidOption
 from actorjobs.frozen import frozen
 from actorjobs.integrations.celery.message import run_priority
 from actorjobs.integrations.celery.migration.notes import Kind, Note
-from actorjobs.integrations.celery.migration.tasks import broker_of
+from actorjobs.integrations.celery.migration.tasks import broker_of, signature_of
 from actorjobs.integrations.celery.migration.text import INDENT, literal
 from actorjobs.integrations.celery.names import job_name, queue_name
 
@@ -32,7 +31,7 @@ def write_schedule(name: str, entry: Mapping[str, Any], task: Any, job: str, not
     timing = _timing(maybe_schedule(entry["schedule"]), str(task.app.timezone), note)
     if timing is None:
         return None
-    given = inspect.signature(task.run).bind(*entry.get("args") or (), **entry.get("kwargs") or {}).arguments
+    given = signature_of(task).bind(*entry.get("args") or (), **entry.get("kwargs") or {}).arguments
     payload = literal(given)
     if payload is None:
         note(Kind.LEFT_OUT, "its arguments are no plain values")

@@ -15,7 +15,7 @@ from celery import Celery, signals
 from celery.utils.dispatch import Signal
 
 from actorjobs.integrations.celery.migration.notes import Kind, Notes, place_of, shown
-from actorjobs.integrations.celery.migration.tasks import signature_of
+from actorjobs.integrations.celery.migration.tasks import is_decorated, signature_of
 
 _SENT: Final = {
     *("import_modules", "worker_process_init"),
@@ -104,6 +104,12 @@ def note_calls(tasks: Collection[Any], notes: Notes, *, with_types: bool) -> Non
     if with_types and (typed := sum(_has_hints(task) for task in tasks)):
         text = f"type hints are checked ({typed} tasks): int makes 7 of '7', str refuses a UUID; --no-types takes all"
         notes.add(None, Kind.DIFFERS, text)
+    if wrapped := sum(task.typing and is_decorated(task) for task in tasks):
+        text = f"decorators ({wrapped} tasks): if one adds or takes arguments, set typing=False and migrate again"
+        notes.add(None, Kind.DIFFERS, text)
+    parameters = [one for task in tasks for one in signature_of(task).parameters.values()]
+    if untyped := sum(one.annotation is one.empty for one in parameters):
+        notes.add(None, Kind.TO_DO, f"{untyped} parameters have no type, and take any JSON")
     tops = {type(task).__module__.partition(".")[0] for task in tasks}
     for place in Sources(sorted(one for one in [*sys.modules] if _is_in(one, tops))).find(_CONTROL):
         text = "Celery's remote control does not reach runs: use run.cancel() and runtime.queues"

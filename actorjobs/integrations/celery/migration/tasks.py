@@ -30,6 +30,10 @@ _OTHERS: Final[Mapping[Any, str]] = {
 }
 """How a job declares arguments that it does not name."""
 _CALL: Final[Any] = vars(Task)["__call__"]
+_BEFORE: Final[Any] = vars(Task)["before_start"]
+_ANY_CALL: Final = inspect.Signature(
+    [Parameter("args", Parameter.VAR_POSITIONAL), Parameter("kwargs", Parameter.VAR_KEYWORD)]
+)
 PROCESSES: Final = {"prefork", "processes", "solo"}
 """Pools of Celery's workers in which a task has its process for itself."""
 _PERIODS: Final = {"s": 1, "m": 60, "h": 3600}
@@ -96,11 +100,11 @@ def function_of(task: Any) -> Any:
 
 
 def _parameters(task: Any, types: TypeWriter) -> list[Parameter]:
-    """The parameters that the job declares. Those with a default that cannot be written, and what comes after them, go
+    """The parameters that the job declares. Those that cannot be written, and what comes after them, go
     into the ones for other arguments: then Celery's function takes its own default."""
     given = [*signature_of(task).parameters.values()]
     kinds: dict[Any, Parameter] = {one.kind: one for one in given}
-    unwritable = [index for index, one in enumerate(given) if not _has_writable_default(one, types)]
+    unwritable = [index for index, one in enumerate(given) if not _is_writable(one, types)]
     places = [
         one for index, one in enumerate(given) if one.kind in POSITIONAL and index < min(unwritable, default=index + 1)
     ]
@@ -113,15 +117,26 @@ def _parameters(task: Any, types: TypeWriter) -> list[Parameter]:
     return [*places, *filter(None, (listed, *named, others))]
 
 
-def _has_writable_default(parameter: Parameter, types: TypeWriter) -> bool:
-    """True also without one. One that is no literal, such as a `Decimal`, needs its type to come back out of JSON."""
+def _is_writable(parameter: Parameter, types: TypeWriter) -> bool:
+    """A default that is no literal, such as a `Decimal`, needs its type to come back out of JSON."""
     default = parameter.default
+    if parameter.name in ("celery_app", "actorjobs"):  # it would hide what the job calls
+        return False
     if default is Parameter.empty or literal(default) is not None:
         return True
     return types.text(parameter.annotation, default) is not None and types.value(default) is not None
 
 
+def is_decorated(task: Any) -> bool:
+    """Whether a decorator of the application's is between the task and its function."""
+    return hasattr(getattr(task, "_orig_run", task.run), "__wrapped__")
+
+
 def signature_of(task: Any) -> inspect.Signature:
+    """What calls of the task pass. That is not known if Celery does not check them and other code comes in between."""
+    kind = type(task)
+    if not task.typing and (is_decorated(task) or kind.__call__ is not _CALL or kind.before_start is not _BEFORE):
+        return _ANY_CALL
     try:
         return inspect.signature(task.run, eval_str=True)
     except Exception:  # a type that is imported only for type checkers

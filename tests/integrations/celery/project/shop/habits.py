@@ -1,5 +1,6 @@
 """What Celery tasks do with themselves and their requests."""
 
+import functools
 import os
 import signal
 import time
@@ -128,6 +129,25 @@ def spoil(self):
 
 
 @app.task
+def relay(celery_app, *args, **kwargs):
+    written(f"relay {celery_app} {args} {kwargs}")
+
+
+def with_key(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        return function("key", *args, **kwargs)
+
+    return wrapper
+
+
+@app.task(typing=False)
+@with_key
+def unlock(key, door):
+    written(f"unlock {door} with {key}")
+
+
+@app.task
 def complain(user_id, error_message, traceback):
     written(f"complaint of {user_id}")
 
@@ -148,11 +168,11 @@ def ring(self, pause=0):
 def describe(self, *args, **kwargs):
     request, route = self.request, self.request.delivery_info
     if request.retries:
-        return written(f"its own parent: {request.parent_id == request.id}")
+        return written(f"its own parent: {request.parent_id == request.id}, {bool(request.eta)}")
     expires = "expires" if request.expires else "stays"
     written(f"request {request.eta} {expires} {request.argsrepr} {request.kwargsrepr} {request.shadow}")
     written(f"route {route['routing_key'] == app.conf.task_default_queue} {route['priority']}, for {request.who}")
-    raise self.retry(countdown=0)
+    raise self.retry(countdown=0.01)
 
 
 @app.task(soft_time_limit=0.01, time_limit=0.02)
@@ -181,6 +201,8 @@ def _start_child(**_):
     wait_for_file("start")
 
 
+if "SHOP_INIT" in os.environ:
+    signals.worker_init.connect(_start_child)
 if "SHOP_CHILD" in os.environ:
     signals.worker_process_init.connect(_start_child)
 
