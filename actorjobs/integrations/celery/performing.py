@@ -68,7 +68,7 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
         _outlive_sigterm()
         ctx.checkpoint_sync(has_begun=True)  # only now the trial acknowledges the message, or refuses to go on
     with _time_limit(seconds if has_time_limits(task.app) else None):
-        result, info, *_ = tracer(task_id, args, kwargs, request)
+        result, info, *_ = tracer(task_id, [*args], kwargs, request)  # hooks get a list there, too
     if wanted:  # also if the task has caught `Retry`
         raise _later(ctx, wanted[-1])
     if info is None:
@@ -169,7 +169,7 @@ def _time_limit(seconds: float | None) -> Generator[None]:
 def _outlive_sigterm() -> None:
     """systemd and `pkill` send SIGTERM to the child processes of a trial, too. They have to finish their tasks."""
     if threading.current_thread() is threading.main_thread():
-        before = signal.signal(signal.SIGTERM, lambda *_: None)  # programs that it starts would inherit SIG_IGN
+        before = signal.signal(signal.SIGTERM, lambda _number, _frame: None)  # its programs would inherit SIG_IGN
         os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, before))
 
 

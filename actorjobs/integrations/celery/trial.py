@@ -38,7 +38,7 @@ from actorjobs.runtime import Runtime
 logger = logging.getLogger("actorjobs.broker")
 
 LOOKED_AT: Final = 100
-"""Messages at a time. Those of other tasks return to the head of the queue, where they are in the way."""
+"""Messages at a time. On RabbitMQ those of other tasks return to the head of the queue, where they are in the way."""
 _WORKERS_ONLY: Final = re.compile("handles the signal|remote control")
 """The notes of `migrate` about what only Celery's workers do."""
 _STARTS: Final = re.compile("handles the signal (worker_init|worker_ready|celeryd_init|celeryd_after_setup),")

@@ -134,7 +134,7 @@ def is_decorated(task: Any) -> bool:
 
 def signature_of(task: Any) -> inspect.Signature:
     """What calls of the task pass. That is not known if Celery does not check them and other code comes in between."""
-    kind = type(task)
+    kind: Any = task.__class__
     if not task.typing and (is_decorated(task) or kind.__call__ is not _CALL or kind.before_start is not _BEFORE):
         return _ANY_CALL
     try:
