@@ -63,11 +63,6 @@ class PartialPayloads:
             ["", *names] if given and names and not first else names
         )
 
-    def is_dict(self, name: str) -> bool:
-        """Whether this field has the type `dict` or `Mapping`, with whatever in it."""
-        kind = unaliased(self._annotations.get(name))
-        return (get_origin(kind) or kind) in (dict, Mapping)
-
     def defaults(self, names: Collection[str]) -> Any:
         """The JSON value of the defaults of these fields."""
         given = {name: default for name, default in self._defaults.items() if name in names}
@@ -168,6 +163,11 @@ class ParametersPayload:
     def partial(self) -> PartialPayloads:
         """Writes some of the fields."""
         return PartialPayloads({name: p.annotation for name, p in self._signature.parameters.items()}, self._defaults)
+
+    def is_dict(self, name: str) -> bool:
+        """Whether this parameter has the type `dict` or `Mapping`, with whatever in it."""
+        kind = unaliased(self._signature.parameters[name].annotation)
+        return (get_origin(kind) or kind) in (dict, Mapping)
 
     def encode_some(self, /, *args: Any, **kwargs: Any) -> tuple[Any, tuple[str, ...]]:
         """The JSON value of these arguments, without defaults, and the names of the other parameters. `PayloadInvalid`

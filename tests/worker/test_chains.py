@@ -88,6 +88,20 @@ async def remind(note: dict[str, int] | None = None) -> str:
     return str(note)
 
 
+class Parcel(BaseModel):
+    label: dict[str, int]
+
+
+async def test_a_dict_in_a_model_takes_the_field_of_its_name(make_runtime: MakeRuntime) -> None:
+    @aj.job("test:pack")
+    async def pack(parcel: Parcel) -> Parcel:
+        return parcel
+
+    async with make_runtime(pack):
+        run = await aj.chain(pack.step(Parcel(label={"grams": 7})), pack.step()).dispatch()
+        assert await run.result(timeout=60) == Parcel(label={"grams": 7})
+
+
 async def test_a_parameter_that_may_be_an_object_takes_the_whole_result(make_runtime: MakeRuntime) -> None:
     """As in Celery. Unless it is a dict, a field of the same name comes first, and what has a default needs nothing."""
     async with make_runtime(charge, invoice, archive, remind):
