@@ -176,7 +176,8 @@ class PostgresDatabase(PooledDatabase):
         event.listen(engine, "connect", self._remember)
 
     def _translated(self, error: Exception) -> Exception:
-        if type(error).__name__ == "InternalClientError":  # a dying connection; older SQLAlchemy lets it through
+        # A dying connection. Older SQLAlchemy lets these through.
+        if type(error).__name__ in ("InternalClientError", "ConnectionDoesNotExistError"):
             error = ConnectionError(error)
         found = super()._translated(error)
         if isinstance(error, DBAPIError) and error_code(error) in _LOST_STATEMENT and self._has_prepared:

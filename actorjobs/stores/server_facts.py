@@ -8,10 +8,11 @@ from typing import Final
 
 from sqlalchemy import Connection, text
 from sqlalchemy.engine import URL
+from sqlalchemy.exc import DBAPIError
 
 from actorjobs.errors import StoreRefused
 from actorjobs.stores.columns import MYSQL
-from actorjobs.stores.database import Database
+from actorjobs.stores.database import Database, error_code
 from actorjobs.stores.pooled import usual_connections
 
 MANY_TRANSACTIONS: Final = 10_000
@@ -149,9 +150,20 @@ def _mysql_connections(connection: Connection) -> tuple[str, int, int]:
     return name, int(most), int(now)
 
 
+_CANNOT_CONVERT = 3854
+
+
 def _mysql_transactions(connection: Connection) -> tuple[list[OldTransaction], list[OldTransaction]]:
     old, holders = list[OldTransaction](), list[OldTransaction]()
-    for thread, is_idle, seconds, keeps_rows, has_locks in connection.execute(_MYSQL_TRANSACTIONS):
+    try:
+        rows = connection.execute(_MYSQL_TRANSACTIONS).all()
+    except DBAPIError as error:
+        # MySQL 8 keeps the statements in this table as utf8mb3. It shows no transaction at all while a statement of any
+        # session has a character of four bytes, as some of ours do.
+        if error_code(error) != _CANNOT_CONVERT:
+            raise
+        return old, holders
+    for thread, is_idle, seconds, keeps_rows, has_locks in rows:
         what = f"connection {thread} ({'idle in transaction' if is_idle else 'active'})"
         found = OldTransaction(what=what, seconds=float(seconds), remedy=f"KILL {thread}")
         if keeps_rows:
