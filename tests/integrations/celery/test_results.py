@@ -14,6 +14,7 @@ from tests.patience import until
 async def test_time_outs_and_cancellations_reach_the_result_backend(valkey_server: str, sqlite_url: str) -> None:
     app = Celery(backend=valkey_server, set_as_current=False)
     app.conf.result_expires = 3600
+    app.conf.result_backend_thread_safe = True  # one for all threads, whose connections can be closed
     ids = {name: uuid4().hex for name in ("timed out", "waiting", "running")}
     begun = set[str]()
 
@@ -40,3 +41,4 @@ async def test_time_outs_and_cancellations_reach_the_result_backend(valkey_serve
         "waiting": ("REVOKED", "TaskRevokedError"),
         "running": ("REVOKED", "TaskRevokedError"),
     }
+    app.backend.client.connection_pool.disconnect()
