@@ -58,8 +58,7 @@ class MessageRuns:
 
     def __init__(self, runtime: Runtime, key: str) -> None:
         """`key` belongs to the message."""
-        self._find = runtime.find
-        self._queues = runtime.declared_queues
+        self._runtime = runtime
         self._key = key
         self._count = 0
         self.runs: list[Planned] = []
@@ -90,7 +89,7 @@ class MessageRuns:
         """The run of an errback. It gets the id of the task, or as `request` what is known of the call. None if there
         can be none: the task itself has to be performed all the same."""
         try:
-            definition = self._find(job_name(signature["task"]))
+            definition = self._runtime.find(job_name(signature["task"]))
             names = definition.payload.fields if definition is not None else None
             first = call.request if names and names[0] == "request" else call.id
             errback_call = read_signature(signature, call, first=first)
@@ -108,7 +107,7 @@ class MessageRuns:
 
     def _definition(self, call: Call) -> Definition:
         name = job_name(call.task)
-        definition = self._find(name)
+        definition = self._runtime.find(name)
         if definition is None and call.task.startswith("celery."):
             raise UnknownJob(
                 f"{call.task} is a part of Celery, which only its workers perform: let the producer call the task "
@@ -142,7 +141,7 @@ class MessageRuns:
         """The option for a call that was sent to another queue than that of its task, if the runtime has one for it."""
         if task is None or call.queue is None or call.queue == queue_of(task):
             return {}
-        return {"queue": name} if (name := queue_name(call.queue)) in self._queues else {}
+        return {"queue": name} if (name := queue_name(call.queue)) in self._runtime.declared_queues else {}
 
 
 def _with_arguments(

@@ -211,7 +211,7 @@ async def test_a_task_id_that_is_used_again_is_told_from_a_message_that_comes_ag
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
-async def test_a_lost_connection_loses_and_doubles_nothing(shop: Shop, sqlite_url: str) -> None:
+async def test_a_lost_connection_loses_and_doubles_nothing(shop: Shop, broker: str, sqlite_url: str) -> None:
     await shop.produce("for number in range(400): add.delay(number)")
     async with aj.Runtime(jobs=JOBS, store=sqlite_url).client() as runtime, Proxy(shop.url) as proxy:
 
@@ -227,7 +227,7 @@ async def test_a_lost_connection_loses_and_doubles_nothing(shop: Shop, sqlite_ur
             await accepted(400)
         runs = (await runtime.runs.list(limit=1000)).runs
     assert sorted(run.payload["x"] for run in runs) == [*range(400)]
-    assert not await shop.count(shop.queue)
+    assert await shop.count(shop.queue) == (0 if broker == "rabbitmq" else None)  # Redis has no empty lists
 
 
 @pytest.mark.parametrize("broker", ["valkey"])

@@ -94,9 +94,14 @@ def _name(task: Any) -> str:
     return quoted(str.__str__(task.name))
 
 
+def _run_of(task: Any) -> Any:
+    """Without the wrapper that Celery adds for `autoretry_for`."""
+    return getattr(task, "_orig_run", task.run)
+
+
 def function_of(task: Any) -> Any:
     """The function that the application has written."""
-    return inspect.unwrap(getattr(task, "_orig_run", task.run))
+    return inspect.unwrap(_run_of(task))
 
 
 def _parameters(task: Any, types: TypeWriter) -> list[Parameter]:
@@ -129,7 +134,7 @@ def _is_writable(parameter: Parameter, types: TypeWriter) -> bool:
 
 def is_decorated(task: Any) -> bool:
     """Whether a decorator of the application's is between the task and its function."""
-    return hasattr(getattr(task, "_orig_run", task.run), "__wrapped__")
+    return hasattr(_run_of(task), "__wrapped__")
 
 
 def signature_of(task: Any) -> inspect.Signature:
