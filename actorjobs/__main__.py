@@ -1,6 +1,6 @@
 """`python -m actorjobs`."""
 
-from actorjobs.cli import main
+from actorjobs._cli.main import main
 
 if __name__ == "__main__":
     main()

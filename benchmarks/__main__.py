@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import argparse
 
-from benchmarks.command import parse
-from benchmarks.importing import measure_import
-from benchmarks.measuring import add_options, finish, measure, new_report, say, size_of
+from benchmarks.harness.command import parse
+from benchmarks.harness.rounds import add_options, finish, measure, new_report, say, size_of
+from benchmarks.harness.workloads import WORKLOADS
+from benchmarks.overhead.import_time import measure_import
 from benchmarks.systems import OURS, ours
-from benchmarks.workloads import WORKLOADS
 
 IMPORT = "import"
 

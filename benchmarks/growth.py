@@ -26,18 +26,19 @@ from datetime import UTC, datetime
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from actorjobs.clock import SystemClock
-from actorjobs.stores import open_store
-from benchmarks import machine, servers
-from benchmarks.command import at_least_one, new_file, parse, positive
-from benchmarks.filling import fill
-from benchmarks.measuring import say
-from benchmarks.plan import Demand
-from benchmarks.report import shown
+from actorjobs._store import open_store
+from actorjobs._support.clock import SystemClock
+from benchmarks.harness import servers
+from benchmarks.harness.command import at_least_one, new_file, parse, positive
+from benchmarks.harness.fixtures import fill
+from benchmarks.harness.plan import Demand
+from benchmarks.harness.rounds import say
+from benchmarks.harness.trial import Trial, why_failed
+from benchmarks.harness.workloads import BULK, drained
+from benchmarks.reporting import machine
+from benchmarks.reporting.report import shown
 from benchmarks.systems import OURS, POSTGRESQL, RABBITMQ, SQLITE, SYSTEMS, System
 from benchmarks.systems.names import SERVED, served
-from benchmarks.trial import Trial, why_failed
-from benchmarks.workloads import BULK, drained
 
 FINISHED = 1_000_000
 QUEUES = 1000

@@ -14,14 +14,14 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from benchmarks.command import old_file, parse
-from benchmarks.installing import ENVIRONMENTS, NotInstallable, install, is_installed, versions, why_missing
-from benchmarks.measuring import add_options, finish, measure, new_report, say, size_of
-from benchmarks.plan import ROOT
-from benchmarks.plot import chart
-from benchmarks.report import Report, render
+from benchmarks.harness.command import old_file, parse
+from benchmarks.harness.environments import ENVIRONMENTS, NotInstallable, install, is_installed, versions, why_missing
+from benchmarks.harness.plan import ROOT
+from benchmarks.harness.rounds import add_options, finish, measure, new_report, say, size_of
+from benchmarks.harness.workloads import WORKLOADS
+from benchmarks.reporting.plot import chart
+from benchmarks.reporting.report import Report, render
 from benchmarks.systems import SYSTEMS, System, beside_peers, find_system, peers
-from benchmarks.workloads import WORKLOADS
 
 README = ROOT / "benchmarks" / "README.md"
 CHART = ROOT / "docs" / "images" / "speed.svg"

@@ -15,14 +15,14 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-from benchmarks import servers
-from benchmarks.command import at_least_one, parse
-from benchmarks.measuring import say
-from benchmarks.plan import Demand
-from benchmarks.sampling import STAGES, VARIABLE, Samples
+from benchmarks.harness import servers
+from benchmarks.harness.command import at_least_one, parse
+from benchmarks.harness.plan import Demand
+from benchmarks.harness.rounds import say
+from benchmarks.harness.trial import Trial
+from benchmarks.harness.workloads import BULK, drained
+from benchmarks.reporting.sampling import STAGES, VARIABLE, Samples
 from benchmarks.systems import OURS, System, ours
-from benchmarks.trial import Trial
-from benchmarks.workloads import BULK, drained
 
 RUNS = 30_000
 DEFAULT = ("rabbitmq+postgresql", "postgresql", "sqlite")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from actorjobs.lifecycle import (
+from actorjobs._model.lifecycle import (
     LOSSES_UNTIL_POISON,
     LOSSES_UNTIL_POISON_CANDIDATE,
     REOPENABLE,
@@ -12,7 +12,7 @@ from actorjobs.lifecycle import (
     TERMINAL,
     WAITING,
 )
-from actorjobs.model import RunState
+from actorjobs._model.run import RunState
 
 PAGE = Path(__file__).with_name("lifecycle.md")
 
@@ -22,7 +22,7 @@ def lifecycle() -> str:
     lines = [
         "# The life of a run",
         "",
-        "Generated from the table in `actorjobs/lifecycle.py` by `make docs`; a test keeps it true.",
+        "Generated from the table in `actorjobs/_model/lifecycle.py` by `make docs`; a test keeps it true.",
         "",
         "```mermaid",
         "stateDiagram-v2",

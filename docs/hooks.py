@@ -15,7 +15,7 @@ from mkdocs.structure.pages import Page
 from mkdocs.utils import get_relative_url
 from typer.cli import get_docs_for_click
 
-from actorjobs.cli.app import app
+from actorjobs._cli.app import app
 
 ROOT = Path(__file__).parents[1]
 PARTS = (

@@ -18,8 +18,8 @@ import httpx
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs.cli.dashboard import DEFAULT_PORT, make_site, serve
-from actorjobs.clock import SystemClock
+from actorjobs._cli.deploy.dashboard import DEFAULT_PORT, make_site, serve
+from actorjobs._support.clock import SystemClock
 from actorjobs.web import Dashboard, User
 
 BACK = timedelta(minutes=62)

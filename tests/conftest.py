@@ -19,9 +19,9 @@ import actorjobs as aj
 if TYPE_CHECKING:
     from playwright.async_api import Browser
 
-pytest.register_assert_rewrite("tests.stores.suite")
+pytest.register_assert_rewrite("tests.store.conformance")
 
-from tests.stores.databases import (  # noqa: E402
+from tests.store.databases import (  # noqa: E402
     Stores,
     create_database,
     drop_database,
@@ -29,7 +29,7 @@ from tests.stores.databases import (  # noqa: E402
     migrated_file,
     share_compiled_statements,
 )
-from tests.telemetry.prometheus import NO_PROMETHEUS, Programs, find_programs  # noqa: E402
+from tests.telemetry.support.prometheus import NO_PROMETHEUS, Programs, find_programs  # noqa: E402
 
 MakeRuntime = Callable[..., aj.Runtime]
 

@@ -15,10 +15,10 @@ try:
 except ModuleNotFoundError as missing:
     raise ImportError("this needs FastAPI: install actorjobs[fastapi]") from missing
 
+from actorjobs._jobs.dispatch.routing import tenant
+from actorjobs._jobs.options.spec import check_tenant
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.starlette import TenantMiddleware, TraceMiddleware, lifespan
-from actorjobs.jobs.current import tenant
-from actorjobs.jobs.options import check_tenant
 
 __all__ = ["TenantMiddleware", "TraceMiddleware", "lifespan", "within_tenant"]
 

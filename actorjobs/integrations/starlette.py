@@ -20,11 +20,11 @@ try:
 except ModuleNotFoundError as missing:
     raise ImportError("this needs Starlette: install actorjobs[starlette]") from missing
 
+from actorjobs._jobs.dispatch.routing import tenant
+from actorjobs._runtime import Runtime
 from actorjobs.errors import InvalidOption
-from actorjobs.integrations.tenants import Resolve, tenant_of
-from actorjobs.jobs.current import tenant
-from actorjobs.runtime import Runtime
-from actorjobs.telemetry.propagation import within_trace_of
+from actorjobs.integrations._tenants import Resolve, tenant_of
+from actorjobs.telemetry._tracing.propagation import within_trace_of
 
 __all__ = ["TenantMiddleware", "TraceMiddleware", "lifespan"]
 

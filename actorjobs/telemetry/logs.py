@@ -10,7 +10,7 @@ from typing import Any, Final, TextIO
 
 from opentelemetry import trace
 
-from actorjobs.jobs import running_context
+from actorjobs._jobs import running_context
 
 FORMATS: Final = ("text", "json")
 

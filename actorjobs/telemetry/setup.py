@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from opentelemetry import metrics, trace
 
-from actorjobs.telemetry import conventions as names
+from actorjobs.telemetry import _conventions as names
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.metrics.export import MetricReader

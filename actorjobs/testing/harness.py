@@ -5,9 +5,9 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Any, Self
 
-from actorjobs.clock import VirtualClock
+from actorjobs._runtime import Runtime
+from actorjobs._support.clock import VirtualClock
 from actorjobs.config import EMBEDDED
-from actorjobs.runtime import Runtime
 
 
 class JobHarness:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 @pytest.fixture
 def recorded_jobs() -> Iterator[RecordingDispatcher]:
     """Records what the test dispatches and performs nothing, even if a runtime is open."""
-    from actorjobs.jobs.current import dispatching_everywhere_through
+    from actorjobs._jobs.dispatch.routing import dispatching_everywhere_through
     from actorjobs.testing import RecordingDispatcher
 
     recorded = RecordingDispatcher()

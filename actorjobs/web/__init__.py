@@ -1,8 +1,8 @@
 """The dashboard and the admin API: pages and JSON on the record of all runs. Needs `actorjobs[dashboard]`."""
 
 try:
-    from actorjobs.web.access import Tokens, User
-    from actorjobs.web.dashboard import Dashboard
+    from actorjobs.web._app import Dashboard
+    from actorjobs.web._auth.permissions import Tokens, User
 except ModuleNotFoundError as missing:
     if missing.name not in ("starlette", "jinja2"):
         raise

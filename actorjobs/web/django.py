@@ -13,7 +13,7 @@ from django.db import close_old_connections
 from django.http import HttpRequest
 from starlette.requests import Request
 
-from actorjobs.web.access import ROLES, Right, User
+from actorjobs.web._auth.permissions import ROLES, Right, User
 
 
 async def staff(request: Request) -> User | None:

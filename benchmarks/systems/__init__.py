@@ -16,7 +16,7 @@ SQLITE = "sqlite"
 OURS = "actorjobs"
 NOTHING = "nothing"
 
-_OWN_WORKER = ("{python}", "-m", "benchmarks.child", "work", "{module}")
+_OWN_WORKER = ("{python}", "-m", "benchmarks.harness.child", "work", "{module}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,12 +10,12 @@ from typing import Any
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs.clock import SystemClock
-from actorjobs.runtime.broker import OpenTopology
-from actorjobs.stores import open_store
-from benchmarks import bodies
-from benchmarks.plan import Message, Plan
-from benchmarks.sampling import Sampler
+from actorjobs._runtime.broker import OpenTopology
+from actorjobs._store import open_store
+from actorjobs._support.clock import SystemClock
+from benchmarks.harness import handlers as bodies
+from benchmarks.harness.plan import Message, Plan
+from benchmarks.reporting.sampling import Sampler
 from benchmarks.systems.names import QUEUE, SERVED, numbered, queues_of
 
 CONNECT_SECONDS = 30.0
@@ -23,7 +23,7 @@ CONNECT_SECONDS = 30.0
 plan = Plan.current()
 sampler = Sampler()
 if plan.is_traced:  # what is measured without spans has no SDK loaded
-    from benchmarks import spans
+    from benchmarks.overhead import spans
 
     spans.record()
 

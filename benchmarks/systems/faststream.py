@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 from importlib import import_module
 from typing import Any
 
-from benchmarks import bodies
-from benchmarks.plan import Message, Plan
+from benchmarks.harness import handlers as bodies
+from benchmarks.harness.plan import Message, Plan
 
 rabbit: Any = import_module("faststream.rabbit")
 plan = Plan.current()

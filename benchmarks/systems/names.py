@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from benchmarks.plan import Plan
+from benchmarks.harness.plan import Plan
 
 QUEUE = "bench"
 SERVED = 10

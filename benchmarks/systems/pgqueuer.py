@@ -9,8 +9,8 @@ from datetime import timedelta
 from importlib import import_module
 from typing import Any
 
-from benchmarks import bodies
-from benchmarks.plan import Message, Plan
+from benchmarks.harness import handlers as bodies
+from benchmarks.harness.plan import Message, Plan
 
 pgqueuer: Any = import_module("pgqueuer")
 asyncpg: Any = import_module("asyncpg")

@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from actorjobs.telemetry import metrics as m
-from actorjobs.telemetry.conventions import (
+from actorjobs.telemetry._conventions import (
     ATTEMPT_OUTCOME,
     ERROR_TYPE,
     JOB_NAME,
@@ -22,7 +21,8 @@ from actorjobs.telemetry.conventions import (
     QUEUE_NAME,
     RUN_STATE,
 )
-from actorjobs.telemetry.metrics import (
+from actorjobs.telemetry._metrics import catalog as m
+from actorjobs.telemetry._metrics.catalog import (
     NOTIFICATION_OUTCOME,
     QUEUED_STATE,
     SLOT_STATE,

@@ -7,8 +7,8 @@ import pytest
 
 pytest.register_assert_rewrite("tests.brokers.suite")
 
-from actorjobs.brokers.rabbitmq import Declarer, Topology, connected, parse_address  # noqa: E402
-from actorjobs.brokers.rabbitmq.connection import Link  # noqa: E402
+from actorjobs._brokers.rabbitmq import Declarer, Topology, connected, parse_address  # noqa: E402
+from actorjobs._brokers.rabbitmq.connection import Link  # noqa: E402
 from tests.brokers.topologies import forget  # noqa: E402
 
 

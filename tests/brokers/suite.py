@@ -24,12 +24,12 @@ import pytest
 import pytest_asyncio
 from pydantic import BaseModel
 
+from actorjobs._jobs import JobContext, JobRef, Queue, RunHandle, job
+from actorjobs._model.retry import Fixed, Retry
+from actorjobs._model.run import Outcome, RunState
+from actorjobs._runtime import Runtime
 from actorjobs.errors import Snooze
-from actorjobs.jobs import JobContext, JobRef, Queue, RunHandle, job
-from actorjobs.model import Outcome, RunState
-from actorjobs.retry import Fixed, Retry
-from actorjobs.runtime import Runtime
-from tests.patience import until
+from tests.support.waiting import until
 
 SOON = 5.0
 """When a run is due that is moved or canceled before: a busy machine needs some time for that."""

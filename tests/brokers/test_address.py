@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from actorjobs.brokers.rabbitmq import parse_address
+from actorjobs._brokers.rabbitmq import parse_address
 from actorjobs.errors import InvalidOption
 
 CANARY = "secret-canary"

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from actorjobs.brokers.rabbitmq import Topology
-from actorjobs.brokers.rabbitmq.topology import LEVELS, UNIT_SECONDS, Binding, BrokerQueue, ttl_ms, units_of
+from actorjobs._brokers.rabbitmq import Topology
+from actorjobs._brokers.rabbitmq.topology import LEVELS, UNIT_SECONDS, Binding, BrokerQueue, ttl_ms, units_of
 
 LONGEST = (1 << LEVELS) - 1
 

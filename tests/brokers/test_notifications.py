@@ -10,13 +10,13 @@ from uuid import uuid4
 import pytest
 
 import actorjobs as aj
-from actorjobs.brokers.rabbitmq import Topology, connected, parse_address
-from actorjobs.brokers.rabbitmq.connection import ChannelRefused, guarded
-from actorjobs.brokers.rabbitmq.topology import LEVELS
+from actorjobs._brokers.rabbitmq import Topology, connected, parse_address
+from actorjobs._brokers.rabbitmq.connection import ChannelRefused, guarded
+from actorjobs._brokers.rabbitmq.topology import LEVELS
 from tests.brokers.pools import Gate, notifier_of, quick, wait
-from tests.patience import becomes, until
 from tests.rabbit.conftest import node, node_of_module
 from tests.rabbit.nodes import Node
+from tests.support.waiting import becomes, until
 
 __all__ = ["node", "node_of_module"]
 pytestmark = pytest.mark.timeout(600)

@@ -16,11 +16,11 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
+from actorjobs._model.run import Outcome, RunState
 from actorjobs.errors import TopologyMismatch
-from actorjobs.model import Outcome, RunState
 from tests.brokers.pools import Gate, notifier_of, quick, wait
-from tests.patience import until
 from tests.rabbit.nodes import Node, NodeError, has_programs
+from tests.support.waiting import until
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 DEFINITIONS = DEPLOY / "rabbitmq-definitions.json"

@@ -15,13 +15,13 @@ import aio_pika
 import pytest
 
 import actorjobs as aj
-from actorjobs.brokers.rabbitmq import parse_address
-from actorjobs.brokers.rabbitmq.connection import FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS, Link, Session, Work
-from actorjobs.clock import SystemClock
+from actorjobs._brokers.rabbitmq import parse_address
+from actorjobs._brokers.rabbitmq.connection import FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS, Link, Session, Work
+from actorjobs._support.clock import SystemClock
 from actorjobs.errors import BrokerUnavailable
 from tests.brokers.pools import is_listening, notifier_of, quick
-from tests.patience import PATIENCE_SECONDS, until
 from tests.rabbit.proxy import Proxy
+from tests.support.waiting import PATIENCE_SECONDS, until
 
 NOBODY = "amqp://somebody:s3cr3t-w0rd@127.0.0.1:1/"
 

@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 
 import actorjobs as aj
-from actorjobs.brokers.rabbitmq import connected, parse_address
+from actorjobs._brokers.rabbitmq import connected, parse_address
 from actorjobs.errors import BrokerUnavailable
 from tests.brokers.pools import quick
 from tests.rabbit.certificates import Authority, has_openssl

@@ -7,9 +7,9 @@ from uuid import uuid4
 
 import pytest
 
-from actorjobs.brokers.rabbitmq import Declarer, Topology, connected, described, parse_address
-from actorjobs.brokers.rabbitmq.connection import ChannelRefused, Link, guarded
-from actorjobs.brokers.rabbitmq.topology import Binding, BrokerQueue
+from actorjobs._brokers.rabbitmq import Declarer, Topology, connected, described, parse_address
+from actorjobs._brokers.rabbitmq.connection import ChannelRefused, Link, guarded
+from actorjobs._brokers.rabbitmq.topology import Binding, BrokerQueue
 from actorjobs.errors import TopologyMismatch
 from tests.brokers.topologies import forget
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from actorjobs.brokers.rabbitmq import Topology, connected, parse_address
-from actorjobs.brokers.rabbitmq.connection import guarded
-from actorjobs.brokers.rabbitmq.topology import Binding, BrokerQueue
+from actorjobs._brokers.rabbitmq import Topology, connected, parse_address
+from actorjobs._brokers.rabbitmq.connection import guarded
+from actorjobs._brokers.rabbitmq.topology import Binding, BrokerQueue
 
 QUEUES = ("work", "b", "a.b")
 

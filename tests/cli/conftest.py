@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from actorjobs.cli import main
+from actorjobs._cli.main import main
 
 APP = """
     import asyncio, os, time

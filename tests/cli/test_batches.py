@@ -8,7 +8,7 @@ import pytest
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs.model import new_id
+from actorjobs._model.run import new_id
 from tests.cli.conftest import Here, Shell
 
 

@@ -20,10 +20,10 @@ from pathlib import Path
 import pytest
 
 from actorjobs import __version__
-from actorjobs.stores.schema import HEAD
+from actorjobs._store.schema.tables import HEAD
 from tests.cli.conftest import Here, Shell
-from tests.processes import children_of, is_alive
 from tests.rabbit.ports import free_port
+from tests.support.processes import children_of, is_alive
 
 
 def wait_for(check: Callable[[], object], seconds: float = 300) -> None:

@@ -9,7 +9,7 @@ import pytest
 from alembic import command
 from sqlalchemy import create_engine
 
-from actorjobs.stores.migrate import (
+from actorjobs._store.sql.migrate import (
     _config,  # pyright: ignore[reportPrivateUsage]
     current_version,
 )

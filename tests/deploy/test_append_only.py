@@ -14,11 +14,11 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DBAPIError
 
 import actorjobs as aj
-from actorjobs.stores.schema import acts
+from actorjobs._store.schema.tables import acts
 from actorjobs.web import Dashboard, Tokens, User
 from tests.deploy.test_postgres_roles import PASSWORD, Database, database, flaky
-from tests.patience import becomes
-from tests.stores.databases import admin_engine
+from tests.store.databases import admin_engine
+from tests.support.waiting import becomes
 
 __all__ = ["database"]
 

@@ -14,8 +14,8 @@ import pytest
 import yaml
 
 import actorjobs as aj
-from actorjobs.web.api import ENDPOINTS, PREFIX
-from tests.telemetry.prometheus import Programs
+from actorjobs.web._api.endpoints import ENDPOINTS, PREFIX
+from tests.telemetry.support.prometheus import Programs
 
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"

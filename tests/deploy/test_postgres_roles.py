@@ -14,10 +14,10 @@ import pytest
 from sqlalchemy.engine import make_url
 
 import actorjobs as aj
-from actorjobs.stores.migrate import upgrade
+from actorjobs._store.sql.migrate import upgrade
 from tests.brokers.topologies import forget
-from tests.stores.databases import admin_engine, create_database, drop_database
-from tests.worker.test_batches import ended
+from tests.features.test_batches import ended
+from tests.store.databases import admin_engine, create_database, drop_database
 
 SQL = (Path(__file__).parents[2] / "deploy" / "postgres-roles.sql").read_text(encoding="utf-8")
 ROLES = ("owner", "worker", "client", "reader")

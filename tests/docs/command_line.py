@@ -8,7 +8,7 @@ from pathlib import Path
 
 import typer
 
-from actorjobs.cli.app import app
+from actorjobs._cli.app import app
 
 
 def _parser() -> typer.main.TyperGroup:

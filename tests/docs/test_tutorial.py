@@ -18,7 +18,7 @@ import yaml
 
 from tests.docs.blocks import blocks_of
 from tests.docs.test_pages import ROOT, perform
-from tests.stores.databases import create_database, drop_database
+from tests.store.databases import create_database, drop_database
 
 SHOP = ROOT / "examples" / "shop"
 PATIENCE_SECONDS = 300.0

@@ -1,4 +1,4 @@
-"""Real faults on real servers, judged by the history checker (tests/system/checker.py).
+"""Real faults on real servers, judged by the history checker (tests/system/support/checker.py).
 
     test_connections    connections to RabbitMQ that break while jobs run; a loop that stands still
     test_queues         queues purged, deleted or locked by hand; foreign messages; a full worker beside an idle one

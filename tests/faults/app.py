@@ -20,10 +20,10 @@ from typing import Any
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs.brokers.rabbitmq.notifications import Publisher
-from actorjobs.clock import SystemClock
-from actorjobs.stores.attempts import Attempts
-from actorjobs.stores.dispatches import Dispatches
+from actorjobs._brokers.rabbitmq.notifications import Publisher
+from actorjobs._store.engine.attempts import Attempts
+from actorjobs._store.engine.dispatches import Dispatches
+from actorjobs._support.clock import SystemClock
 
 WALL = time.time
 """Right, whatever FAULTS_CLOCK does to the process."""

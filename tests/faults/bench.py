@@ -16,11 +16,11 @@ from typing import Any
 from aiormq.abc import AbstractChannel
 
 import actorjobs as aj
-from actorjobs.brokers.rabbitmq import Topology, connected, parse_address
+from actorjobs._brokers.rabbitmq import Topology, connected, parse_address
 from tests.brokers.pools import notifier_of
 from tests.faults import app
 from tests.faults.app import Work
-from tests.system.checker import TERMINAL, Effects, Told, read_effects, violations
+from tests.system.support.checker import TERMINAL, Effects, Told, read_effects, violations
 
 ROOT = Path(__file__).parents[2]
 ELSEWHERE = ("unshare", "--uts", "sh", "-c", 'hostname "elsewhere-$$" && exec "$@"', "sh")

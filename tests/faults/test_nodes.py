@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from actorjobs.brokers.rabbitmq import connected, parse_address
+from actorjobs._brokers.rabbitmq import connected, parse_address
 from tests.faults.app import Work
 from tests.faults.bench import Bench, canceled
 from tests.rabbit.nodes import Cluster, Node

@@ -8,7 +8,7 @@ import pytest
 from pamqp import commands
 
 import actorjobs as aj
-from actorjobs.brokers.rabbitmq.notifications import MESSAGE_TYPE
+from actorjobs._brokers.rabbitmq.notifications import MESSAGE_TYPE
 from tests.brokers.pools import notifier_of
 from tests.brokers.topologies import forget
 from tests.faults.app import Work

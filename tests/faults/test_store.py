@@ -13,8 +13,8 @@ from sqlalchemy import text
 import actorjobs as aj
 from tests.faults.app import Work
 from tests.faults.bench import Bench, canceled, until
-from tests.patience import becomes
 from tests.rabbit.proxy import Proxy
+from tests.support.waiting import becomes
 
 
 async def next_heartbeat(bench: Bench) -> None:

@@ -29,8 +29,8 @@ import actorjobs as aj
 from actorjobs.integrations.fastapi import within_tenant
 from actorjobs.integrations.starlette import TenantMiddleware, TraceMiddleware, lifespan
 from tests.conftest import MakeRuntime
-from tests.patience import until
-from tests.stores.databases import admin_engine
+from tests.store.databases import admin_engine
+from tests.support.waiting import until
 
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 TRACEPARENT = f"00-{TRACE}-b7ad6b7169203331-01"

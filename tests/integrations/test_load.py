@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 import actorjobs as aj
-from benchmarks.web import Window, added, measure, serving
-from benchmarks.web_server import FRAMEWORKS
+from benchmarks.overhead.web import Window, added, measure, serving
+from benchmarks.overhead.web_server import FRAMEWORKS
 
 RATE = 200
 MOST_MILLISECONDS = 5.0

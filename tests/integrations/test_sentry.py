@@ -10,9 +10,9 @@ import sentry_sdk
 from sentry_sdk.transport import Transport
 
 import actorjobs as aj
+from actorjobs._engine import framework_hooks as surroundings
 from actorjobs.integrations.sentry import SentryObserver
-from actorjobs.worker import surroundings
-from tests.patience import until
+from tests.support.waiting import until
 
 EVENTS: list[dict[str, Any]] = []
 

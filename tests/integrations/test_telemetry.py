@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.integrations.serving import serving
-from tests.telemetry.receiver import program, receiving
+from tests.telemetry.support.receiver import program, receiving
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass
 
-from actorjobs.lifecycle import TERMINAL, WAITING
-from actorjobs.model import RunState
+from actorjobs._model.lifecycle import TERMINAL, WAITING
+from actorjobs._model.run import RunState
 from tests.model.protocol import Run, State, World, steps
 
 STARTED_EARLY = "a run was started before it was due"

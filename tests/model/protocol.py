@@ -2,7 +2,7 @@
 
 A run is a row in the store. Workers claim runs that are due, perform them and settle them; others rescue the runs of
 dead workers. A notification only makes a worker look for due runs. What becomes of a run is decided by
-`actorjobs.lifecycle`, as in the product.
+`actorjobs._model.lifecycle`, as in the product.
 
 There are no clocks: a run is due or not yet due, and time may pass at any moment. A statement is atomic, as it is in
 the database.
@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
-from actorjobs.lifecycle import REOPENABLE, TERMINAL, WAITING, AttemptResult, Standing, advance, decide
-from actorjobs.model import Outcome, RunState, Transition
+from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, AttemptResult, Standing, advance, decide
+from actorjobs._model.run import Outcome, RunState, Transition
 
 NO_RUN = -1
 

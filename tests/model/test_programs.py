@@ -18,10 +18,10 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, seed, settings
 
 import actorjobs as aj
-from actorjobs.claims import ClaimedBatch, ClaimRequest
-from actorjobs.lifecycle import TERMINAL, WAITING
-from actorjobs.stores.values import Released
-from actorjobs.worker.lease import LockFile, new_owner_id, new_worker
+from actorjobs._model.claims import ClaimedBatch, ClaimRequest
+from actorjobs._model.lifecycle import TERMINAL, WAITING
+from actorjobs._store.records import Released
+from actorjobs._worker.lease import LockFile, new_owner_id, new_worker
 from tests.model.programs import Numbers, Writer, programs, readable
 from tests.model.reference import CALLBACK_SECONDS, PAUSE_SECONDS, Batch
 

@@ -19,8 +19,8 @@ IN_BOTH = (
     "actorjobs/py.typed",
     "actorjobs/web/templates/base.html",
     "actorjobs/web/static/app.css",
-    "actorjobs/stores/migrations/env.py",
-    "actorjobs/stores/migrations/versions/0001_core.py",
+    "actorjobs/_store/schema/migrations/env.py",
+    "actorjobs/_store/schema/migrations/versions/0001_core.py",
     "actorjobs/integrations/django/management/commands/actorjobs.py",
 )
 ENVIRONMENT = {

@@ -7,9 +7,9 @@ from typing import Annotated
 from pydantic import BaseModel, Field
 
 import actorjobs as aj
-from actorjobs.codec.masks import MASK
-from actorjobs.runtime.masks import Masks
-from actorjobs.runtime.names import Names
+from actorjobs._codec.redaction import MASK
+from actorjobs._runtime.redaction import Masks
+from actorjobs._runtime.titles import Names
 from tests.conftest import MakeRuntime
 
 

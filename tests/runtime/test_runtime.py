@@ -18,11 +18,11 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import actorjobs as aj
-from actorjobs.model import is_run_id, new_id
-from actorjobs.runtime import runs
-from actorjobs.stores import pages
+from actorjobs._admin import runs
+from actorjobs._model.run import is_run_id, new_id
+from actorjobs._store.search import pagination as pages
 from tests.conftest import MakeRuntime
-from tests.patience import until
+from tests.support.waiting import until
 
 
 class Work(BaseModel):

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import DATABASES, address_of
-from tests.stores.databases import create_database, drop_database
-from tests.system.postgres import find_programs
+from tests.store.databases import create_database, drop_database
+from tests.system.support.postgres import find_programs
 
 
 @pytest.fixture(params=["sqlite", *DATABASES])

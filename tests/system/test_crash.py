@@ -15,9 +15,9 @@ import pytest
 import actorjobs as aj
 from actorjobs.config import EMBEDDED
 from tests.brokers.topologies import forget
-from tests.system import crash_app
-from tests.system.checker import TERMINAL, Told, read_effects, summary, violations
-from tests.system.fleet import Fleet, seed_of_test
+from tests.system.apps import crash_app
+from tests.system.support.checker import TERMINAL, Told, read_effects, summary, violations
+from tests.system.support.fleet import Fleet, seed_of_test
 
 WORKERS = 4
 KILL_EVERY_SECONDS = 1.5
@@ -105,7 +105,7 @@ async def crash(store: str, broker: str, namespace: str, folder: Path) -> None:
     effects.mkdir()
     settings = {"STORE_URL": store, "BROKER_URL": broker, "NAMESPACE": namespace}
     environment = {f"ACTORJOBS_{name}": value for name, value in settings.items()}
-    fleet = Fleet("tests.system.crash_app:runtime", environment | {"CRASH_EFFECTS": str(effects)}, folder)
+    fleet = Fleet("tests.system.apps.crash_app:runtime", environment | {"CRASH_EFFECTS": str(effects)}, folder)
     told: dict[str, Told] = {}
     runtime = aj.Runtime(store=store, broker=broker, namespace=namespace, jobs=[crash_app.work])
     async with runtime.client():

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 import actorjobs as aj
-from tests.system import crash_app
-from tests.system.fleet import seed_of_test
+from tests.features.test_batches import ended
+from tests.system.apps import crash_app
+from tests.system.support.fleet import seed_of_test
 from tests.system.test_crash import SECONDS, WORKERS, Fleet, kill, until_all_over
-from tests.worker.test_batches import ended
 
 STEPS = 4
 
@@ -69,7 +69,7 @@ async def test_every_callback_comes_once_when_workers_are_killed(system_store_ur
     dice = random.Random(seed)
     environment = {"ACTORJOBS_STORE_URL": system_store_url, "CRASH_EFFECTS": str(tmp_path)}
     environment["ACTORJOBS_COUNT_LOSSES"] = "false"  # a run that is hit five times in a row is not to blame
-    fleet = Fleet("tests.system.crash_app:runtime", environment, tmp_path)
+    fleet = Fleet("tests.system.apps.crash_app:runtime", environment, tmp_path)
     runtime = aj.Runtime(store=system_store_url, jobs=[crash_app.part, crash_app.callback])
     async with runtime.client():
         for _ in range(WORKERS):

@@ -15,9 +15,9 @@ import pytest
 from sqlalchemy import select
 
 import actorjobs as aj
-from actorjobs.stores.schema import attempts
-from tests.system import crash_app
-from tests.system.fleet import seed_of_test
+from actorjobs._store.schema.tables import attempts
+from tests.system.apps import crash_app
+from tests.system.support.fleet import seed_of_test
 from tests.system.test_crash import SECONDS, WORKERS, Fleet, kill, until_all_over
 
 CUSTOMERS = 8
@@ -80,7 +80,7 @@ async def test_limits_hold_when_workers_are_killed(system_store_url: str, tmp_pa
     effects.mkdir()
     environment = {"ACTORJOBS_STORE_URL": system_store_url, "CRASH_EFFECTS": str(effects)}
     environment["ACTORJOBS_COUNT_LOSSES"] = "false"  # a run that is hit five times in a row is not to blame
-    fleet = Fleet("tests.system.crash_app:runtime", environment, tmp_path)
+    fleet = Fleet("tests.system.apps.crash_app:runtime", environment, tmp_path)
     runtime = aj.Runtime(store=system_store_url, jobs=[crash_app.limited], queues={"limited": 10})
     async with runtime.client():
         began = await runtime.store.now()

@@ -14,10 +14,10 @@ import pytest
 from sqlalchemy import text
 
 import actorjobs as aj
-from tests.patience import answered
-from tests.system import crash_app
-from tests.system.checker import Effects, read_effects, summary
-from tests.system.fleet import Fleet, seed_of_test
+from tests.support.waiting import answered
+from tests.system.apps import crash_app
+from tests.system.support.checker import Effects, read_effects, summary
+from tests.system.support.fleet import Fleet, seed_of_test
 from tests.system.test_crash import KILL_EVERY_SECONDS, SECONDS, WORKERS, until_all_over
 
 CUSTOMERS = 30
@@ -106,7 +106,7 @@ async def test_steps_are_kept_when_workers_are_killed(system_store_url: str, tmp
     effects.mkdir()
     environment = {"ACTORJOBS_STORE_URL": system_store_url, "CRASH_EFFECTS": str(effects)}
     environment["ACTORJOBS_COUNT_LOSSES"] = "false"  # a run that is hit five times in a row is not to blame
-    fleet = Fleet("tests.system.crash_app:runtime", environment, tmp_path)
+    fleet = Fleet("tests.system.apps.crash_app:runtime", environment, tmp_path)
     runtime = aj.Runtime(store=system_store_url, jobs=[crash_app.order])
     async with runtime.client():
         async with runtime.store.engine.begin() as connection:

@@ -20,11 +20,11 @@ from sqlalchemy.exc import DBAPIError
 from starlette.applications import Starlette
 
 import actorjobs as aj
-from actorjobs.stores.columns import EPOCH, LongText, UtcDateTime, Word
-from actorjobs.stores.schema import STEPS, metadata
-from actorjobs.stores.values import Counted
+from actorjobs._store.records import Counted
+from actorjobs._store.schema.columns import EPOCH, LongText, UtcDateTime, Word
+from actorjobs._store.schema.tables import STEPS, metadata
 from actorjobs.web import Dashboard, Tokens, User
-from tests.stores.databases import admin_engine
+from tests.store.databases import admin_engine
 
 LIMIT = 180
 """In seconds; reached only if something stands still."""

@@ -15,11 +15,11 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 import actorjobs as aj
-from actorjobs.clock import SystemClock
-from actorjobs.stores import open_store
+from actorjobs._store import open_store
+from actorjobs._support.clock import SystemClock
 from tests.rabbit.proxy import Proxy
-from tests.stores.databases import admin_engine
-from tests.system.postgres import PostgresServer
+from tests.store.databases import admin_engine
+from tests.system.support.postgres import PostgresServer
 
 RECOVERY_SECONDS = 60.0
 QUEUES = {"short": 5, "long": 40, "other": 5}

@@ -13,14 +13,14 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 import actorjobs as aj
-from tests.system.race_app import KINDS, contended
+from tests.system.apps.race_app import KINDS, contended
 
 PROCESSES, CALLERS = 4, 25
 
 
 @asynccontextmanager
 async def racer(url: str) -> AsyncGenerator[Process]:
-    command = (sys.executable, "-m", "tests.system.race_app", str(CALLERS))
+    command = (sys.executable, "-m", "tests.system.apps.race_app", str(CALLERS))
     environment = os.environ | {"ACTORJOBS_STORE_URL": url}
     process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, env=environment)
     try:

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from actorjobs.schedule import MOST_MADE_UP
-from tests.system.fleet import Fleet
-from tests.system.schedule_app import NIGHT, QuickClock, work
+from actorjobs._model.timing import MOST_MADE_UP
+from tests.system.apps.schedule_app import NIGHT, QuickClock, work
+from tests.system.support.fleet import Fleet
 
 WORKERS = 4
 SPEED = 240.0
@@ -36,7 +36,7 @@ async def test_the_clocks_change_while_workers_are_killed(tmp_path: Path) -> Non
     store, began, dice = f"sqlite:///{tmp_path}/runs.db", time.time(), random.Random(seed := time.time_ns() % 1_000_000)
     schedules = [aj.Schedule(name, job=work, misfire="all", **times) for name, times in TIMES.items()]
     environment = {"SCHEDULE_BEGAN": str(began), "SCHEDULE_SPEED": str(SPEED), "ACTORJOBS_STORE_URL": store}
-    fleet, clock = Fleet("tests.system.schedule_app:runtime", environment, tmp_path), QuickClock(began, SPEED)
+    fleet, clock = Fleet("tests.system.apps.schedule_app:runtime", environment, tmp_path), QuickClock(began, SPEED)
     async with aj.Runtime(store=store, jobs=[work], clock=clock).client() as runtime:
         first = {one.name: (await runtime.schedules.put(one)).next_at for one in schedules}
         for _ in range(WORKERS):

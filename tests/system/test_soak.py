@@ -15,9 +15,9 @@ import pytest
 
 import actorjobs as aj
 from tests.brokers.topologies import forget
-from tests.system.checker import TERMINAL
-from tests.system.fleet import Fleet, seed_of_test
-from tests.system.soak_app import KEYS, callback, debounced, limited, part, scheduled, unique
+from tests.system.apps.soak_app import KEYS, callback, debounced, limited, part, scheduled, unique
+from tests.system.support.checker import TERMINAL
+from tests.system.support.fleet import Fleet, seed_of_test
 from tests.system.test_crash import QUIET_SECONDS, WORKERS, until_all_over
 
 SECONDS = float(os.environ.get("ACTORJOBS_SOAK_SECONDS", "1800"))
@@ -52,7 +52,7 @@ async def test_every_queue_is_served_in_the_end(postgres_url: str, rabbitmq_serv
     dice, namespace = random.Random(seed), f"soak-{uuid4().hex[:12]}"
     settings = {"STORE_URL": postgres_url, "BROKER_URL": rabbitmq_server, "NAMESPACE": namespace}
     fleet = Fleet(
-        "tests.system.soak_app:runtime", {f"ACTORJOBS_{name}": value for name, value in settings.items()}, tmp_path
+        "tests.system.apps.soak_app:runtime", {f"ACTORJOBS_{name}": value for name, value in settings.items()}, tmp_path
     )
     jobs = [unique, debounced, limited, part, callback, scheduled]
     app = aj.Runtime(store=postgres_url, broker=rabbitmq_server, namespace=namespace, jobs=jobs)

@@ -8,12 +8,13 @@ from pathlib import Path
 import asyncpg
 import pytest
 
-from actorjobs.clock import SystemClock
-from actorjobs.runtime import doctor
-from actorjobs.stores import open_store, server_facts
-from tests.patience import becomes
-from tests.system import postgres
-from tests.system.postgres import PostgresServer
+from actorjobs._admin.diagnostics import doctor
+from actorjobs._store import open_store
+from actorjobs._store.backends import server_info as server_facts
+from actorjobs._support.clock import SystemClock
+from tests.support.waiting import becomes
+from tests.system.support import postgres
+from tests.system.support.postgres import PostgresServer
 
 
 @pytest.mark.long

@@ -14,9 +14,9 @@ from uuid import uuid4
 import pytest
 
 import actorjobs as aj
-from actorjobs.worker import lease
+from actorjobs._worker import lease
 from tests.brokers.topologies import forget
-from tests.telemetry.measured import Measured
+from tests.telemetry.support.measured import Measured
 
 RECOVERY_SECONDS = 60.0
 
@@ -115,7 +115,7 @@ async def test_every_duty_returns_on_each_server(any_url: str, monkeypatch: pyte
 
 async def every_duty_returns(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease, "SEARCH_SECONDS", 0)
-    monkeypatch.setattr("actorjobs.worker.worker.ANYWAY_SECONDS", 0)
+    monkeypatch.setattr("actorjobs._worker.worker.ANYWAY_SECONDS", 0)
     measured = Measured()
     runtime = aj.Runtime(store=url, jobs=[count], queues={"default": 5}, grace=5, meter_provider=measured.provider)
     async with runtime, under_load(runtime):

@@ -10,7 +10,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import actorjobs as aj
-from tests.telemetry.trees import tree
+from tests.telemetry.support.trees import tree
 
 
 @dataclass(frozen=True)

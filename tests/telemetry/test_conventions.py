@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from actorjobs.telemetry import conventions
+from actorjobs.telemetry import _conventions as conventions
 from tests.telemetry.conftest import Traces
 from tests.telemetry.test_span_trees import Mail, broken
 

@@ -6,9 +6,9 @@ import sys
 
 from opentelemetry.sdk.trace import TracerProvider
 
-from actorjobs.model import Envelope, new_traceparent
-from actorjobs.telemetry.conventions import Destination
-from actorjobs.telemetry.tracing import Tracer, open_tracing
+from actorjobs._model.run import Envelope, new_traceparent
+from actorjobs.telemetry._conventions import Destination
+from actorjobs.telemetry._tracing.tracer import Tracer, open_tracing
 
 MOST_FUNCTIONS = 20
 

@@ -17,9 +17,9 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import actorjobs as aj
-from actorjobs.worker import executor
+from actorjobs._engine import executor
 from tests.telemetry.conftest import Traces
-from tests.telemetry.trees import process_spans
+from tests.telemetry.support.trees import process_spans
 
 ENDS = st.sampled_from(["return", "raise", "fail", "snooze", "retry", "cancel", "exit", "hang"])
 

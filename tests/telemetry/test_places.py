@@ -15,9 +15,9 @@ from opentelemetry.sdk.trace import ReadableSpan
 
 import actorjobs as aj
 from actorjobs.telemetry.logs import AttemptFilter
-from tests.telemetry import isolated_app
 from tests.telemetry.conftest import Traces
-from tests.telemetry.trees import process_spans
+from tests.telemetry.support import isolated_app
+from tests.telemetry.support.trees import process_spans
 
 
 def _here() -> tuple[str, str]:

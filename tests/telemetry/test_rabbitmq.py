@@ -16,10 +16,10 @@ import pytest
 from opentelemetry import baggage, context
 
 import actorjobs as aj
-from actorjobs.brokers.rabbitmq import Topology
+from actorjobs._brokers.rabbitmq import Topology
 from tests.brokers.topologies import forget
 from tests.telemetry.conftest import Traces
-from tests.telemetry.measured import Measured
+from tests.telemetry.support.measured import Measured
 
 
 @aj.job("twice", queue="work", retry=aj.Retry(2, aj.Fixed(0.1)))

@@ -20,7 +20,7 @@ import pytest
 from tests.brokers.topologies import forget
 from tests.cli.conftest import Shell
 from tests.rabbit.ports import free_port
-from tests.telemetry.receiver import Received, Receiver, program, receiving, wait_for_port
+from tests.telemetry.support.receiver import Received, Receiver, program, receiving, wait_for_port
 
 pytestmark = [
     pytest.mark.system,

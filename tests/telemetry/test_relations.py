@@ -15,12 +15,12 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, Trace
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs import tracestate
-from actorjobs.telemetry import propagation
-from actorjobs.telemetry.propagation import within_trace_of
-from actorjobs.tracestate import Member
+from actorjobs._model import tracestate
+from actorjobs._model.tracestate import Member
+from actorjobs.telemetry._tracing import propagation
+from actorjobs.telemetry._tracing.propagation import within_trace_of
 from tests.telemetry.conftest import Traces
-from tests.telemetry.trees import process_spans
+from tests.telemetry.support.trees import process_spans
 
 SEEN: list[tuple[str | None, dict[str, object]]] = []
 OWN = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"

@@ -136,7 +136,9 @@ def test_an_exporter_that_cannot_be_had_takes_no_other_along(variables: dict[str
 
 
 def test_a_propagator_that_there_is_not_is_one_line() -> None:
-    before = "from actorjobs.telemetry.propagation import propagator; print(propagator().fields, file=sys.stderr)"
+    before = (
+        "from actorjobs.telemetry._tracing.propagation import propagator; print(propagator().fields, file=sys.stderr)"
+    )
     warned, fields = look(before, OTEL_PROPAGATORS="bogus")["log"]
     assert "OTEL_PROPAGATORS" in warned
     assert "traceparent" in fields
@@ -146,7 +148,7 @@ def test_a_propagator_that_there_is_not_is_one_line() -> None:
 def test_a_propagator_that_is_set_later_is_followed() -> None:
     before = (
         "from opentelemetry import propagate; from opentelemetry.baggage import propagation; "
-        "from actorjobs.telemetry.propagation import propagator; propagator(); "
+        "from actorjobs.telemetry._tracing.propagation import propagator; propagator(); "
         "propagate.set_global_textmap(propagation.W3CBaggagePropagator()); "
         "print(type(propagator()).__name__, file=sys.stderr)"
     )

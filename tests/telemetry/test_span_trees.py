@@ -11,14 +11,14 @@ from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import actorjobs as aj
-from actorjobs.claims import ClaimRequest
-from actorjobs.clock import VirtualClock
-from actorjobs.model import Envelope
-from actorjobs.stores.values import WorkerInfo
-from actorjobs.telemetry.span_attributes import Attributes, Describing
-from tests.stores.databases import Stores
+from actorjobs._model.claims import ClaimRequest
+from actorjobs._model.run import Envelope
+from actorjobs._store.records import WorkerInfo
+from actorjobs._support.clock import VirtualClock
+from actorjobs.telemetry._tracing.attributes import Attributes, Describing
+from tests.store.databases import Stores
 from tests.telemetry.conftest import Traces
-from tests.telemetry.trees import process_spans
+from tests.telemetry.support.trees import process_spans
 
 
 class Mail(BaseModel):

@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from sqlalchemy import text
 
 import actorjobs as aj
-from actorjobs.runtime.idle import IdleCheck
+from actorjobs._worker.idle import IdleCheck
 from tests.conftest import MakeRuntime
 
 

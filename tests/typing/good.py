@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Generic, assert_type
 from pydantic import BaseModel, Field, RootModel
 from typing_extensions import TypeVar
 
-from actorjobs.jobs import (
+from actorjobs._jobs import (
     Actor,
     ArgsDispatchable,
     Definition,
@@ -26,8 +26,8 @@ from actorjobs.jobs import (
     current_context,
     job,
 )
-from actorjobs.model import Envelope, HistoryEntry, Run
-from actorjobs.retry import Custom, Exponential, Fixed, Retry
+from actorjobs._model.retry import Custom, Exponential, Fixed, Retry
+from actorjobs._model.run import Envelope, HistoryEntry, Run
 
 
 class Services:

@@ -17,9 +17,9 @@ from actorjobs import (
     RunState,
     Schedule,
 )
-from actorjobs.jobs import RunHandle, chain
-from actorjobs.model import RunFilter
-from actorjobs.runtime import BulkResult, Explanation, Runtime
+from actorjobs._jobs import RunHandle, chain
+from actorjobs._model.run import RunFilter
+from actorjobs._runtime import BulkResult, Explanation, Runtime
 
 from .good import (
     WELCOME,

@@ -14,8 +14,9 @@ from starlette.requests import Request
 from starlette.types import Message, Receive, Scope, Send
 
 import actorjobs as aj
-from actorjobs.web import Dashboard, Tokens, User, dashboard
-from actorjobs.web.access import local_user
+from actorjobs.web import Dashboard, Tokens, User
+from actorjobs.web import _app as dashboard
+from actorjobs.web._auth.permissions import local_user
 from tests.web.conftest import SECRET, TOKENS, Order, Shop, order, slow
 
 HTMX = "a0abb04f2f45a1f89d1d4844023245537e5e6014c87b144553e0607b4cc32130"

@@ -17,7 +17,7 @@ from playwright.async_api import Browser, Page, Route, expect
 
 import actorjobs as aj
 from actorjobs.web import Dashboard
-from actorjobs.web.access import local_user
+from actorjobs.web._auth.permissions import local_user
 from tests.web.conftest import Order, Shop, order, slow
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

@@ -42,7 +42,7 @@ people = [
 ]
 
 import pathlib, actorjobs as aj
-from actorjobs.cli.dashboard import make_site
+from actorjobs._cli.deploy.dashboard import make_site
 tokens = pathlib.Path("tokens.toml")
 tokens.write_text('[program]\\ntoken = "0123456789abcdef"')
 

@@ -11,9 +11,9 @@ import pytest
 from pydantic import BaseModel, Field
 
 import actorjobs as aj
-from actorjobs.codec.masks import Mask
+from actorjobs._codec.redaction import Mask
 from actorjobs.web import Dashboard, User
-from actorjobs.web.masks import restored
+from actorjobs.web._render.redaction import restored
 
 
 class Transfer(BaseModel):

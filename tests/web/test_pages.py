@@ -16,14 +16,15 @@ import pytest
 from starlette.applications import Starlette
 
 import actorjobs as aj
-from actorjobs.stores.values import Serves
-from actorjobs.web import Dashboard, Tokens, shared
-from actorjobs.web.access import local_user
-from actorjobs.web.fleet import success
-from actorjobs.web.live import Pulse
-from actorjobs.worker.lease import new_worker
-from tests.patience import becomes
-from tests.stores.suite.setting import envelope
+from actorjobs._store.records import Serves
+from actorjobs._worker.lease import new_worker
+from actorjobs.web import Dashboard, Tokens
+from actorjobs.web import _cache as shared
+from actorjobs.web._auth.permissions import local_user
+from actorjobs.web._live_updates import Pulse
+from actorjobs.web._pages.fleet import success
+from tests.store.conformance.support import envelope
+from tests.support.waiting import becomes
 from tests.web.conftest import MARKUP, PAYLOAD, SECRET, TOKENS, Account, Order, Shop, approve, order, slow
 
 PAGES = (

@@ -11,10 +11,12 @@ from sqlalchemy import text
 from starlette.applications import Starlette
 
 import actorjobs as aj
-from actorjobs.web import Dashboard, User, api, live
-from actorjobs.web.access import EVERYTHING
-from actorjobs.web.dashboard import PAGES
-from tests.patience import becomes
+from actorjobs.web import Dashboard, User
+from actorjobs.web import _live_updates as live
+from actorjobs.web._api import endpoints as api
+from actorjobs.web._app import PAGES
+from actorjobs.web._auth.permissions import EVERYTHING
+from tests.support.waiting import becomes
 from tests.web.conftest import SECRET, Order, Shop, approve, browser_on, order, slow
 from tests.web.test_pages import done
 

@@ -11,9 +11,10 @@ from sqlalchemy import select, text
 from starlette.requests import Request
 
 import actorjobs as aj
-from actorjobs.stores.schema import sessions
-from actorjobs.web import Dashboard, Tokens, User, sign_in
-from actorjobs.web.sign_in import COOKIE
+from actorjobs._store.schema.tables import sessions
+from actorjobs.web import Dashboard, Tokens, User
+from actorjobs.web._auth import sessions as sign_in
+from actorjobs.web._auth.sessions import COOKIE
 from tests.conftest import MakeRuntime
 from tests.web.conftest import TOKENS, Shop, browser_on
 

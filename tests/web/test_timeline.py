@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs.web import Dashboard
-from actorjobs.web.access import local_user
+from actorjobs.web._auth.permissions import local_user
 
 
 class Part(BaseModel):

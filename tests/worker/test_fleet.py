@@ -16,16 +16,18 @@ import pytest
 from sqlalchemy import text
 
 import actorjobs as aj
-from actorjobs.brokers import notifier
-from actorjobs.claims import ClaimRequest
-from actorjobs.clock import VirtualClock
-from actorjobs.stores import Store, pooled, postgres_dialect
-from actorjobs.stores import queues as queue_store
-from actorjobs.stores.queues import QueueStore
-from actorjobs.stores.values import News
-from actorjobs.worker import heartbeat, worker
-from actorjobs.worker.worker import Worker
-from tests.patience import PATIENCE_SECONDS, becomes, until
+from actorjobs._brokers import notifier
+from actorjobs._model.claims import ClaimRequest
+from actorjobs._store import Store
+from actorjobs._store.backends.postgres import dialect as postgres_dialect
+from actorjobs._store.queues import state as queue_store
+from actorjobs._store.queues.state import QueueStore
+from actorjobs._store.records import News
+from actorjobs._store.sql import pooled
+from actorjobs._support.clock import VirtualClock
+from actorjobs._worker import heartbeat, worker
+from actorjobs._worker.worker import Worker
+from tests.support.waiting import PATIENCE_SECONDS, becomes, until
 
 
 @aj.job("fleet:echo", queue="far")

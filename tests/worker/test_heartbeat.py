@@ -17,18 +17,19 @@ import pytest
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs.claims import Claim, ClaimRequest
-from actorjobs.lifecycle import LOSSES_UNTIL_POISON, LOSSES_UNTIL_POISON_CANDIDATE
-from actorjobs.model import RunState
-from actorjobs.stores import Store, open_store
-from actorjobs.stores.values import WorkerInfo
-from actorjobs.stores.workers import Workers
-from actorjobs.worker import heartbeat, sweeps
-from actorjobs.worker.heartbeat import Heartbeat, OpenStore, beat_once, begin_lease
-from actorjobs.worker.lease import Lease, LockFile, boot_id, has_died, host_name, lock_folder
+from actorjobs._model.claims import Claim, ClaimRequest
+from actorjobs._model.lifecycle import LOSSES_UNTIL_POISON, LOSSES_UNTIL_POISON_CANDIDATE
+from actorjobs._model.run import RunState
+from actorjobs._store import Store, open_store
+from actorjobs._store.engine.workers import Workers
+from actorjobs._store.records import WorkerInfo
+from actorjobs._worker import heartbeat
+from actorjobs._worker.heartbeat import Heartbeat, OpenStore, beat_once, begin_lease
+from actorjobs._worker.lease import Lease, LockFile, boot_id, has_died, host_name, lock_folder
+from actorjobs._worker.maintenance import sweeps
 from tests.conftest import MakeRuntime
-from tests.core import core_on
-from tests.stores.suite.setting import claim_of, taken
+from tests.store.conformance.support import claim_of, taken
+from tests.support.services import core_on
 
 
 class Work(BaseModel):
@@ -147,7 +148,7 @@ async def test_a_lock_file_proves_a_death_and_a_missing_one_nothing() -> None:
 async def test_a_process_that_a_handler_forked_does_not_pass_for_its_dead_worker() -> None:
     script = """
 import os, time
-from actorjobs.worker.lease import LockFile
+from actorjobs._worker.lease import LockFile
 lock = LockFile("tests-owner-5")
 if os.fork() == 0:
     time.sleep(60)

@@ -19,14 +19,16 @@ import pytest
 from sqlalchemy import text
 
 import actorjobs as aj
-from actorjobs.worker.isolation import messages, process, process_pool, protocol
-from actorjobs.worker.isolation.messages import Garbled
+from actorjobs._isolation import messages, protocol
+from actorjobs._isolation.messages import Garbled
+from actorjobs._isolation.parent import pool as process_pool
+from actorjobs._isolation.parent import process
 from tests.conftest import MakeRuntime
-from tests.patience import until
-from tests.processes import is_alive
+from tests.features.test_batches import ended
+from tests.support.processes import is_alive
+from tests.support.waiting import until
 from tests.worker import isolated_jobs as jobs
 from tests.worker.isolated_jobs import Odd, Services, Work
-from tests.worker.test_batches import ended
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
 
@@ -39,7 +41,7 @@ def children() -> set[int]:
 
 
 async def ends_as(handle: aj.RunHandle[Any]) -> tuple[aj.Run, list[aj.Outcome]]:
-    from actorjobs.jobs.current import find_dispatcher
+    from actorjobs._jobs.dispatch.routing import find_dispatcher
 
     runtime = find_dispatcher("any")
     assert isinstance(runtime, aj.Runtime)

@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from actorjobs.clock import VirtualClock
-from actorjobs.lifecycle import TERMINAL
-from actorjobs.model import RunFilter, RunState
-from actorjobs.stores import open_store
-from actorjobs.worker import sweeps
-from actorjobs.worker.heartbeat import beat_once, begin_lease
-from actorjobs.worker.lease import Lease
-from tests.core import core_on
-from tests.stores.suite.setting import accepted, envelope
+from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._model.run import RunFilter, RunState
+from actorjobs._store import open_store
+from actorjobs._support.clock import VirtualClock
+from actorjobs._worker.heartbeat import beat_once, begin_lease
+from actorjobs._worker.lease import Lease
+from actorjobs._worker.maintenance import sweeps
+from tests.store.conformance.support import accepted, envelope
+from tests.support.services import core_on
 
 KEEP: dict[RunState, float | None] = dict.fromkeys(TERMINAL, 60.0)
 

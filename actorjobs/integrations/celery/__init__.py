@@ -2,16 +2,16 @@
 
 from celery import Celery
 
-from actorjobs.integrations.celery.application import find_application
-from actorjobs.integrations.celery.bridge import CeleryBridge, return_refused
-from actorjobs.integrations.celery.errbacks import call_errback
-from actorjobs.integrations.celery.fields import ModelFields, OtherArguments, OtherKeywords
-from actorjobs.integrations.celery.forwarding import forward
-from actorjobs.integrations.celery.migration import Migration, migrate
-from actorjobs.integrations.celery.names import job_name
-from actorjobs.integrations.celery.performing import call_task
-from actorjobs.integrations.celery.results import CeleryObserver
-from actorjobs.integrations.celery.trial import TrialBridge
+from actorjobs.integrations.celery._app_loader import find_application
+from actorjobs.integrations.celery._bridge import CeleryBridge, return_refused
+from actorjobs.integrations.celery._canary import TrialBridge
+from actorjobs.integrations.celery._fields import ModelFields, OtherArguments, OtherKeywords
+from actorjobs.integrations.celery._migration import Migration, migrate
+from actorjobs.integrations.celery._names import job_name
+from actorjobs.integrations.celery._tasks.errbacks import call_errback
+from actorjobs.integrations.celery._tasks.execute import call_task
+from actorjobs.integrations.celery._tasks.forwarding import forward
+from actorjobs.integrations.celery._tasks.results import CeleryObserver
 
 __all__ = [
     "Celery",

@@ -7,6 +7,6 @@ block commits. `manage.py migrate` creates the tables, `manage.py actorjobs work
 Needs `actorjobs[django]`.
 """
 
-from actorjobs.integrations.django.options import job_options
+from actorjobs.integrations.django._options import job_options
 
 __all__ = ["job_options"]

@@ -7,12 +7,12 @@ import django
 from django.apps import AppConfig
 from django.db.models.signals import post_migrate
 
-from actorjobs.integrations.django.connections import OwnConnections, fresh_connections
-from actorjobs.integrations.django.schema import follow
-from actorjobs.jobs.current import Dispatcher, dispatch_by_default
-from actorjobs.jobs.schedule import foreign_envelopes
-from actorjobs.model import Envelope
-from actorjobs.worker.surroundings import around_calls, around_threads, first_imports
+from actorjobs._engine.framework_hooks import around_calls, around_threads, first_imports
+from actorjobs._jobs.declare.schedule import foreign_envelopes
+from actorjobs._jobs.dispatch.routing import Dispatcher, dispatch_by_default
+from actorjobs._model.run import Envelope
+from actorjobs.integrations.django._connections import OwnConnections, fresh_connections
+from actorjobs.integrations.django._schema import follow
 
 
 class ActorjobsConfig(AppConfig):

@@ -18,8 +18,8 @@ from uuid import uuid4
 import pytest
 from kombu import Connection, Queue
 
-from tests.patience import PATIENCE_SECONDS
-from tests.processes import children_of
+from tests.support.processes import children_of
+from tests.support.waiting import PATIENCE_SECONDS
 
 PROJECT = Path(__file__).parent / "project"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from tests.patience import PATIENCE_SECONDS
+from tests.support.waiting import PATIENCE_SECONDS
 
 # In a process of its own: `call_task` changes Celery for good.
 PROGRAM = """

@@ -14,11 +14,11 @@ from kombu import Connection, Queue
 
 import actorjobs as aj
 from actorjobs.integrations.celery import Celery, CeleryBridge, ModelFields, call_errback, return_refused
-from actorjobs.integrations.celery.intake import Intake
+from actorjobs.integrations.celery._transport.consumer import Intake
 from tests.integrations.celery.conftest import Shop
 from tests.integrations.celery.jobs import JOBS, Missing
-from tests.patience import PATIENCE_SECONDS, until
 from tests.rabbit.proxy import Proxy
+from tests.support.waiting import PATIENCE_SECONDS, until
 
 UUID_TEXT = "7d6b9a8e-3c2b-4e0e-9b0a-6f7a0f6b7c11"
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"

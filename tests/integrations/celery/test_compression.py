@@ -13,8 +13,8 @@ from kombu.compression import compress, encoders
 
 import actorjobs as aj
 from actorjobs.integrations.celery import CeleryBridge, return_refused
-from actorjobs.integrations.celery.compression import MOST_BYTES, unpacked
-from tests.patience import until
+from actorjobs.integrations.celery._transport.compression import MOST_BYTES, unpacked
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("name", encoders())

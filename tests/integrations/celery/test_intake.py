@@ -12,9 +12,9 @@ import pytest
 from kombu import Connection, Producer, Queue
 
 from actorjobs.errors import BrokerUnavailable, StoreUnavailable
-from actorjobs.integrations.celery import redis_lists
-from actorjobs.integrations.celery.intake import Intake, Take
-from tests.patience import PATIENCE_SECONDS, until
+from actorjobs.integrations.celery._transport import redis as redis_lists
+from actorjobs.integrations.celery._transport.consumer import Intake, Take
+from tests.support.waiting import PATIENCE_SECONDS, until
 
 BROKERS = pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.integrations.celery.conftest import PROJECT
-from tests.patience import PATIENCE_SECONDS
+from tests.support.waiting import PATIENCE_SECONDS
 
 Run = Callable[..., str]
 

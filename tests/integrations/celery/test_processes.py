@@ -17,7 +17,7 @@ from actorjobs.integrations.celery import Celery, forward
 from tests.integrations.celery.conftest import Shop
 from tests.integrations.celery.jobs import JOBS
 from tests.integrations.celery.test_bridge import bridged, ended
-from tests.patience import PATIENCE_SECONDS, becomes, until
+from tests.support.waiting import PATIENCE_SECONDS, becomes, until
 
 pytestmark = pytest.mark.long
 

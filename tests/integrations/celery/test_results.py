@@ -8,7 +8,7 @@ from uuid import uuid4
 
 import actorjobs as aj
 from actorjobs.integrations.celery import Celery, CeleryObserver
-from tests.patience import until
+from tests.support.waiting import until
 
 
 async def test_time_outs_and_cancellations_reach_the_result_backend(valkey_server: str, sqlite_url: str) -> None:

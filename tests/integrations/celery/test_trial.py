@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from actorjobs.integrations.celery.trial_folders import PREFIX, STORE, cut_off_tasks, trial_folder
+from actorjobs.integrations.celery._canary_state import PREFIX, STORE, cut_off_tasks, trial_folder
 from tests.integrations.celery.conftest import Shop, kill_all
-from tests.patience import PATIENCE_SECONDS, becomes, until
-from tests.processes import children_of, is_alive
 from tests.rabbit.proxy import Proxy
+from tests.support.processes import children_of, is_alive
+from tests.support.waiting import PATIENCE_SECONDS, becomes, until
 
 pytestmark = pytest.mark.long
 

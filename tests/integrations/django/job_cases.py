@@ -13,9 +13,9 @@ from django.db import connections, transaction
 from django.test import TestCase, TransactionTestCase, override_settings
 
 import actorjobs as aj
+from actorjobs._model.run import RunState
 from actorjobs.errors import RunNotFound
 from actorjobs.integrations.django.runtime import runtime
-from actorjobs.model import RunState
 from actorjobs.testing import InlineDispatcher
 from tests.integrations.django.shop.jobs import (
     EIGHT,

@@ -15,11 +15,11 @@ from django.test import TransactionTestCase, override_settings
 from django.utils import timezone
 
 import actorjobs as aj
+from actorjobs._jobs.declare.schedule import run_for
 from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.integrations.django import job_options
+from actorjobs.integrations.django._task_jobs import ANY_TASK
 from actorjobs.integrations.django.runtime import runtime
-from actorjobs.integrations.django.task_jobs import ANY_TASK
-from actorjobs.jobs.schedule import run_for
 from tests.integrations.django.errands.tasks import (
     Declined,
     add,

@@ -15,7 +15,7 @@ import django
 import pytest
 
 import actorjobs as aj
-from tests.stores.databases import create_database, drop_database
+from tests.store.databases import create_database, drop_database
 
 HERE = __package__
 ROOT = Path(__file__).parents[3]
@@ -68,7 +68,7 @@ from django.conf import settings
 DATABASE = {"ENGINE": "django.db.backends.postgresql", "NAME": "shop", "HOST": "db", "USER": "ann", "PASSWORD": "x"}
 options = {"sslmode": "require", "sslcert": None, "service": None}
 settings.configure(DATABASES={"default": {**DATABASE, "OPTIONS": options}})
-from actorjobs.integrations.django.database import address_of
+from actorjobs.integrations.django._database import address_of
 print(address_of("default"))
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)

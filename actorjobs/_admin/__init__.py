@@ -1,0 +1,1 @@
+"""The management API: `runtime.runs`, `runtime.queues` and their siblings."""

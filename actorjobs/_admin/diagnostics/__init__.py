@@ -1,0 +1,1 @@
+"""Explain a run, check a deployment, examine an installation."""

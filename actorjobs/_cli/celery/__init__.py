@@ -1,0 +1,1 @@
+"""Commands for applications that move from Celery."""

@@ -1,0 +1,1 @@
+"""Commands that inspect and change runs, queues and their siblings."""

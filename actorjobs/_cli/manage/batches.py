@@ -1,0 +1,80 @@
+"""`actorjobs batches`: list, show, cancel and retry batches."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+
+from actorjobs._cli.connection import AppOption, JsonOption, with_client
+from actorjobs._cli.manage.runs import BY, Reason
+from actorjobs._cli.output import print_json, print_list, print_table
+from actorjobs._model.run import BatchInfo, Run, RunState
+from actorjobs._runtime import Runtime
+from actorjobs._runtime.redaction import shown
+from actorjobs._store.workflows.batches import callbacks_of
+
+app = typer.Typer(help="List, show, cancel and retry batches.", no_args_is_help=True)
+
+BatchId = Annotated[str, typer.Argument(metavar="BATCH", help="The id of the batch.")]
+
+MOST_FAILED = 20
+
+
+@app.command("list")
+def list_batches(
+    name: Annotated[str | None, typer.Option(help="Only batches with this name.")] = None,
+    limit: Annotated[int, typer.Option(min=1, max=1000, help="Show at most this many batches.")] = 20,
+    app_name: AppOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """List batches with their progress, newest first."""
+    _print(with_client(app_name, lambda runtime: runtime.batches.list(name=name, limit=limit)), as_json)
+
+
+@app.command()
+def show(batch_id: BatchId, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+    """Show a batch with its callbacks and the newest of its dead letters."""
+
+    async def work(runtime: Runtime) -> tuple[BatchInfo, Sequence[Run], Sequence[Run]]:
+        info = await runtime.batches.get(batch_id)
+        callbacks = [run for own in callbacks_of(batch_id) for run in await runtime.runs.list(batch=own)]
+        dead = await runtime.runs.list(batch=batch_id, state=RunState.DEAD_LETTERED, limit=MOST_FAILED)
+        return info, await shown(runtime, callbacks), await shown(runtime, dead)
+
+    info, callbacks, dead = with_client(app_name, work)
+    if as_json:
+        print_json({"batch": info, "callbacks": list(callbacks), "dead_lettered": list(dead)})
+        return
+    _print([info], as_json)
+    for title, runs in (("callbacks", callbacks), ("dead letters, newest first", dead)):
+        if runs:
+            rows = [(run.id, run.job, run.state, run.errors[-1].name if run.errors else run.reason) for run in runs]
+            print_table(title, ("run", "job", "state", "last error"), rows)
+
+
+@app.command()
+def cancel(batch_id: BatchId, reason: Reason = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+    """Cancel all runs of a batch. Its `finally_` still runs."""
+    _print([with_client(app_name, lambda runtime: runtime.batches.cancel(batch_id, reason=reason, by=BY))], as_json)
+
+
+@app.command()
+def seal(batch_id: BatchId, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+    """Let a batch end that nobody fills any more, because its process has died: with the runs that it has."""
+    _print([with_client(app_name, lambda runtime: runtime.batches.seal(batch_id))], as_json)
+
+
+@app.command()
+def retry(batch_id: BatchId, reason: Reason = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
+    """Retry what has failed in a batch. Then the batch goes on."""
+    _print([with_client(app_name, lambda runtime: runtime.batches.retry(batch_id, reason=reason, by=BY))], as_json)
+
+
+def _print(batches: Sequence[BatchInfo], as_json: bool) -> None:
+    print_list(batches, ("batch", "name", "tenant", "state", "done", "failed", "total", "created"), _row, as_json)
+
+
+def _row(one: BatchInfo) -> Sequence[object]:
+    return one.id, one.name, one.tenant, one.state, one.done, one.failed, one.total, one.created_at

@@ -1,0 +1,125 @@
+"""`actorjobs dispatch`: create one run, or one per line of a file."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Annotated, Any, BinaryIO
+
+import typer
+
+from actorjobs import _codec as codec
+from actorjobs._cli.app_loader import load_app, service_name_of
+from actorjobs._cli.connection import AppOption, JsonOption, system_user
+from actorjobs._cli.output import print_error, print_json, print_line, progress_bar
+from actorjobs._cli.stdout import OutputFailed
+from actorjobs._model.principal import acting_as
+from actorjobs._model.run import Envelope
+from actorjobs._runtime import Runtime
+from actorjobs._runtime.audited_dispatch import dispatch_on_record
+from actorjobs.errors import InvalidOption, PayloadInvalid
+from actorjobs.telemetry.setup import configure
+
+GROUP_ROWS = 500
+
+
+def dispatch(
+    name: Annotated[str, typer.Argument(metavar="JOB", help="The name of the job.")],
+    payload: Annotated[str | None, typer.Argument(metavar="[JSON]", help="The payload.")] = None,
+    file: Annotated[
+        Path | None, typer.Option(help="A JSON Lines file with one payload per line; - is standard input.")
+    ] = None,
+    queue: Annotated[str | None, typer.Option(help="Another queue than that of the job.")] = None,
+    delay: Annotated[float | None, typer.Option(help="Seconds until the run may start.")] = None,
+    priority: Annotated[int | None, typer.Option(min=0, max=9, help="Runs with a higher priority start first.")] = None,
+    key: Annotated[str | None, typer.Option(help="The idempotency key; not with --file.")] = None,
+    tenant: Annotated[str | None, typer.Option(help="The tenant of the run.")] = None,
+    app_name: AppOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Create a run of a job, or one run for each line of a file."""
+    if (payload is None) == (file is None):
+        raise InvalidOption("give the payload as JSON, or --file with one payload per line")
+    if file is not None and key is not None:
+        raise InvalidOption("--key is for one run: it cannot be used with --file")
+    options = {"queue": queue, "delay": delay, "priority": priority, "idempotency_key": key, "tenant": tenant}
+    given = {option: value for option, value in options.items() if value is not None}
+    runtime = load_app(app_name)
+    telemetry = configure(service_name=service_name_of(app_name))
+    try:
+        with acting_as(system_user(), via="cli"):
+            if file is None:
+                _dispatch_one(runtime, name, codec.parse(payload or ""), given, as_json)
+            else:
+                _dispatch_file(runtime, name, file, given, as_json)
+    finally:
+        telemetry.close()
+
+
+def _dispatch_one(runtime: Runtime, name: str, payload: Any, options: dict[str, Any], as_json: bool) -> None:
+    with runtime.client_sync():
+        [accepted] = runtime.run_sync(
+            partial(dispatch_on_record, runtime, [runtime.envelope(name, payload, **options)])
+        )
+    with _reported(f"run {accepted.id} is accepted"):
+        if as_json:
+            print_json({"id": accepted.id, "existing": accepted.existing})
+        else:
+            print_line(f"run {accepted.id}" + (" (existing)" if accepted.existing else ""))
+
+
+@contextmanager
+def _reported(result: str) -> Generator[None]:
+    """Write the result to standard error if standard output fails in this block: the runs exist all the same."""
+    try:
+        yield
+        sys.stdout.flush()
+    except OutputFailed:
+        sys.stderr.write(f"actorjobs: {result}\n")
+        raise
+
+
+def _dispatch_file(runtime: Runtime, name: str, file: Path, options: dict[str, Any], as_json: bool) -> None:
+    """Create a run for each valid line; exit with 2 if a line was refused."""
+    accepted, refused = 0, list[tuple[int, str]]()
+    with _open(file) as lines, runtime.client_sync(), progress_bar(is_hidden=as_json) as bar:
+        task = bar.add_task(name, total=None)
+        numbered = ((number, line.strip()) for number, line in enumerate(lines, start=1) if line.strip())
+        while group := list(islice(numbered, GROUP_ROWS)):
+            envelopes: list[Envelope] = []
+            for number, line in group:
+                try:
+                    envelopes.append(runtime.envelope(name, codec.parse(line), **options))
+                except PayloadInvalid as error:
+                    refused.append((number, str(error)))
+            runtime.run_sync(partial(dispatch_on_record, runtime, envelopes))
+            accepted += len(envelopes)
+            bar.update(task, completed=accepted)
+    _print(accepted, refused, as_json)
+    if refused:
+        raise typer.Exit(2)
+
+
+def _open(file: Path) -> BinaryIO:
+    if str(file) == "-":
+        return sys.stdin.buffer
+    try:
+        return file.open("rb")
+    except OSError as error:
+        raise InvalidOption(f"{file} cannot be read: {error.strerror}") from None
+
+
+def _print(accepted: int, refused: list[tuple[int, str]], as_json: bool) -> None:
+    result = f"{accepted} runs accepted, {len(refused)} lines refused"
+    with _reported(result):
+        if as_json:
+            lines = [{"line": number, "reason": reason} for number, reason in refused]
+            print_json({"accepted": accepted, "refused": lines})
+            return
+        print_line(result)
+    for number, reason in refused:
+        print_error(f"line {number}: {reason}")

@@ -1,0 +1,1 @@
+"""The life of a run in one process: dispatch, claim, perform, settle."""

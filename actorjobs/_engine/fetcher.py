@@ -1,0 +1,202 @@
+"""Claims due runs for the free slots of a pool."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+from actorjobs._engine.services import Core
+from actorjobs._model.claims import Claim, ClaimedBatch, ClaimRequest
+from actorjobs._tasks import Background, ProblemLog
+
+logger = logging.getLogger("actorjobs.worker")
+
+NO_LEASE_SECONDS = 0.25
+STORE_DOWN_SECONDS = 1.0
+
+QUICK_SECONDS = 0.05
+"""If runs take less than this on average, the pool claims twice as many as it has actors. Otherwise each actor would
+wait for a commit after every run."""
+VERY_QUICK_SECONDS = 0.005
+"""If runs with limits take less than this, it claims seven times as many, because such a claim takes longer."""
+
+LOOK_SECONDS = 1.0
+"""A queue without limits may still get runs with limits, for example by `dispatch_to`. Its workers look for such runs
+this often, and again at once after they found some."""
+
+SLOW_SECONDS = 1.0
+"""The expected duration before any run has ended."""
+
+ClaimDue = Callable[[tuple[ClaimRequest, str]], Awaitable[ClaimedBatch]]
+"""Claims due runs for an owner. `StoreUnavailable`."""
+
+
+class Load:
+    """Counts the runs and the ready actors of a pool. Set `changed` after each change."""
+
+    def __init__(self, concurrency: int) -> None:
+        self.concurrency = concurrency
+        self.lent = 0
+        """Further slots, for runs that handlers wait for."""
+        self.is_paused = False
+        self.has_limits = False
+        """Whether the queue has limits or fair shares."""
+        self.ready = 0
+        """Actors that can perform runs."""
+        self.busy = 0
+        """Runs that are performed, or will be soon."""
+        self.settling = 0
+        """Runs whose handler has ended, but whose result is not on record yet."""
+        self.settled = 0
+        self.failed = 0
+        """Of these, attempts that ended with an error."""
+        self.average_seconds = SLOW_SECONDS
+        """The moving average of a run's duration."""
+        self.changed = asyncio.Event()
+
+    @property
+    def is_full(self) -> bool:
+        return self.busy >= self.concurrency + self.lent
+
+    async def free_slots(self) -> int:
+        """Wait until the pool may claim more runs, and return how many. It claims less while more results wait for the
+        store than there are actors."""
+        while True:
+            actors = min(self.concurrency + self.lent, self.ready)
+            ahead = actors if self.average_seconds < QUICK_SECONDS else 0
+            if self.has_limits and self.average_seconds < VERY_QUICK_SECONDS:
+                ahead = 6 * actors
+            free = actors + ahead - self.busy - max(self.settling - self.concurrency, 0)
+            if free > 0 and not self.is_paused:
+                return free
+            self.changed.clear()
+            await self.changed.wait()
+
+
+class PoisonCandidates:
+    """Claims runs that were lost twice, one at a time for all pools of a process. Such a run may kill this process too,
+    and must not take another one with it."""
+
+    def __init__(self, *, claim_due: ClaimDue, wake: Callable[[], None]) -> None:
+        """`wake()` makes all pools look for work again."""
+        self._claim_due = claim_due
+        self._wake = wake
+        self._candidate: str | None = None
+        self._asking = asyncio.Lock()
+
+    async def claim(self, request: ClaimRequest, owner: str) -> ClaimedBatch | None:
+        """Claim one. None if this process has one, or if other workers were faster."""
+        async with self._asking:
+            if self._candidate is not None:
+                return None
+            found = await self._claim_due((replace(request, limit=1, poison_candidates=True), owner))
+            if not found.claims:
+                return None
+            self._candidate = found.claims[0].run_id
+            return found
+
+    def ended(self, claim: Claim) -> None:
+        """The result of the attempt is on record."""
+        if self._candidate == claim.run_id:
+            self._candidate = None
+            self._wake()
+
+
+class Fetcher:
+    """Claims as many runs as there are free slots. If there are fewer, it waits for a notification."""
+
+    def __init__(
+        self,
+        core: Core,
+        *,
+        queue: str,
+        jobs: Mapping[str, int],
+        load: Load,
+        start_runs: Callable[[Sequence[Claim]], None],
+        claim_due: ClaimDue,
+        candidates: PoisonCandidates,
+        owner: Callable[[], str | None],
+    ) -> None:
+        """`jobs` maps each known job to its newest version. `owner()` is None while this worker has no valid lease."""
+        self._core = core
+        self._lanes = core.registry.lanes
+        self._plain_jobs = {job: version for job, version in jobs.items() if not self._lanes.is_limited(job)}
+        self._look_at = 0.0
+        """When to look for runs with limits, if the queue itself has none."""
+        self._queue = queue
+        self._jobs = jobs
+        self._load = load
+        self._start_runs = start_runs
+        self._claim_due = claim_due
+        self._candidates = candidates
+        self._owner = owner
+        self._background = Background(name=f"fetcher of {queue}", work=self._fetch)
+        self._log = ProblemLog(
+            logger,
+            failed=f"queue {queue}: no run can be claimed",
+            recovered=f"queue {queue}: runs can be claimed again",
+        )
+
+    @property
+    def problem(self) -> str | None:
+        """Why no run can be claimed at present."""
+        return None if self._log.problem is None else f"no run can be claimed: {self._log.problem}"
+
+    @property
+    def is_running(self) -> bool:
+        return self._background.is_running
+
+    def start(self) -> None:
+        self._background.start()
+
+    async def stop(self) -> None:
+        """Claim nothing more. Runs that are being claimed right now still go to the pool."""
+        self._background.retire()
+        await self._background.ended()
+
+    async def _fetch(self) -> None:
+        notifier, named = self._core.notifier, 0
+        while True:
+            slots = await self._background.idle(self._load.free_slots)
+            batch = await self._claim(slots)
+            self._start_runs(batch.claims)
+            left, named = named - slots, 0
+            if len(batch.claims) < slots:
+                wait = partial(notifier.wait, self._queue, self._load.concurrency, batch.next_due)
+                named = await self._background.idle(wait)
+            elif left > 0:
+                notifier.notify(self._queue, left)  # other workers may have free slots
+
+    async def _claim(self, slots: int) -> ClaimedBatch:
+        """Claim up to so many runs. If that is not possible now, it says when to try again."""
+        owner, notifier = self._owner(), self._core.notifier
+        if owner is None:
+            return ClaimedBatch(claims=(), next_due=NO_LEASE_SECONDS)
+        has_limits = self._load.has_limits = self._lanes.has_any and self._lanes.governs(self._queue)
+        may_have_limited = self._core.clock.monotonic() >= self._look_at and notifier.may_have_limited(self._queue)
+        batch, asks_next = ClaimedBatch(claims=()), not notifier.tells(self._queue)
+        try:
+            for in_lanes in (True, False) if has_limits or may_have_limited else (False,):
+                request = ClaimRequest(
+                    queue=self._queue,
+                    jobs=self._jobs if in_lanes else self._plain_jobs,
+                    limit=slots,
+                    in_lanes=in_lanes,
+                    asks_next=asks_next,
+                )
+                batch = await self._claim_due((request, owner))
+                if batch.has_poison_candidates and not batch.claims:
+                    batch = await self._candidates.claim(request, owner) or batch
+                if has_limits or batch.claims or batch.next_due == 0:  # there may be more
+                    break
+                if in_lanes:
+                    self._look_at = self._core.clock.monotonic() + LOOK_SECONDS
+        except Exception as error:  # any error: try again until claiming works
+            self._log.note(error)
+            return ClaimedBatch(claims=(), next_due=STORE_DOWN_SECONDS)
+        if self._log.problem is not None:
+            self._log.over()
+        return batch

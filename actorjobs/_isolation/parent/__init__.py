@@ -1,0 +1,1 @@
+"""The code that manages child processes from the worker."""

@@ -1,0 +1,125 @@
+"""The messages for an attempt and for its result."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import datetime
+from typing import Any
+
+import orjson
+
+from actorjobs import _codec as codec
+from actorjobs._isolation.bootstrap import error_places
+from actorjobs._isolation.import_names import find
+from actorjobs._isolation.messages import Garbled, Message
+from actorjobs._jobs import Batch, Definition, JobContext
+from actorjobs._jobs.context import AttemptLink
+from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._model.claims import Claim
+from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.retry import Retry
+from actorjobs._model.run import Outcome
+
+_CONTEXT = (
+    "run_id",
+    "job",
+    "queue",
+    "attempt",
+    "failures",
+    "max_attempts",
+    "tenant",
+    "traceparent",
+    "_idempotency_key",
+)
+
+
+def message_for(
+    definition: Definition,
+    claim: Claim,
+    ctx: JobContext[Any],
+    *,
+    dice: float,
+    trace: Mapping[str, str] | None = None,
+) -> Message:
+    """Everything that a child needs for one attempt. `dice` is the random number for its retry delay. `trace` is the
+    parent of its spans, or None without tracing."""
+    retry = definition.retry if claim.retry is None else definition.retry.overridden_by(orjson.loads(claim.retry))
+    return {
+        "say": "run",
+        "script": definition.script,
+        "payload": claim.payload,
+        "version": claim.version,
+        "constructor_args": claim.constructor_args,
+        "context": {name: getattr(ctx, name) for name in _CONTEXT},
+        "deadline": None if ctx.deadline is None else ctx.deadline.isoformat(),
+        "meta": claim.meta,
+        "checkpoint": claim.checkpoint,
+        "retry": replace(retry, on=None, never=()).to_json(),
+        "errors": error_places(definition),
+        "claimed_at": claim.claimed_at.isoformat(),
+        "inserted_at": claim.inserted_at.isoformat(),
+        "is_replay": claim.replay_of is not None,
+        "dice": dice,
+        "trace": trace,
+        "batch": None if ctx.batch is None else ctx.batch.id,
+    }
+
+
+def context_of(message: Message, *, app: Any, link: AttemptLink, dispatcher: BatchDispatcher) -> JobContext[Any]:
+    """The handler's context, created in the child."""
+    deadline = message["deadline"]
+    return JobContext(
+        **message["context"],
+        deadline=None if deadline is None else datetime.fromisoformat(deadline),
+        app=app,
+        _link=link,
+        _meta=message["meta"],
+        _checkpoint=message["checkpoint"],
+        batch=None if message["batch"] is None else Batch(message["batch"], dispatcher),
+    )
+
+
+def retry_of(message: Message, definition: Definition) -> Retry:
+    """The retry policy of the run: numbers from the worker, exception classes from the job or the defaults."""
+    places: Mapping[str, Any] = message["errors"]
+    if places:
+        on = None if places["on"] is None else tuple(map(find, places["on"]))
+        kinds = Retry(on=on, never=tuple(map(find, places["never"])))
+    else:
+        kinds = definition.retry
+    return kinds.overridden_by(message["retry"])
+
+
+def message_of(result: AttemptResult) -> Message:
+    return {
+        "say": "ended",
+        "outcome": result.outcome.value,
+        "delay": result.delay,
+        "permanent": result.permanent,
+        "error": None if result.error is None else codec.encode_error(result.error),
+        "value": result.value,
+        "awaits": result.awaits,
+    }
+
+
+def result_of(message: Message) -> AttemptResult:
+    """The result that the child sent. `Garbled` if it is invalid."""
+    try:
+        outcome, delay, error = Outcome(message["outcome"]), float(message["delay"]), message["error"]
+        value, permanent = message["value"], message["permanent"] is True
+        if outcome not in (Outcome.SUCCEEDED, Outcome.FAILED, Outcome.SNOOZED, Outcome.CANCELED):
+            raise ValueError
+        if not 0 <= delay < math.inf or not (value is None or isinstance(value, str)):
+            raise ValueError
+        return AttemptResult(
+            outcome=outcome,
+            delay=delay,
+            permanent=permanent,
+            error=None if error is None else codec.decode_error(error),
+            value=value if outcome is Outcome.SUCCEEDED else None,
+            awaits=tuple(map(str, message["awaits"])),
+        )
+    except (KeyError, TypeError, ValueError):
+        raise Garbled("it sent an invalid message") from None

@@ -1,0 +1,83 @@
+"""Jobs: their definitions, their options, how they are dispatched, and the context of their handlers."""
+
+from __future__ import annotations
+
+from actorjobs._jobs.context import JobContext, current_context, running_context
+from actorjobs._jobs.declare.classes import Job
+from actorjobs._jobs.declare.discovery import definition_of, definitions_in
+from actorjobs._jobs.declare.function import ArgsJob, PayloadJob, job
+from actorjobs._jobs.declare.ref import JobRef
+from actorjobs._jobs.declare.schedule import Schedule
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.dispatch.batch import Batch
+from actorjobs._jobs.dispatch.chain import Chain, chain
+from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable, RunHandle, request_for
+from actorjobs._jobs.fake_context import FakeContext
+from actorjobs._jobs.middleware import CallNext, DispatchNext
+from actorjobs._jobs.options.defaults import JobDefaults
+from actorjobs._jobs.options.isolation import Process
+from actorjobs._jobs.options.limits import Breaker, Concurrency, Limit, Rate, Rule, check_setting
+from actorjobs._jobs.options.queue import Actor, Queue, check_concurrency
+from actorjobs._jobs.options.spec import (
+    DEFAULT_PRIORITY,
+    EnvelopeOptions,
+    JobOptions,
+    Options,
+    check_job_name,
+    check_options,
+    check_queue_name,
+    check_text,
+)
+from actorjobs._jobs.options.unique import Unique, unique_digest
+from actorjobs._jobs.partitions import Lanes, key_of, keys_in
+from actorjobs._jobs.payloads import Traced
+
+__all__ = [
+    "DEFAULT_PRIORITY",
+    "Actor",
+    "ArgsDispatchable",
+    "ArgsJob",
+    "Batch",
+    "Breaker",
+    "CallNext",
+    "Chain",
+    "Concurrency",
+    "Definition",
+    "DispatchNext",
+    "Dispatchable",
+    "EnvelopeOptions",
+    "FakeContext",
+    "Job",
+    "JobContext",
+    "JobDefaults",
+    "JobOptions",
+    "JobRef",
+    "Lanes",
+    "Limit",
+    "Options",
+    "PayloadJob",
+    "Process",
+    "Queue",
+    "Rate",
+    "Rule",
+    "RunHandle",
+    "Schedule",
+    "Traced",
+    "Unique",
+    "chain",
+    "check_concurrency",
+    "check_job_name",
+    "check_options",
+    "check_queue_name",
+    "check_setting",
+    "check_text",
+    "current_context",
+    "definition_of",
+    "definitions_in",
+    "job",
+    "key_of",
+    "keys_in",
+    "request_for",
+    "running_context",
+    "unique_digest",
+]

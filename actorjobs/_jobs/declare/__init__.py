@@ -1,0 +1,1 @@
+"""The ways to declare a job: functions, classes, references and schedules."""

@@ -1,0 +1,1 @@
+"""From a call to an envelope, and from the envelope to a run handle."""

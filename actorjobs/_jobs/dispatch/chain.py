@@ -1,0 +1,70 @@
+"""Chains: runs that follow each other. Each step gets the result of the one before."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from actorjobs._codec import encode
+from actorjobs._jobs.dispatch.request import RunHandle, Step
+from actorjobs._jobs.dispatch.routing import Dispatcher, find_dispatcher
+from actorjobs._jobs.options.spec import check_options
+from actorjobs._model.run import After, Envelope, new_id
+from actorjobs._model.transaction import Transaction
+from actorjobs.errors import InvalidOption
+
+if TYPE_CHECKING:
+    from actorjobs._jobs.dispatch.routing import AcceptMany
+
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+
+
+class Chain(Generic[R_co]):
+    """Steps that were not dispatched yet."""
+
+    def __init__(self, steps: Sequence[Step[Any]]) -> None:
+        if not steps or not all(isinstance(step, Step) for step in steps):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise InvalidOption("a chain has steps, as in chain(fetch.step(url), resize.step(width=800))")
+        first, self._last = steps[0], steps[-1]
+        if first.takes is not None:  # then no step before gives the rest
+            first.signature.payload.codec.decode(encode(first.request.envelope.payload))
+        self._envelopes = [first.request.envelope]
+        ids = {self._envelopes[0].id}
+        for step in steps[1:]:
+            envelope = step.request.envelope
+            if envelope.delay is not None or envelope.run_at is not None:
+                raise InvalidOption("a step starts when the one before has succeeded: leave out delay= and run_at=")
+            after = (*envelope.after, After(id=self._envelopes[-1].id, takes=step.takes))
+            key = self._envelopes[0].idempotency_key
+            if key is not None and envelope.idempotency_key is None and envelope.unique is None:
+                # The chain as a whole is dispatched once.
+                envelope = envelope.model_copy(update={"idempotency_key": f"{key}/{len(self._envelopes) + 1}"[-255:]})
+            run_id = new_id() if envelope.id in ids else envelope.id  # the same step twice is two runs
+            ids.add(run_id)
+            self._envelopes.append(envelope.model_copy(update={"id": run_id, "after": after}))
+        if any(step.request.tx is not None for step in steps):
+            raise InvalidOption("a chain is dispatched as a whole: chain(...).dispatch(tx=session)")
+
+    async def dispatch(self, *, tx: Transaction | None = None) -> RunHandle[R_co]:
+        """Create all runs in one transaction. Returns the handle of the last one, whose result is that of the chain."""
+        transaction = check_options({"tx": tx}).get("tx")
+        dispatcher = find_dispatcher(self._envelopes[0].job)
+        answers = await dispatcher.accept_many(self._envelopes, tx=transaction)
+        return self._last.request.answered(answers[-1], dispatcher)
+
+    async def dispatch_in(
+        self, inside: Callable[[Envelope], Envelope], dispatcher: Dispatcher, accept_many: AcceptMany
+    ) -> RunHandle[R_co]:
+        """`dispatch` to a batch, which accepts the runs. `inside` makes them a part of it."""
+        answers = await accept_many([inside(one) for one in self._envelopes])
+        return self._last.request.answered(answers[-1], dispatcher)
+
+
+def chain(*steps: *tuple[*tuple[Step[Any], ...], Step[R]]) -> Chain[R]:
+    """Runs that follow each other: `await chain(fetch.step(url), resize.step(width=800)).dispatch()`.
+
+    Each starts when the one before has succeeded. What you do not give to a step, it takes from the result of the step
+    before: from an object the fields with the same names, any other value becomes the first field that is missing.
+    """
+    return Chain(steps)

@@ -1,0 +1,1 @@
+"""The options of jobs, dispatches and queues, and their validation."""

@@ -1,0 +1,167 @@
+"""The jobs and queues that a runtime knows."""
+
+from __future__ import annotations
+
+import difflib
+import importlib
+import pkgutil
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from types import ModuleType
+from typing import Any
+
+from actorjobs._jobs.declare.discovery import definition_of, definitions_in
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.options.defaults import JobDefaults
+from actorjobs._jobs.options.limits import names_in
+from actorjobs._jobs.options.queue import Queue
+from actorjobs._jobs.options.spec import check_queue_name
+from actorjobs._jobs.partitions import Lanes
+from actorjobs.errors import DuplicateJob, InvalidOption, RegistrationClosed, UnknownJob, UnknownQueue
+
+
+class _Jobs(dict[str, Definition]):
+    """The error for an unknown job suggests the nearest one."""
+
+    def __missing__(self, job: str) -> Definition:
+        raise UnknownJob(f"no job {job!r} is registered{nearest(job, self)}")
+
+
+class Registry:
+    """Jobs by name and alias, and the queues that serve them. No job can be added while the pools run."""
+
+    def __init__(self, queues: Mapping[str, int | Queue], defaults: JobDefaults | None = None) -> None:
+        self.defaults = defaults
+        self.jobs: dict[str, Definition] = _Jobs()
+        """By name and alias. `jobs[name]` raises `UnknownJob`."""
+        self._declared = {name: _queue(name, value) for name, value in queues.items()}
+        self.queue_names: Mapping[str, None] = dict.fromkeys(self._declared)
+        """The declared queues and those of registered jobs."""
+        self.lanes = Lanes(self.jobs, self.queues)
+        self._is_closed = False
+
+    def add(self, jobs: Iterable[Any]) -> None:
+        """Add jobs, or all jobs of modules and packages. `DuplicateJob`, `RegistrationClosed`, `InvalidOption`."""
+        if self._is_closed:
+            raise RegistrationClosed("jobs are registered before the pools start: pass them as jobs= to Runtime(...)")
+        for job in jobs:
+            for definition in _definitions(job):
+                self._add(definition if self.defaults is None else definition.with_defaults(self.defaults))
+        self.lanes = Lanes(self.jobs, self.queues)
+
+    def _add(self, definition: Definition) -> None:
+        for name in (definition.name, *definition.aliases):
+            known = self.jobs.get(name)
+            if known is not None and known.script != definition.script:
+                raise DuplicateJob(
+                    f"two jobs are called {name!r}: {known.script} and {definition.script}; rename one of them"
+                )
+            self.jobs[name] = definition
+        self.queue_names = dict.fromkeys([*(known.queue for known in self.jobs.values()), *self._declared])
+
+    def check_readable(self) -> None:
+        """`InvalidOption` if a job would store a field as plain text without saying so, or a secret: the store has the
+        key of each limit as plain text, or as a digest if the field is secret."""
+        queues = self.queues
+        for job in self.definitions:
+            queue, hidden = queues[job.queue], job.hidden_fields
+            counted = {*names_in(queue.fair_by)}.union(*(limit.fields for limit in (*job.limits, *queue.limits)))
+            counted &= {*(job.payload.fields or counted)} - {"tenant"}
+            counted -= hidden.intersection(name for limit in job.limits for name in limit.fields)
+            if job.encrypt and (plain := counted - {*job.readable}):
+                raise InvalidOption(
+                    f"job {job.name!r}: a limit or fair_by counts by {min(plain)!r}, so that cannot be encrypted: "
+                    f"say readable={sorted({*job.readable, *plain})}"
+                )
+            if secret := hidden.intersection(name for path in job.readable for name in path.split(".")):
+                raise InvalidOption(f"job {job.name!r}: {min(secret)!r} is secret: take it out of readable=")
+
+    def close(self) -> None:
+        self._is_closed = True
+
+    def reopen(self) -> None:
+        self._is_closed = False
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """All names and aliases, sorted."""
+        return tuple(sorted(self.jobs))
+
+    @property
+    def versions(self) -> dict[str, int]:
+        """The newest payload version of each job that this code understands, by name and alias."""
+        return {name: definition.version for name, definition in self.jobs.items()}
+
+    @property
+    def definitions(self) -> tuple[Definition, ...]:
+        """All jobs, each once."""
+        return tuple({id(known): known for known in self.jobs.values()}.values())
+
+    def decoder(self, job: str) -> Callable[[Any], Any]:
+        """Makes the typed result of a run from its JSON value; of an unknown job, it returns plain JSON."""
+        definition = self.jobs.get(job)
+        return (lambda value: value) if definition is None else definition.decode_result
+
+    @property
+    def queues(self) -> dict[str, Queue]:
+        """The queues to serve. Those of registered jobs have a concurrency of 10 unless declared otherwise."""
+        return {name: Queue() for name in self.queue_names} | self._declared
+
+    def served(self, only: Mapping[str, int | None] | None) -> dict[str, Queue]:
+        """The queues to start pools for: all, or `only` these, each with another concurrency if given."""
+        known = self.queues
+        if only is None:
+            return known
+        for name in only:
+            self.check_queue(name)
+        return {
+            name: known[name] if concurrency is None else replace(known[name], concurrency=concurrency)
+            for name, concurrency in only.items()
+        }
+
+    def check_queue(self, queue: str) -> None:
+        """`UnknownQueue` unless the queue was declared."""
+        if queue not in self.queue_names:
+            raise UnknownQueue(
+                f"there is no queue {queue!r}{nearest(queue, self.queues)}; "
+                "declare it with queues={...} on the runtime"
+            )
+
+
+def nearest(name: str, known: Iterable[str]) -> str:
+    """The end of a message about an unknown name: the most similar known one, or nothing."""
+    close = difflib.get_close_matches(name, list(known), 1)
+    return f": did you mean {close[0]!r}?" if close else ""
+
+
+def _queue(name: str, value: int | Queue) -> Queue:
+    check_queue_name(name)
+    return value if isinstance(value, Queue) else Queue(concurrency=value)
+
+
+def _definitions(job: Any) -> Iterable[Definition]:
+    if isinstance(job, str):
+        return _of_module(_imported(job))
+    if isinstance(job, ModuleType):
+        return _of_module(job)
+    return [definition_of(job)]
+
+
+def _imported(path: str) -> ModuleType:
+    try:
+        return importlib.import_module(path)
+    except ModuleNotFoundError as error:
+        if error.name is not None and (path == error.name or path.startswith(error.name + ".")):
+            raise InvalidOption(f"there is no module {path!r} to take jobs from") from None
+        raise
+
+
+def _of_module(module: ModuleType) -> Iterable[Definition]:
+    """All jobs at the top level of the module, or of the modules of the package."""
+    return {id(found): found for each in with_submodules(module) for found in definitions_in(each)}.values()
+
+
+def with_submodules(module: ModuleType) -> list[ModuleType]:
+    """The module, and all that are in it if it is a package."""
+    found = pkgutil.walk_packages(getattr(module, "__path__", ()), module.__name__ + ".")
+    return [module, *(importlib.import_module(info.name) for info in found)]

@@ -1,0 +1,1 @@
+"""Durable steps, sleeps and messages, as a handler sees them."""

@@ -1,0 +1,24 @@
+"""The runtime: registry, client, and what `async with` starts and stops."""
+
+from actorjobs._admin.bulk import BulkResult
+from actorjobs._admin.diagnostics.doctor import Finding
+from actorjobs._admin.diagnostics.explain import Explanation
+from actorjobs._admin.diagnostics.pending import Misfit, PendingReport
+from actorjobs._admin.queues import Queues
+from actorjobs._admin.runs import Runs
+from actorjobs._admin.tail import Change
+from actorjobs._runtime.runtime import Runtime
+from actorjobs._runtime.session import PoolsFailing
+
+__all__ = [
+    "BulkResult",
+    "Change",
+    "Explanation",
+    "Finding",
+    "Misfit",
+    "PendingReport",
+    "PoolsFailing",
+    "Queues",
+    "Runs",
+    "Runtime",
+]

@@ -1,0 +1,325 @@
+"""What an open runtime consists of. Each opening makes a new session, so that a runtime can be opened again."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import AsyncExitStack
+from contextvars import Context
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+from typing import Any
+
+from anyio import CancelScope
+
+from actorjobs._admin.audit import Audit
+from actorjobs._admin.batches import Batches
+from actorjobs._admin.error_groups import Errors
+from actorjobs._admin.limits import Limits
+from actorjobs._admin.privacy import Privacy
+from actorjobs._admin.queues import Queues
+from actorjobs._admin.runs import Runs
+from actorjobs._admin.schedules import Schedules
+from actorjobs._brokers.notifier import Notifier
+from actorjobs._codec.encryption import Keys
+from actorjobs._engine.dispatch import Acceptance
+from actorjobs._engine.events import Dispatched, Events, Subscriber
+from actorjobs._engine.executor import Executor
+from actorjobs._engine.group_commit import BatchWriter
+from actorjobs._engine.services import Core
+from actorjobs._isolation.bootstrap import setup_for
+from actorjobs._isolation.parent.pool import ProcessPool
+from actorjobs._jobs import Queue, Schedule
+from actorjobs._jobs.context import context_in
+from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._jobs.middleware import Hooks
+from actorjobs._jobs.policy import Guard
+from actorjobs._jobs.registry import Registry
+from actorjobs._model.run import CancelReason, Observation, RunState
+from actorjobs._runtime.app_context import AppContext, AppFactory
+from actorjobs._runtime.broker import destination_of, open_notifier
+from actorjobs._store import Store, is_in_memory, open_store
+from actorjobs._store.sql.cipher import Cipher
+from actorjobs._support.clock import Clock, VirtualClock
+from actorjobs._tasks import answering_loop
+from actorjobs._worker.idle import IdleCheck
+from actorjobs._worker.metrics import Metering
+from actorjobs._worker.observers import Observers
+from actorjobs._worker.scheduler import Ticker
+from actorjobs._worker.steps import RecordedSteps
+from actorjobs._worker.worker import Worker
+from actorjobs.config import EMBEDDED, Settings
+from actorjobs.errors import ActorJobsError, InvalidOption
+from actorjobs.telemetry._metrics.instruments import MeterProvider, meters_of
+from actorjobs.telemetry._tracing.tracer import open_tracing
+
+logger = logging.getLogger("actorjobs.runtime")
+
+
+class PoolsFailing(ActorJobsError):
+    """The actors of a queue never started until the runtime was closed."""
+
+
+class _NewsForClock(Subscriber):
+    """Makes a virtual clock stop when a run expires, and look again after changes by operators."""
+
+    def __init__(self, clock: Clock, idle: IdleCheck) -> None:
+        self._clock = clock
+        self._idle = idle
+
+    def accepted(self, dispatches: Sequence[Dispatched]) -> None:
+        for envelope, _ in dispatches:
+            if envelope.expires_in is not None:
+                self._clock.call_later(envelope.expires_in, self._idle.note_news)
+
+    def changed(self, change: Observation) -> None:
+        self._idle.note_news()
+
+
+class _CancelHere(Subscriber):
+    """Cancels a handler at once when the request was made in its own process."""
+
+    def __init__(self, executor: Executor) -> None:
+        self._executor = executor
+
+    def changed(self, change: Observation) -> None:
+        if change.event == "cancel_requested" and change.run_id is not None:
+            self._executor.cancel(change.run_id, CancelReason.CANCELED)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SessionOptions:
+    """What stays the same each time a runtime is opened."""
+
+    registry: Registry
+    clock: Clock
+    random: Random
+    guard: Guard
+    hooks: Hooks
+    meter_provider: MeterProvider | None
+    metric_tenants: Collection[str]
+    tracer_provider: Any
+    app: AppFactory | None
+    schedules: Sequence[Schedule]
+    encryption: Keys | None
+
+
+def new_cipher(settings: Settings, options: SessionOptions) -> Cipher:
+    """What encrypts for a session. `InvalidOption` for a wrong key, and for a job that would store a field unawares."""
+    keys = options.encryption
+    if keys is None and settings.encryption_keys is not None:
+        keys = Keys(*settings.encryption_keys.get_secret_value().split(","))
+    if keys is not None:
+        options.registry.check_readable()
+    return Cipher(keys, options.registry.jobs)
+
+
+def new_core(
+    settings: Settings, options: SessionOptions, *, dispatcher: BatchDispatcher, store: Store, notifier: Notifier
+) -> Core:
+    """What the parts of a session share. `InvalidOption` for the address of a broker that cannot be used."""
+    destination = destination_of(settings)
+    return Core(
+        registry=options.registry,
+        hooks=options.hooks,
+        guard=options.guard,
+        clock=options.clock,
+        random=options.random,
+        store=store,
+        notifier=notifier,
+        events=Events(store=store, clock=options.clock, notifier=notifier),
+        tracer=open_tracing(options.tracer_provider, destination=destination, definition_of=options.registry.jobs.get),
+        dispatcher=dispatcher,
+    )
+
+
+class RuntimeSession:
+    """Store, notifier and what writes to them; with `start_worker` also the pools."""
+
+    def __init__(self, *, settings: Settings, options: SessionOptions, dispatcher: BatchDispatcher) -> None:
+        if settings.broker_url != EMBEDDED and options.clock.is_virtual:
+            raise InvalidOption("RabbitMQ does not work with a virtual clock: leave out broker=")
+        self.settings = settings
+        self.loop = answering_loop()
+        self._options = options
+        self._registry = options.registry
+        self._dispatcher = dispatcher
+        self._closing = AsyncExitStack()
+        self.app: Any = None
+        """What the application's context manager returned. None without one."""
+        self._executor: Executor | None = None
+        self.worker: Worker | None = None
+        self.idle: IdleCheck | None = None
+        self.hurry = asyncio.Event()
+        """Set to cancel running work at once while closing."""
+
+    async def open(self) -> None:
+        """Connect. `StoreUnavailable`, `SchemaOutdated`, `InvalidOption`."""
+        try:
+            await self._open()
+        except BaseException:
+            with CancelScope(shield=True):
+                await self._closing.aclose()
+            raise
+
+    async def _open(self) -> None:
+        """Start what runs in the background. `_closing` stops it in reverse order, even if one part fails to stop."""
+        options, closing = self._options, self._closing
+        store = self.store = await self._new_store()
+        closing.push_async_callback(store.close)
+        await store.open()
+        store.limits.lanes = self._registry.lanes
+        self.broker = open_notifier(self.settings, store=store, clock=options.clock, random=options.random)
+        self.core = core = new_core(
+            self.settings, options, dispatcher=self._dispatcher, store=store, notifier=self.broker
+        )
+        self._observers = Observers(options.hooks.observers, options.clock)
+        if options.hooks.observers:
+            core.events.subscribe(self._observers)
+        self._metering = self._new_metering()
+        if self._metering is not None:
+            core.events.subscribe(self._metering)
+            self._metering.start()
+            closing.push_async_callback(self._metering.stop)
+        closing.push_async_callback(self._observers.close)
+        core.events.start()
+        closing.push_async_callback(core.events.results.close)
+        await self.broker.open()
+        closing.push_async_callback(self.broker.close)
+        closing.push_async_callback(core.events.releases.stop)
+        self._writer = BatchWriter(core)
+        closing.push_async_callback(self._writer.stop)
+        metrics = None if self._metering is None else self._metering.runs
+        self.acceptance = Acceptance(core, writer=self._writer, metrics=metrics)
+        self.audit = audit = Audit(core)
+        self.queues = Queues(core, audit)
+        accept = partial(self.acceptance.accept, is_replay=True)
+        self.runs = Runs(core, audit, accept=accept, send=self._writer.messages.put)
+        self.limits = Limits(core, audit)
+        self.errors = Errors(core)
+        self.privacy = Privacy(core, audit)
+        self.schedules = Schedules(core, audit, acceptance=self.acceptance, handle=self.runs.handle)
+        self.batches = Batches(core, audit, runs=self.runs, acceptance=self.acceptance)
+
+    async def _new_store(self, *, inline: bool = False) -> Store:
+        clock, settings = self._options.clock, self.settings
+        if not clock.is_virtual and is_in_memory(settings.store_url):
+            raise InvalidOption("a SQLite store is a file, as in sqlite:///actorjobs.db: in memory no run would last")
+        cipher = new_cipher(settings, self._options)
+        return await open_store(
+            settings.store_url, namespace=settings.namespace, clock=clock, inline=inline, cipher=cipher
+        )
+
+    def _new_metering(self) -> Metering | None:
+        meters = meters_of(self._options.meter_provider)
+        if meters is None:  # nothing is measured
+            return None
+        metering = Metering(
+            meters,
+            store=self.store,
+            broker=self.broker,
+            worker=lambda: self.worker,
+            dropped=lambda: self._observers.dropped,
+            destination=destination_of(self.settings),
+            tenants=self._options.metric_tenants,
+        )
+        for job in self._registry.definitions:
+            metering.runs.begin(job.queue, job.name)
+        return metering
+
+    async def start_worker(
+        self, *, queues: Mapping[str, Queue], unserved: Mapping[str, str], exits_when_stuck: bool
+    ) -> None:
+        """Enter the application's context and start the pools, without the jobs and schedules that are `unserved`."""
+        for part, why in unserved.items():
+            logger.error("%s is not served: %s", part, why)
+        core, clock, metering = self.core, self._options.clock, self._metering
+        schedules = [one for one in self._options.schedules if f"schedule {one.name}" not in unserved]
+        process_pool = self._new_process_pool()
+        if self._options.app is not None:
+            context = AppContext(self._options.app)
+            await context.start()
+            self._closing.push_async_callback(context.stop)
+            self.app = context.value
+        settle = self._writer.settlements.put
+        executor = self._executor = Executor(
+            core,
+            settle=settle if metering is None else metering.settling(settle),
+            writer=self._writer,
+            app=self.app,
+            process_pool=process_pool,
+            steps=RecordedSteps,
+        )
+        core.events.subscribe(_CancelHere(executor))
+        declaration = await self.schedules.declare(schedules)
+        ticker = Ticker(core, declaration=declaration, metering=metering)
+        versions = {name: one for name, one in self._registry.versions.items() if f"job {name}" not in unserved}
+        self.store.limits.lanes = self._registry.lanes
+        self.worker = Worker(
+            core,
+            open_store=partial(self._new_store, inline=True),
+            claim_due=self._writer.claim,
+            executor=executor,
+            queues=queues,
+            jobs=versions,
+            count_losses=self.settings.count_losses,
+            keep=_keep(self.settings),
+            problems=self._problems,
+            exits_when_stuck=exits_when_stuck,
+            blame=self._blame,
+            tick=ticker.look,
+            schedules=[*declaration.schedules],
+            release=declaration.release,
+            unserved=unserved,
+            sweeps=() if metering is None else metering.sweeps,
+        )
+        self.idle = IdleCheck(core, writer=self._writer, worker=self.worker, executor=executor)
+        self._closing.push_async_callback(self.worker.stop, grace=self.settings.grace, hurry=self.hurry)
+        await self.worker.start()
+        if isinstance(clock, VirtualClock):
+            core.events.subscribe(_NewsForClock(clock, self.idle))
+            self._closing.callback(clock.settles_by(self.idle.wait))
+
+    def _new_process_pool(self) -> ProcessPool | None:
+        setup = setup_for(self._registry.definitions, self._options.app, self._registry.names)
+        if setup is None:
+            return None
+        pool = ProcessPool(self.core, setup=setup)
+        self._closing.push_async_callback(pool.close)
+        return pool
+
+    def _problems(self) -> dict[str, str]:
+        """What `actorjobs doctor` cannot see from outside. Without the health of RabbitMQ: the doctor asks RabbitMQ
+        itself, and that text changes each second, which would write to the worker's row as often."""
+        found = dict(self.broker.health) if self.settings.broker_url == EMBEDDED else {}
+        if self._writer.problem is not None:
+            found["outcomes"] = f"cannot be written, they are kept: {self._writer.problem}"
+        return found
+
+    async def close(self) -> None:
+        """Let running work end, hand back what does not, and disconnect. `PoolsFailing` when a queue was held."""
+        failing = {} if self.worker is None else dict(self.worker.failing)
+        await self._closing.aclose()
+        if failing:
+            raise PoolsFailing("; ".join(f"queue {queue}: {why}" for queue, why in failing.items()))
+
+    def _blame(self, variables: Context | None, task_name: str | None) -> tuple[str, str] | None:
+        """The run, with its job, that these context variables or the task of this name belong to. Called from the
+        heartbeat's thread."""
+        ctx = None if variables is None else context_in(variables)
+        if ctx is None and self._executor is not None and task_name is not None:
+            attempt = self._executor.running.get(task_name)
+            ctx = None if attempt is None else attempt.ctx
+        return None if ctx is None else (ctx.run_id, ctx.job)
+
+
+def _keep(settings: Settings) -> dict[RunState, float | None]:
+    """Seconds for which ended runs are kept, by state."""
+    return {
+        RunState.SUCCEEDED: settings.keep_succeeded,
+        RunState.DEAD_LETTERED: settings.keep_dead_lettered,
+        RunState.CANCELED: settings.keep_canceled,
+        RunState.EXPIRED: settings.keep_expired,
+    }

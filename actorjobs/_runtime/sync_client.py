@@ -1,0 +1,61 @@
+"""A closed runtime that dispatches in the transactions of an application without an event loop, such as Django."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Sequence
+
+from actorjobs._brokers.notifier import Notifier
+from actorjobs._engine.dispatch import Acceptance, telling
+from actorjobs._engine.group_commit import BatchWriter
+from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._model.run import Accepted, Attempt, Envelope, Run
+from actorjobs._runtime.broker import destination_of
+from actorjobs._runtime.session import SessionOptions, new_cipher, new_core
+from actorjobs._store import Store
+from actorjobs._store.backends.external import BorrowedDatabase, answer
+from actorjobs.config import Settings
+from actorjobs.errors import StoreUnavailable
+from actorjobs.telemetry._metrics.instruments import meters_of
+from actorjobs.telemetry._metrics.runs import RunMetrics
+
+
+class Guest:
+    """Needs no connection, thread or event loop of its own. Its methods may be called from any thread."""
+
+    def __init__(
+        self, *, settings: Settings, options: SessionOptions, dispatcher: BatchDispatcher, database: BorrowedDatabase
+    ) -> None:
+        """`SchemaOutdated` if the database lacks our tables, or has those of another version."""
+        self._database = database
+        self.store = Store(
+            database=database,
+            namespace=settings.namespace,
+            clock=options.clock,
+            requests_at_once=sys.maxsize,
+            cipher=new_cipher(settings, options),
+        )
+        answer(self.store.open(migrate=False))
+        notifier = Notifier(store=self.store, clock=options.clock, random=options.random)
+        core = new_core(settings, options, dispatcher=dispatcher, store=self.store, notifier=notifier)
+        meters, destination = meters_of(options.meter_provider), destination_of(settings)
+        self._acceptance = Acceptance(
+            core,
+            writer=BatchWriter(core),
+            metrics=RunMetrics(meters, destination=destination, tenants=options.metric_tenants) if meters else None,
+        )
+
+    def accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
+        """Accept all or none in the transaction that is open in this thread, or in one of their own."""
+        try:
+            answers = self._database.write_here(lambda connection: self._acceptance.accept_in(envelopes, connection))
+        except StoreUnavailable as error:
+            raise telling(error) from error
+        for queue, count in Counter(one.queue for one in envelopes).items():
+            self.store.notify(queue, count)
+        return answers
+
+    def read(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
+        """A run with its attempts, as this transaction sees them. `RunNotFound`."""
+        return answer(self.store.runs.with_attempts(run_id))

@@ -1,0 +1,1 @@
+"""What operators change: runs, the audit log, personal data, keys, sessions."""

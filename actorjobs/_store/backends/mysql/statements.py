@@ -1,0 +1,139 @@
+"""The hot statements on MariaDB and MySQL.
+
+Both servers pick indexes by estimates that go wrong on a table whose rows change state all the time, therefore hot
+statements name theirs."""
+
+from __future__ import annotations
+
+from actorjobs._store.schema.tables import (
+    ENDED_DIGEST,
+    STARTED_DIGEST,
+    SUCCEEDED_DIGEST,
+    TO_CANCEL_SQL,
+    WAITING_DIGEST,
+    WAITING_SQL,
+)
+from actorjobs._store.sql.new_rows import COLUMNS, DATED
+from actorjobs._store.sql.rows import CLAIMED_SQL
+
+PRIORITIES = range(9, -1, -1)
+WAITING_STATES = ("scheduled", "queued", "retrying")
+ADD = f"INSERT INTO actorjobs_runs (namespace, {', '.join((*COLUMNS, *DATED))}) VALUES "
+ADD_ROW = f"({', '.join(['%s'] * (len(COLUMNS) + len(DATED) + 1))})"
+
+HELD_KEYS = """
+SELECT idempotency_key FROM actorjobs_runs FORCE INDEX (actorjobs_runs_key)
+WHERE namespace = %s AND tenant = %s AND job = %s AND idempotency_key IN ({places}) LOCK IN SHARE MODE
+"""
+
+# For update: a dispatch may replace the run that it finds there, and two that share a lock cannot both do so.
+HELD_DIGESTS = """
+SELECT unique_digest FROM actorjobs_runs FORCE INDEX (actorjobs_runs_unique)
+WHERE namespace = %s AND tenant = %s AND job = %s AND unique_digest IN ({places}) FOR UPDATE
+"""
+
+BAND = "FROM actorjobs_runs FORCE INDEX (actorjobs_runs_due) WHERE namespace = %s AND queue = %s AND state"
+
+IS_PAUSED = "EXISTS (SELECT 1 FROM actorjobs_queues WHERE namespace = %s AND name = %s AND is_paused)"
+
+
+def _bands(condition: str) -> str:
+    """Of each priority and waiting state the earliest time due: one seek in the index for each. No row if paused.
+
+    (Sorted by the priority too, which is one and the same: MySQL would read and sort the whole band without it.)
+    """
+    earliest = ", ".join(
+        f"(SELECT available_at {BAND} = '{state}' AND lane = '' AND priority = band.priority {condition} "
+        "ORDER BY priority, available_at LIMIT 1)"
+        for state in WAITING_STATES
+    )
+    priorities = " UNION ALL ".join(f"SELECT {priority} AS priority" for priority in PRIORITIES)
+    return f"""
+SELECT UTC_TIMESTAMP(6), band.priority, {earliest}
+FROM ({priorities}) band WHERE NOT {IS_PAUSED} ORDER BY band.priority DESC"""
+
+
+EARLIEST, LATER = _bands(""), _bands("AND available_at > %s")
+
+CLAIMABLE = """(expires_at IS NULL OR expires_at > %s) AND cancel_requested_at IS NULL"""
+
+IS_KNOWN = """(version = 1
+  OR version <= CAST(JSON_UNQUOTE(JSON_EXTRACT(%s, CONCAT('$."', job, '"'))) AS SIGNED))"""
+
+DUE = f"""
+SELECT id {BAND} = %s AND lane = '' AND priority = %s AND available_at >= %s AND available_at <= %s
+  AND {CLAIMABLE} AND losses < 2 AND job IN ({{jobs}}) AND {IS_KNOWN}
+ORDER BY available_at LIMIT %s
+"""
+
+LOCK = f"""
+SELECT {CLAIMED_SQL} FROM actorjobs_runs FORCE INDEX (PRIMARY)
+WHERE id IN ({{ids}}) AND state = %s AND lane = '' AND available_at <= %s AND {CLAIMABLE} AND {IS_KNOWN}
+LIMIT %s FOR UPDATE SKIP LOCKED
+"""
+
+POISON_CANDIDATE = f"""FROM actorjobs_runs FORCE INDEX (actorjobs_runs_poison)
+WHERE namespace = %s AND queue = %s AND losses >= 2 AND {WAITING_SQL} AND available_at <= %s"""
+
+DUE_POISON_CANDIDATES = f"""
+SELECT {CLAIMED_SQL} {POISON_CANDIDATE} AND lane = ''
+  AND {CLAIMABLE} AND job IN ({{jobs}}) AND {IS_KNOWN}
+ORDER BY priority DESC, available_at LIMIT %s FOR UPDATE SKIP LOCKED
+"""
+
+POISON_CANDIDATE_DUE = f"SELECT 1 {POISON_CANDIDATE} LIMIT 1"
+
+CLAIM = f"""
+UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = %s, claimed_by = %s,
+  attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST}
+WHERE id IN ({{ids}})
+"""
+
+HELD = f"""
+SELECT id, attempt, claimed_by, claimed_at, available_at, reason, {TO_CANCEL_SQL} AS is_to_cancel,
+  UTC_TIMESTAMP(6) AS read_at
+FROM actorjobs_runs FORCE INDEX (PRIMARY) WHERE id IN ({{ids}}) AND state = 'running' ORDER BY id FOR UPDATE
+"""
+
+END_ATTEMPT = """
+INSERT INTO actorjobs_attempts (run_id, number, outcome, led_to, started_at, ended_at, worker, actor, error, span_id,
+  trace_id)
+VALUES """
+END_ATTEMPT_ROW = f"({', '.join(['%s'] * 11)})"
+
+SAVE_STEPS = """
+INSERT INTO actorjobs_steps (run_id, name, attempt, result, error, due_at, at)
+SELECT d.run_id, d.name, d.attempt, d.result, d.error, d.due_at, coalesce(%s, UTC_TIMESTAMP(6))
+FROM JSON_TABLE(%s, '$[*]' COLUMNS (
+    run_id varchar(36) PATH '$.run_id', attempt int PATH '$.attempt', owner varchar(64) PATH '$.owner',
+    name varchar(255) PATH '$.name', result longtext PATH '$.result', error longtext PATH '$.error',
+    due_at datetime(6) PATH '$.due_at')) d
+  STRAIGHT_JOIN actorjobs_runs r FORCE INDEX (PRIMARY)
+    ON r.id = d.run_id AND r.attempt = d.attempt AND r.claimed_by = d.owner AND r.state = 'running'
+ORDER BY d.run_id, d.name
+ON DUPLICATE KEY UPDATE result = IF(actorjobs_steps.attempt <= d.attempt, d.result, actorjobs_steps.result),
+  error = IF(actorjobs_steps.attempt <= d.attempt, d.error, actorjobs_steps.error),
+  due_at = IF(actorjobs_steps.attempt <= d.attempt, d.due_at, actorjobs_steps.due_at),
+  at = IF(actorjobs_steps.attempt <= d.attempt, coalesce(%s, UTC_TIMESTAMP(6)), actorjobs_steps.at),
+  attempt = greatest(actorjobs_steps.attempt, d.attempt)
+"""
+
+SAVED_STEPS = """
+SELECT s.run_id, s.name FROM actorjobs_steps s JOIN actorjobs_runs r ON r.id = s.run_id AND r.attempt = s.attempt
+WHERE s.run_id IN ({ids}) AND r.claimed_by IN ({owners})
+"""
+
+SETTLE = f"""
+UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (
+    run_id varchar(36) PATH '$.run_id', state varchar(16) PATH '$.state', failures int PATH '$.failures',
+    losses int PATH '$.losses', result longtext PATH '$.result', reason longtext PATH '$.reason',
+    attempted_at datetime(6) PATH '$.attempted_at', available_at datetime(6) PATH '$.available_at',
+    ended_at datetime(6) PATH '$.ended_at', is_over int PATH '$.is_over',
+    error_group varchar(16) PATH '$.error_group', ends_expiry int PATH '$.ends_expiry')) d
+  STRAIGHT_JOIN actorjobs_runs r FORCE INDEX (PRIMARY) ON r.id = d.run_id
+SET r.state = d.state, r.lane = '', r.failures = d.failures, r.losses = d.losses, r.result = d.result,
+  r.reason = d.reason, r.error_group = d.error_group, r.expires_at = IF(d.ends_expiry, NULL, r.expires_at),
+  r.attempted_at = d.attempted_at, r.available_at = d.available_at, r.finished_at = IF(d.is_over, d.ended_at, NULL),
+  r.seq = r.seq + 1 - d.is_over, r.unique_digest = CASE WHEN d.state = 'succeeded' THEN {SUCCEEDED_DIGEST}
+    WHEN d.is_over THEN {ENDED_DIGEST} ELSE {WAITING_DIGEST} END
+"""

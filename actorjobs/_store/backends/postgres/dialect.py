@@ -1,0 +1,433 @@
+"""SQL for PostgreSQL. Claiming, inserting and settling take one round trip for a group, with its rows as a JSON array.
+
+Every group statement locks its rows in the order of their ids: two that do not will deadlock within seconds.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Any
+
+import orjson
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Double,
+    Integer,
+    TextClause,
+    bindparam,
+    cast,
+    collate,
+    func,
+    select,
+    text,
+)
+from sqlalchemy.dialects import postgresql
+from sqlalchemy.exc import IntegrityError
+
+from actorjobs._model.claims import ClaimedBatch, ClaimRequest, Settlement
+from actorjobs._model.run import RunState
+from actorjobs._store.schema.columns import UtcDateTime
+from actorjobs._store.schema.tables import (
+    ANSWERS_SQL,
+    ENDED_DIGEST,
+    FRESH_SECONDS,
+    SENT,
+    STARTED_DIGEST,
+    SUCCEEDED_DIGEST,
+    TO_CANCEL_SQL,
+    WAITING_DIGEST,
+    WAITING_SQL,
+    runs,
+)
+from actorjobs._store.sql.dialect import Dialect
+from actorjobs._store.sql.new_rows import COLUMNS, DATED, OWN_COLUMNS, New
+from actorjobs._store.sql.rows import CLAIMED_SQL, MessageRow, NoteRow, StepRow, claim_of, settled_row
+from actorjobs._store.sql.syntax import Words
+from actorjobs._support.clock import Clock
+from actorjobs.errors import ActorJobsError
+
+# Under a virtual clock the time is a value; else the database's own, read once per statement. A bare call of the
+# volatile function would be evaluated for every row, and no index could serve it.
+REAL_NOW = "(SELECT clock_timestamp())"
+BOUND_NOW = "CAST(:now AS timestamptz)"
+_NOW = select(func.clock_timestamp(type_=UtcDateTime))
+
+CHANNEL = "actorjobs"
+FEW_RUNS = 20
+NOTIFY = text(f"""
+SELECT pg_notify('{CHANNEL}', news.key || coalesce((
+  SELECT ' ' || array_to_string((array_agg(id))[1:named], ' ') FROM (
+    SELECT id FROM actorjobs_workers w
+    WHERE named > 0 AND namespace = split_part(news.key, '/', 1) AND {ANSWERS_SQL}
+      AND beat_at > now() - interval '{FRESH_SECONDS} seconds'
+      AND strpos(queues, ' ' || split_part(news.key, '/', 2) || ' ') > 0
+    ORDER BY random() LIMIT named + 1) chosen
+  HAVING count(*) > named), ''))
+FROM json_each_text(CAST(:news AS json)) news, CAST(news.value AS int) named
+""")
+"""Tells all workers that listen of topics like `namespace/queue`. If a queue has more workers than are needed, some are
+named after the topic, by chance. Send it after the commit: transactions that hold one commit one at a time."""
+
+
+def notified(counts: Mapping[str, float]) -> dict[str, str]:
+    """The parameters of `NOTIFY` for so many runs in each topic."""
+    named = {topic: int(count) + 1 if count <= FEW_RUNS else 0 for topic, count in counts.items()}
+    return {"news": orjson.dumps(named).decode()}
+
+
+def if_direct(driver_connection: Any, values: str) -> str:
+    """A query that has no row behind a proxy like PgBouncer, which shows another process id."""
+    return f"SELECT {values} WHERE pg_backend_pid() = {driver_connection.get_server_pid()}"
+
+
+def _typed(column: str) -> str:
+    match runs.c[column].type:
+        case Integer():
+            return f"{column} int"
+        case Double():
+            return f"{column} float8"
+        case _:
+            return f"{column} text"
+
+
+# All that is worked out is worked out in `d`, where runs that are alike have a single row.
+_ADD = f"""
+WITH d AS MATERIALIZED (
+  SELECT d.*, t.now, greatest(t.now + coalesce(d.delay, 0) * interval '1 second', d.run_at) AS due,
+    t.now + d.expires_in * interval '1 second' AS expires_at,
+    t.now + d.key_expires_in * interval '1 second' AS key_expires_at,
+    d.unique_digest || coalesce('.' || CAST(floor(extract(epoch FROM t.now) / d.period) AS int8), '') AS digest
+  FROM json_to_recordset(CAST(:rows AS json)) AS d
+    ({", ".join(map(_typed, COLUMNS))}, delay float8, run_at timestamptz, expires_in float8, key_expires_in float8,
+    period float8),
+    (SELECT {{now}} AS now) t)
+INSERT INTO actorjobs_runs ({", ".join((*COLUMNS, *DATED))}, namespace)
+SELECT %s, CASE WHEN d.due > d.now THEN 'scheduled' ELSE 'queued' END, d.now, d.due, d.expires_at, d.key_expires_at, :ns
+FROM d %s
+"""
+_OF_EACH = {column: f"d.{column}" for column in COLUMNS} | {"unique_digest": "d.digest"}
+_ADD_EACH = _ADD % (
+    ", ".join(_OF_EACH.values()),
+    "ORDER BY d.idempotency_key, d.unique_digest, d.tenant, d.job, d.id ON CONFLICT DO NOTHING RETURNING id",
+)
+_ADD_ALIKE = _ADD % (
+    ", ".join((_OF_EACH | {column: f"own.{column}" for column in OWN_COLUMNS}).values()),
+    f", unnest({', '.join(f'string_to_array(:{column}, chr(10))' for column in OWN_COLUMNS)})"
+    f" AS own ({', '.join(OWN_COLUMNS)})",
+)
+
+_IS_PAUSED = "EXISTS (SELECT 1 FROM actorjobs_queues WHERE namespace = :ns AND name = :queue AND is_paused)"
+
+
+CLAIMS_AT_ONCE = 16
+"""Each claim passes over the rows that others have locked. Hundreds at once in one queue would do little else."""
+FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.05, 1.0
+"""A claim without a turn is repeated after a random pause, which doubles each time."""
+
+
+# Without a turn the result is one row of NULLs.
+# One index seek per priority, highest first, and none after the limit is reached: a single ordered scan would read all
+# runs of a higher priority that are not due yet. The ids found are not joined: the planner expects one row of the
+# search, and in a store of a million runs it would then look up all the ids again for each row.
+def _claim(losses: str) -> str:
+    return f"""
+WITH turn AS MATERIALIZED (
+  SELECT EXISTS (SELECT 1 FROM generate_series(1, {CLAIMS_AT_ONCE}) AS number WHERE pg_try_advisory_xact_lock(
+    hashtext('actorjobs ' || CAST(:ns AS varchar) || '/' || CAST(:queue AS varchar)), number)) AS is_ours),
+due AS MATERIALIZED (
+  SELECT one.id FROM generate_series(9, 0, -1) AS band (priority) CROSS JOIN LATERAL (
+    SELECT id FROM actorjobs_runs
+    WHERE namespace = :ns AND queue = :queue AND lane = '' AND priority = band.priority AND {WAITING_SQL}
+      AND available_at <= {{now}}
+      AND available_at >= CAST((CAST(:since AS text[]))[band.priority + 1] AS timestamptz)
+      AND (expires_at IS NULL OR expires_at > {{now}})
+      AND cancel_requested_at IS NULL AND losses {losses} 2 AND job = ANY(:jobs)
+      AND (version = 1 OR version <= CAST(CAST(:versions AS jsonb) ->> job AS int))
+    ORDER BY available_at LIMIT :limit FOR UPDATE SKIP LOCKED) one
+  LIMIT (CASE WHEN {_IS_PAUSED} OR NOT (SELECT is_ours FROM turn) THEN 0 ELSE :limit END)),
+claimed AS (
+  UPDATE actorjobs_runs r SET state = 'running', attempt = attempt + 1, claimed_at = {{now}}, claimed_by = :owner,
+    attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST}
+  WHERE r.id = ANY (ARRAY(SELECT id FROM due))
+  RETURNING {CLAIMED_SQL})
+SELECT claimed.* FROM turn LEFT JOIN claimed ON true WHERE claimed.id IS NOT NULL OR NOT is_ours
+"""
+
+
+_CLAIM_DUE, _CLAIM_POISON_CANDIDATES = _claim("<"), _claim(">=")
+
+_NEXT = f"""
+SELECT CAST(extract(epoch FROM min(one.due) - {{now}}) AS float8) AS next_due,
+  EXISTS (SELECT 1 FROM actorjobs_runs WHERE namespace = :ns AND queue = :queue AND losses >= 2 AND {WAITING_SQL}
+    AND available_at <= {{now}} AND NOT {_IS_PAUSED}) AS has_poison_candidates, {{now}} AS now
+FROM generate_series(0, 9) AS band (priority) CROSS JOIN LATERAL (
+  SELECT available_at AS due FROM actorjobs_runs
+  WHERE namespace = :ns AND queue = :queue AND lane = '' AND priority = band.priority AND {WAITING_SQL}
+    AND available_at > {{now}} AND available_at < 'infinity'
+  ORDER BY available_at LIMIT 1) one
+WHERE NOT {_IS_PAUSED}
+"""
+
+# Rows are found and locked by their ids alone: with more conditions the planner uses another index as long as it has no
+# statistics of the table. The fence is checked on the locked rows, and later steps use only the rows that passed. The
+# outer join and the flag are for the planner too: it expects one row of an inner join, and then sorts all the ids for
+# each row.
+_SETTLE = f"""
+WITH t AS MATERIALIZED (SELECT {{now}} AS now),
+d AS MATERIALIZED (
+  SELECT * FROM json_to_recordset(CAST(:rows AS json)) AS d (run_id text, attempt int, owner text, outcome text,
+    state text, is_over bool, delay float8, failures int, losses int, reason text, result text, error text, actor text,
+    started_after float8, span_id text, trace_id text, error_group text, ends_expiry bool)),
+found AS MATERIALIZED (
+  SELECT id, attempt, claimed_by, state, {TO_CANCEL_SQL} AS is_to_cancel FROM actorjobs_runs
+  WHERE id = ANY (ARRAY(SELECT run_id FROM d)) ORDER BY id FOR UPDATE),
+locked AS MATERIALIZED (
+  SELECT d.*, r.is_to_cancel AND d.state <> 'succeeded' AS is_canceled, r.id IS NOT NULL AS is_ours
+  FROM d LEFT JOIN found r
+    ON d.run_id = r.id AND d.attempt = r.attempt AND d.owner = r.claimed_by AND r.state = 'running'),
+settled AS (
+  UPDATE actorjobs_runs u SET state = CASE WHEN l.is_canceled THEN 'canceled' ELSE l.state END,
+    failures = l.failures, losses = l.losses, result = l.result, error_group = l.error_group,
+    reason = CASE WHEN l.is_canceled THEN u.reason ELSE l.reason END,
+    attempted_at = u.claimed_at + l.started_after * interval '1 second',
+    available_at = CASE WHEN l.is_over OR l.is_canceled THEN u.available_at
+      ELSE t.now + l.delay * interval '1 second' END,
+    finished_at = CASE WHEN l.is_over OR l.is_canceled THEN t.now END,
+    expires_at = CASE WHEN l.ends_expiry THEN NULL ELSE u.expires_at END,
+    lane = '', seq = u.seq + CASE WHEN l.is_over OR l.is_canceled THEN 0 ELSE 1 END,
+    unique_digest = CASE WHEN l.state = 'succeeded' THEN {SUCCEEDED_DIGEST}
+      WHEN l.is_over OR l.is_canceled THEN {ENDED_DIGEST} ELSE {WAITING_DIGEST} END
+  FROM locked l, t
+  WHERE u.id = ANY (ARRAY(SELECT run_id FROM locked WHERE is_ours)) AND u.id = l.run_id AND l.is_ours
+  RETURNING u.id, u.state, u.attempted_at, t.now, l.attempt, l.owner, l.outcome, l.actor, l.error, l.span_id,
+    l.trace_id),
+ended AS (
+  INSERT INTO actorjobs_attempts
+    (run_id, number, outcome, led_to, started_at, ended_at, worker, actor, error, span_id, trace_id)
+  SELECT id, attempt, outcome, state, attempted_at, now, owner, actor, error, span_id, trace_id FROM settled)
+SELECT id, attempt, owner, state FROM settled
+"""
+
+_SAVE_STEPS = """
+INSERT INTO actorjobs_steps (run_id, name, attempt, result, error, due_at, at)
+SELECT d.run_id, d.name, d.attempt, d.result, d.error, d.due_at, {now}
+FROM json_to_recordset(CAST(:rows AS json)) AS d
+  (run_id text, attempt int, owner text, name text, result text, error text, due_at timestamptz)
+  JOIN actorjobs_runs r ON r.id = d.run_id AND r.attempt = d.attempt AND r.claimed_by = d.owner AND r.state = 'running'
+ORDER BY d.run_id, d.name
+ON CONFLICT (run_id, name) DO UPDATE SET attempt = excluded.attempt, result = excluded.result, error = excluded.error,
+  due_at = excluded.due_at, at = excluded.at
+WHERE actorjobs_steps.attempt <= excluded.attempt
+RETURNING run_id, name
+"""
+
+# Rows are found, locked and joined as in `_SETTLE`.
+_SAVE_NOTES = """
+WITH d AS MATERIALIZED (
+  SELECT * FROM json_to_recordset(CAST(:rows AS json))
+    AS d (run_id text, attempt int, owner text, progress text, checkpoint text)),
+found AS MATERIALIZED (
+  SELECT id, attempt, claimed_by, state FROM actorjobs_runs
+  WHERE id = ANY (ARRAY(SELECT run_id FROM d)) ORDER BY id FOR UPDATE SKIP LOCKED),
+locked AS MATERIALIZED (
+  SELECT d.*, r.id IS NOT NULL AS is_ours FROM d LEFT JOIN found r
+    ON d.run_id = r.id AND d.attempt = r.attempt AND d.owner = r.claimed_by AND r.state = 'running')
+UPDATE actorjobs_runs u SET progress = coalesce(l.progress, u.progress),
+  checkpoint = coalesce(l.checkpoint, u.checkpoint), progress_at = {now}
+FROM locked l
+WHERE u.id = ANY (ARRAY(SELECT run_id FROM locked WHERE is_ours)) AND u.id = l.run_id AND l.is_ours
+RETURNING u.id, l.attempt, l.owner
+"""
+
+_SAVE_MESSAGES = text(f"""
+INSERT INTO actorjobs_steps (run_id, name, attempt, result, key, at)
+SELECT run_id, name, {SENT}, result, key, at
+FROM json_to_recordset(CAST(:rows AS json)) AS d (run_id text, name text, result text, key text, at timestamptz)
+ON CONFLICT (run_id, name) DO UPDATE
+  SET attempt = excluded.attempt, result = excluded.result, key = excluded.key, at = excluded.at
+""")
+
+# The kernel answers keepalives also while Python stands still, and a dead host loses its lock within 15 s. Not behind a
+# proxy: it would keep the lock for others.
+_LOCK_NAME = """set_config('tcp_keepalives_idle', '5', false), set_config('tcp_keepalives_interval', '5', false),
+  set_config('tcp_keepalives_count', '2', false), pg_advisory_lock_shared(hashtextextended(:name, 0))"""
+_CAN_LOCK = text("SELECT pg_try_advisory_xact_lock(hashtextextended(:name, 0))")
+
+
+# Plans go by index, as on connections of our own.
+_AS_GUEST = text("""
+SELECT current_setting('lock_timeout') AS lock_timeout, current_setting('enable_seqscan') AS enable_seqscan,
+  CAST(CAST(to_regclass('actorjobs_runs') AS oid) AS bigint) AS place, set_config('enable_seqscan', 'off', true)
+""")
+_NO_GUEST = text("""
+SELECT set_config('lock_timeout', :lock_timeout, true), set_config('enable_seqscan', :enable_seqscan, true)
+""")
+
+
+WORDS = Words(
+    now=REAL_NOW,
+    in_list="{column} = ANY(:{name})",
+    version="CAST(CAST(:versions AS jsonb) ->> job AS int)",
+    add_keys="""
+INSERT INTO actorjobs_limit_keys (name, namespace, used_at)
+SELECT name, :ns, :at FROM json_array_elements_text(CAST(:new AS json)) AS new (name) ON CONFLICT DO NOTHING""",
+    pack=list,
+    locks_briefly="SELECT {rows} AND (SELECT set_config('lock_timeout', '1s', true)) IS NOT NULL {order} FOR UPDATE",
+    to_datetime=lambda moment: moment,
+    seeks="by row",
+    returns=True,
+)
+
+
+class PostgresDialect(Dialect):
+    """Times are the server's, except under a virtual clock."""
+
+    backends = ("postgresql",)
+    has_notifications = True
+    words = WORDS
+    insert_into = staticmethod(postgresql.insert)
+
+    def __init__(self, clock: Clock) -> None:
+        super().__init__(clock)
+        self._time: Callable[[], dict[str, Any]] = (lambda: {"now": clock.now()}) if clock.is_virtual else dict
+        self._add_each, self._add_alike = map(self._ready, (_ADD_EACH, _ADD_ALIKE))
+        self._claim, self._next, self._settle = map(self._ready, (_CLAIM_DUE, _NEXT, _SETTLE))
+        self._save_steps, self._save_notes = map(self._ready, (_SAVE_STEPS, _SAVE_NOTES))
+        self._settle_unlocked = self._ready(_SETTLE.replace("FOR UPDATE", "FOR UPDATE SKIP LOCKED"))
+        self._claim_poison_candidates = self._ready(_CLAIM_POISON_CANDIDATES)
+        self._pauses: dict[str, float] = {}
+        """For each queue whose last claim had no turn, the next pause."""
+
+    def _ready(self, sql: str) -> TextClause:
+        if not self._clock.is_virtual:
+            return text(sql.format(now=REAL_NOW))
+        return text(sql.format(now=BOUND_NOW)).bindparams(bindparam("now", type_=UtcDateTime))
+
+    def add_runs(
+        self, connection: Connection, namespace: str, new: Sequence[New], *, are_alike: bool = False
+    ) -> list[bool]:
+        rows: list[dict[str, Any]] = []
+        for envelope, row in new[:1] if are_alike else new:
+            asked = {
+                "delay": envelope.delay,
+                "run_at": envelope.run_at and envelope.run_at.astimezone(UTC),
+                "expires_in": envelope.expires_in,
+                "key_expires_in": envelope.key_expires_in,
+                "period": None if "." in (row["unique_digest"] or "") else (envelope.unique or {}).get("period"),
+            }
+            # Most are empty. Without these, the server has half as much to read.
+            rows.append({name: value for name, value in (row | asked).items() if value is not None})
+        values = {"rows": orjson.dumps(rows).decode(), "ns": namespace} | self._time()
+        if are_alike:
+            # As lines, which JSON text does not have inside: asyncpg takes much longer for an array.
+            values |= {column: "\n".join([row[column] for _, row in new]) for column in OWN_COLUMNS}
+            try:
+                with connection.begin_nested():  # ON CONFLICT would take a quarter more time
+                    connection.execute(self._add_alike, values)
+            except IntegrityError:  # they were sent before
+                return [False] * len(new)
+            return [True] * len(new)
+        added = {row[0] for row in connection.execute(self._add_each, values)}
+        answers: list[bool] = []
+        for _, row in new:
+            answers.append(row["id"] in added)
+            added.discard(row["id"])  # of two envelopes with one id in one group the first is the one
+        return answers
+
+    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimedBatch:
+        where = {"ns": namespace, "queue": request.queue} | self._time()
+        statement = self._claim_poison_candidates if request.poison_candidates else self._claim
+        versions = orjson.dumps(dict(request.jobs)).decode()
+        values = where | {"jobs": list(request.jobs), "versions": versions, "limit": request.limit, "owner": owner}
+        cursor = self._due[namespace, request.queue, request.poison_candidates]
+        search = cursor.begin(may_be_whole=request.asks_next)
+        # As text: to send an array of times, asyncpg first reads the catalog, for 13 ms on each new connection.
+        since = [moment.isoformat() for moment in search.since]
+        rows = [*connection.execute(statement, values | {"since": since})]
+        pause = self._pauses.pop(request.queue, FIRST_PAUSE_SECONDS)
+        if len(rows) == 1 and not any(rows[0]):
+            self._pauses[request.queue] = min(2 * pause, LONGEST_PAUSE_SECONDS)
+            return ClaimedBatch(claims=(), next_due=pause * random.uniform(0.2, 1.0))
+        claims = [claim_of(row) for row in rows]
+        if claims or request.poison_candidates:
+            now = claims[0].claimed_at if 0 < len(claims) < request.limit else None
+            cursor.end(search, ((claim.priority, claim.available_at) for claim in claims), now)
+            claims.sort(key=lambda claim: (-claim.priority, claim.available_at, claim.run_id))
+            # After a single run nothing more is to be expected. More may have come while several were claimed.
+            goes_on = len(claims) > (0 if request.asks_next or request.poison_candidates else 1)
+            return ClaimedBatch(claims=claims, next_due=0.0 if goes_on else None)
+        if not cursor.end(search, ()) and not request.asks_next:  # a slow cursor needs the time, to move on
+            return ClaimedBatch(claims=())
+        [(next_due, has_poison_candidates, now)] = connection.execute(self._next, where)
+        cursor.end(search, (), now)
+        return ClaimedBatch(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
+
+    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimedBatch:
+        where = {"ns": namespace, "queue": queue} | self._time()
+        [(next_due, has_poison_candidates, _)] = connection.execute(self._next, where)
+        return ClaimedBatch(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
+
+    def settle(
+        self, connection: Connection, settlements: Sequence[Settlement], *, skips_locked: bool = False
+    ) -> list[RunState | None]:
+        rows = orjson.dumps([settled_row(settlement, self.cipher) for settlement in settlements]).decode()
+        statement = self._settle_unlocked if skips_locked else self._settle
+        settled: Any = connection.execute(statement, {"rows": rows} | self._time())
+        states = {(run_id, attempt, owner): RunState(state) for run_id, attempt, owner, state in settled}
+        claims = [settlement.claim for settlement in settlements]
+        return [states.get((claim.run_id, claim.attempt, claim.owner)) for claim in claims]
+
+    def save_steps(self, connection: Connection, rows: Sequence[StepRow]) -> set[tuple[str, str]]:
+        now = {"now": self.time_of_step()} if self._clock.is_virtual else {}
+        saved = connection.execute(self._save_steps, {"rows": orjson.dumps(rows).decode()} | now)
+        return {(run_id, name) for run_id, name in saved}
+
+    def save_notes(self, connection: Connection, rows: Sequence[NoteRow]) -> set[tuple[str, int, str]]:
+        saved = connection.execute(self._save_notes, {"rows": orjson.dumps(rows).decode()} | self._time())
+        return {(run_id, attempt, owner) for run_id, attempt, owner in saved}
+
+    def save_messages(self, connection: Connection, new: Sequence[MessageRow], awaited: Sequence[MessageRow]) -> None:
+        if new or awaited:
+            connection.execute(_SAVE_MESSAGES, {"rows": orjson.dumps([*new, *awaited]).decode()})
+
+    def now(self, connection: Connection) -> datetime:
+        if self._clock.is_virtual:
+            return self._clock.now()
+        [(now,)] = connection.execute(_NOW)
+        return now
+
+    def position(self, column: ColumnElement[Any], words: str) -> ColumnElement[int]:
+        return func.strpos(column, words)
+
+    def _folded(self, column: ColumnElement[Any]) -> ColumnElement[Any]:
+        return func.lower(collate(column, "C"))  # others take several times as long
+
+    def json_text(self, column: ColumnElement[Any], path: Sequence[str]) -> ColumnElement[str]:
+        return func.json_extract_path_text(cast(column, postgresql.JSON), *path)
+
+    @contextmanager
+    def waiting_at_most(self, connection: Connection, seconds: float) -> Generator[None]:
+        timeout = {"timeout": f"{1000 * seconds:.0f}ms"}
+        connection.execute(text("SELECT set_config('lock_timeout', :timeout, true)"), timeout)  # for this transaction
+        yield
+
+    @contextmanager
+    def as_guest(self, connection: Connection) -> Generator[object]:
+        before: Any = connection.execute(_AS_GUEST).one()
+        try:
+            yield before.place
+        except ActorJobsError:
+            connection.execute(_NO_GUEST, before._asdict())
+            raise
+        connection.execute(_NO_GUEST, before._asdict())
+
+    def lock_name(self, connection: Connection, name: str) -> bool:
+        query = text(if_direct(connection.connection.driver_connection, _LOCK_NAME))
+        return bool(connection.execute(query, {"name": name}).all())
+
+    def is_locked(self, connection: Connection, name: str) -> bool:
+        return not connection.execute(_CAN_LOCK, {"name": name}).scalar_one()

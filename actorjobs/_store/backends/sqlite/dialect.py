@@ -1,0 +1,237 @@
+"""SQL for SQLite. Writes happen inside `BEGIN IMMEDIATE`, so nothing can change between two statements."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Sequence
+from typing import Any
+
+import orjson
+from sqlalchemy import ColumnElement, Connection, Text, case, cast, func
+from sqlalchemy.dialects import sqlite
+
+from actorjobs._model.claims import ClaimedBatch, ClaimRequest, Settlement
+from actorjobs._model.run import RunState
+from actorjobs._store.schema.columns import from_micros, to_micros
+from actorjobs._store.schema.tables import (
+    ENDED_DIGEST,
+    STARTED_DIGEST,
+    SUCCEEDED_DIGEST,
+    TO_CANCEL_SQL,
+    WAITING_DIGEST,
+    WAITING_SQL,
+)
+from actorjobs._store.sql.dialect import Dialect, json_path
+from actorjobs._store.sql.new_rows import COLUMNS, DATED, MANY, New, dated
+from actorjobs._store.sql.rows import CLAIMED_SQL, StepRow, claim_of_waiting, settled_row
+from actorjobs._store.sql.scan_cursor import PRIORITIES
+from actorjobs._store.sql.syntax import Words
+
+_ADD = f"""
+INSERT OR IGNORE INTO actorjobs_runs (namespace, {", ".join((*COLUMNS, *DATED))})
+VALUES ({", ".join("?" * (len(COLUMNS) + len(DATED) + 1))})
+"""
+
+# One arm per priority, so that each is a seek in the index however many runs wait for later.
+_ARM = f"""
+SELECT * FROM (SELECT {CLAIMED_SQL} FROM actorjobs_runs
+ WHERE namespace = :ns AND queue = :queue AND lane = '' AND priority = {{priority}} AND {WAITING_SQL}
+   AND available_at <= :now AND available_at >= :since{{priority}}
+   AND (expires_at IS NULL OR expires_at > :now) AND cancel_requested_at IS NULL
+   AND losses {{losses}} 2 AND job IN (SELECT key FROM json_each(:jobs))
+   AND (version = 1 OR version <= (SELECT value FROM json_each(:jobs) WHERE key = job))
+ ORDER BY available_at LIMIT :limit)"""
+
+
+def _due(losses: str) -> str:
+    arms = "\nUNION ALL".join(_ARM.format(priority=priority, losses=losses) for priority in range(9, -1, -1))
+    return f"SELECT * FROM ({arms}) LIMIT :limit"
+
+
+_EVER = {f"since{priority}": 0 for priority in range(PRIORITIES)}
+
+_DUE, _DUE_POISON_CANDIDATES = _due("<"), _due(">=")
+
+_IS_PAUSED = "SELECT 1 FROM actorjobs_queues WHERE namespace = ? AND name = ? AND is_paused"
+
+_CLAIM = f"""
+UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = ?, claimed_by = ?,
+  attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST}
+WHERE id = ?
+"""
+
+_NEXT = (
+    "SELECT min(due) FROM ("
+    + " UNION ALL ".join(
+        f"""SELECT min(available_at) AS due FROM actorjobs_runs
+ WHERE namespace = :ns AND queue = :queue AND lane = '' AND priority = {priority} AND {WAITING_SQL}
+   AND available_at > :now"""
+        for priority in range(10)
+    )
+    + ")"
+)
+
+_POISON_CANDIDATE_DUE = f"""
+SELECT 1 FROM actorjobs_runs WHERE namespace = :ns AND queue = :queue AND losses >= 2 AND {WAITING_SQL}
+  AND available_at <= :now LIMIT 1
+"""
+
+_HOLDS = "id = :run_id AND attempt = :attempt AND state = 'running' AND claimed_by = :owner"
+
+_END_ATTEMPT = f"""
+INSERT INTO actorjobs_attempts (run_id, number, outcome, led_to, started_at, ended_at, worker, actor, error, span_id,
+  trace_id)
+SELECT id, attempt, :outcome, :state, claimed_at + :started_after, :now, claimed_by, :actor, :error, :span_id, :trace_id
+FROM actorjobs_runs WHERE {_HOLDS}
+"""
+
+_SETTLE = f"""
+UPDATE actorjobs_runs SET state = :state, failures = :failures, losses = :losses, result = :result, reason = :reason,
+  error_group = :error_group, attempted_at = claimed_at + :started_after, lane = '', seq = seq + 1 - :is_over,
+  available_at = CASE WHEN :is_over THEN available_at ELSE :now + :delay END,
+  finished_at = CASE WHEN :is_over THEN :now END, expires_at = CASE WHEN :ends_expiry THEN NULL ELSE expires_at END,
+  unique_digest = CASE WHEN :state = 'succeeded' THEN {SUCCEEDED_DIGEST} WHEN :is_over THEN {ENDED_DIGEST}
+    ELSE {WAITING_DIGEST} END
+WHERE {_HOLDS}
+"""
+
+_SAVE_STEP = f"""
+INSERT INTO actorjobs_steps (run_id, name, attempt, result, error, due_at, at)
+SELECT id, :name, :attempt, :result, :error, :due_at, :now FROM actorjobs_runs WHERE {_HOLDS}
+ON CONFLICT (run_id, name) DO UPDATE SET attempt = excluded.attempt, result = excluded.result, error = excluded.error,
+  due_at = excluded.due_at, at = excluded.at
+WHERE actorjobs_steps.attempt <= excluded.attempt
+"""
+
+_TO_CANCEL = f"""
+SELECT id, reason FROM actorjobs_runs WHERE {TO_CANCEL_SQL} AND state = 'running'
+  AND claimed_by IN (SELECT value FROM json_each(?))
+"""
+
+WORDS = Words(
+    now=":now",
+    in_list="{column} IN (SELECT value FROM json_each(:{name}))",
+    version="(SELECT value FROM json_each(:versions) WHERE key = job)",
+    add_keys="""
+INSERT OR IGNORE INTO actorjobs_limit_keys (name, namespace, used_at) SELECT value, :ns, :at FROM json_each(:new)""",
+    pack=lambda values: orjson.dumps([*values]).decode(),
+    to_datetime=from_micros,
+    locks="",
+    seconds="{} * 1000000",
+)
+
+
+class SqliteDialect(Dialect):
+    """There is one writer at a time, so nothing waits for locks inside a transaction. Times are those of this host,
+    because SQLite has no clock. All workers are on one host, and know each other by their lock files."""
+
+    backends = ("sqlite",)
+    migrates_itself = True
+    words = WORDS
+    most_inserted = 5_000
+    insert_into = staticmethod(sqlite.insert)
+
+    def add_runs(
+        self, connection: Connection, namespace: str, new: Sequence[New], *, are_alike: bool = False
+    ) -> list[bool]:
+        now, cursor = self._clock.now(), _cursor(connection)
+        rows = [(namespace, *dated(one, now, to_micros).values()) for one in new]
+        if len(rows) < MANY:
+            return [_changes_row(cursor, _ADD, row) for row in rows]
+        # Other writers wait meanwhile. All at once takes half the time, but does not say which rows did not go in.
+        cursor.execute("SAVEPOINT many")
+        cursor.executemany(_ADD, rows)
+        if cursor.rowcount < len(rows):
+            cursor.execute("ROLLBACK TO many")
+            return [_changes_row(cursor, _ADD, row) for row in rows]
+        cursor.execute("RELEASE many")
+        return [True] * len(rows)
+
+    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimedBatch:
+        now, jobs = to_micros(self._clock.now()), orjson.dumps(dict(request.jobs)).decode()
+        where = {"ns": namespace, "queue": request.queue, "now": now, "limit": request.limit, "jobs": jobs}
+        if connection.exec_driver_sql(_IS_PAUSED, (namespace, request.queue)).first() is not None:
+            return ClaimedBatch(claims=())
+        query = _DUE_POISON_CANDIDATES if request.poison_candidates else _DUE
+        cursor = self._due[namespace, request.queue, request.poison_candidates]
+        search = cursor.begin()
+        since = _EVER if search.is_whole else {f"since{n}": to_micros(moment) for n, moment in enumerate(search.since)}
+        found = connection.exec_driver_sql(query, where | since).fetchall()
+        if found:
+            connection.exec_driver_sql(_CLAIM, [(now, owner, row.id) for row in found])
+        moment = from_micros(now)
+        claims = [claim_of_waiting(row, owner, moment, from_micros) for row in found]
+        all_before = moment if len(claims) < request.limit else None
+        cursor.end(search, ((claim.priority, claim.available_at) for claim in claims), all_before)
+        if claims or request.poison_candidates:
+            return ClaimedBatch(claims=claims, next_due=0.0 if claims else None)
+        return self.later(connection, namespace, request.queue)
+
+    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimedBatch:
+        now = to_micros(self._clock.now())
+        where = {"ns": namespace, "queue": queue, "now": now}
+        due = connection.exec_driver_sql(_NEXT, where).scalar()
+        return ClaimedBatch(
+            claims=(),
+            next_due=None if due is None else (from_micros(due) - from_micros(now)).total_seconds(),
+            has_poison_candidates=connection.exec_driver_sql(_POISON_CANDIDATE_DUE, where).first() is not None,
+        )
+
+    def settle(
+        self, connection: Connection, settlements: Sequence[Settlement], *, skips_locked: bool = False
+    ) -> list[RunState | None]:
+        rows = [settled_row(settlement, self.cipher) for settlement in settlements]
+        found = connection.exec_driver_sql(_TO_CANCEL, (orjson.dumps([*{row["owner"] for row in rows}]).decode(),))
+        asked: dict[str, str | None] = {row[0]: row[1] for row in found}
+        now, cursor, held = to_micros(self._clock.now()), _cursor(connection), list[dict[str, Any]]()
+        for row in rows:
+            if row["run_id"] in asked and row["state"] != "succeeded":
+                row |= {"state": "canceled", "is_over": True, "reason": asked[row["run_id"]]}
+            row |= {"now": now, "delay": _micros(row["delay"]), "started_after": _micros(row["started_after"])}
+            if _changes_row(cursor, _END_ATTEMPT, row):
+                held.append(row)
+            else:
+                row["state"] = None
+        cursor.executemany(_SETTLE, held)
+        return [row["state"] and RunState(row["state"]) for row in rows]
+
+    def save_steps(self, connection: Connection, rows: Sequence[StepRow]) -> set[tuple[str, str]]:
+        now, cursor = to_micros(self.time_of_step()), _cursor(connection)
+        saved = set[tuple[str, str]]()
+        for row in rows:
+            due_at = None if row["due_at"] is None else to_micros(row["due_at"])
+            if _changes_row(cursor, _SAVE_STEP, {**row, "due_at": due_at, "now": now}):
+                saved.add((row["run_id"], row["name"]))
+        return saved
+
+    def begin_for_caller(self, connection: Connection) -> None:
+        """Python's driver begins a transaction only at the first statement that writes. Before that, what we read may
+        change, and the end of a savepoint commits."""
+        driver: Any = connection.connection.driver_connection
+        if not driver.in_transaction:
+            connection.exec_driver_sql("DELETE FROM actorjobs_identity WHERE 0")
+
+    def mentions(self, column: ColumnElement[Any], words: str) -> ColumnElement[bool]:
+        return column.contains(words, autoescape=True)  # LIKE does so here, and takes half the time
+
+    def json_text(self, column: ColumnElement[Any], path: Sequence[str]) -> ColumnElement[str]:
+        place = json_path(path)
+        column = case((func.json_valid(column), column))  # SQLite fails for what is not JSON
+        kind = func.json_type(column, place)
+        return case((kind.in_(["true", "false"]), kind), else_=cast(func.json_extract(column, place), Text))
+
+
+def _cursor(connection: Connection) -> sqlite3.Cursor:
+    """The driver's own cursor: it says how many rows each statement changed, at a tenth of SQLAlchemy's cost."""
+    cursor: Any = connection.connection.cursor()
+    return cursor  # type: ignore[no-any-return]
+
+
+def _changes_row(cursor: sqlite3.Cursor, statement: str, values: Any) -> bool:
+    """Execute it. The cursor of an async connection of the application returned None before SQLAlchemy 2.1."""
+    cursor.execute(statement, values)
+    return cursor.rowcount == 1
+
+
+def _micros(seconds: float) -> int:
+    return round(seconds * 1_000_000) if seconds else 0

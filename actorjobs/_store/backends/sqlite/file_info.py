@@ -1,0 +1,47 @@
+"""What `actorjobs doctor` says about a SQLite file."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+from sqlalchemy import Connection, text
+
+from actorjobs._store.backends.sqlite.database import NETWORK_FILE_SYSTEMS, file_system
+from actorjobs._store.sql.database import Database, file_of
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FileFacts:
+    """A SQLite file: how commits are kept, and what holds it. Sizes are bytes."""
+
+    path: str
+    journal_mode: str
+    is_durable: bool
+    file_system: str | None
+    is_on_network: bool
+    size: int
+    free: int
+    is_writable: bool
+
+
+async def read_file_facts(database: Database) -> FileFacts | None:
+    """None where the store is not a file."""
+    name = file_of(database.url)
+    return None if name is None else await database.read(lambda connection: _facts(connection, Path(name).absolute()))
+
+
+def _facts(connection: Connection, path: Path) -> FileFacts:
+    kind = file_system(path.parent)
+    return FileFacts(
+        path=str(path),
+        journal_mode=str(connection.execute(text("PRAGMA journal_mode")).scalar()),
+        is_durable=int(connection.execute(text("PRAGMA synchronous")).scalar() or 0) >= 2,
+        file_system=kind,
+        is_on_network=kind in NETWORK_FILE_SYSTEMS,
+        size=path.stat().st_size,
+        free=shutil.disk_usage(path.parent).free,
+        is_writable=os.access(path, os.W_OK) and os.access(path.parent, os.W_OK),
+    )

@@ -1,0 +1,169 @@
+"""What the duties of a store share: the database, its dialect, the namespace, and common statements."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Sequence
+from datetime import datetime
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from sqlalchemy import ColumnElement, Connection, Table, delete, insert, select, update
+
+from actorjobs._codec import LIMITS, clip, encode
+from actorjobs._jobs.partitions import Lanes
+from actorjobs._model.claims import Fence
+from actorjobs._model.run import RunState
+from actorjobs._store.schema.columns import among
+from actorjobs._store.schema.tables import attempts, events, runs, steps, waits
+from actorjobs._store.sql.cipher import Cipher
+from actorjobs._store.sql.database import Database, FewAtOnce
+from actorjobs._store.sql.dialect import Dialect
+from actorjobs._store.sql.new_rows import New, may_be_id
+from actorjobs._store.sql.rows import Row
+from actorjobs._support.clock import Clock
+from actorjobs.errors import RunNotFound
+
+D = TypeVar("D", bound="Duty")
+P = ParamSpec("P")
+T = TypeVar("T")
+
+REQUESTS_AT_ONCE = 5
+"""Half of the pool of connections."""
+
+
+class StoreCore:
+    """One namespace in one database."""
+
+    def __init__(
+        self,
+        *,
+        database: Database,
+        dialect: Dialect,
+        namespace: str,
+        clock: Clock,
+        requests_at_once: int,
+        cipher: Cipher,
+    ) -> None:
+        self.database = database
+        self.requests = FewAtOnce(database, requests_at_once)
+        """For callers and handlers, who may ask for any number of transactions at once. So the worker itself always
+        finds a connection."""
+        self.namespace = namespace
+        self.clock = clock
+        self.dialect = dialect
+        self.cipher = self.dialect.cipher = cipher
+        self.add_runs = self.dialect.add_runs if cipher.keys is None else self._add_encrypted
+        """See `Dialect.add_runs`."""
+        self.lanes = Lanes({}, {})
+        """The limits that this process knows."""
+        self.identity: str | None = None
+        """The id of the database, once the store is open."""
+
+    def now(self, connection: Connection) -> datetime:
+        """The time that the runs of this store go by."""
+        return self.dialect.now(connection)
+
+    def row(self, connection: Connection, run_id: str, *, lock: bool = False) -> Row:
+        """The row of a run. `RunNotFound` when the namespace has no such run."""
+        query = select(runs).where(runs.c.namespace == self.namespace, runs.c.id == str(run_id))
+        row = None
+        if may_be_id(str(run_id)):
+            row = connection.execute(query.with_for_update() if lock else query).mappings().first()
+        if row is None:
+            raise self.not_found(run_id)
+        return self.cipher.decrypt_row(row)
+
+    def _add_encrypted(
+        self, connection: Connection, namespace: str, new: Sequence[New], *, are_alike: bool = False
+    ) -> list[bool]:
+        new = [(envelope, self.cipher.encrypt_row(envelope.job, row["id"], row)) for envelope, row in new]
+        # Runs cannot share a value that is encrypted for one of them.
+        are_alike = are_alike and not any(new[0][1][name] for name in ("constructor_args", "meta", "fingerprint"))
+        return self.dialect.add_runs(connection, namespace, new, are_alike=are_alike)
+
+    def not_found(self, run_id: str) -> RunNotFound:
+        return RunNotFound(
+            f"there is no run {str(run_id)[:64]!r} in namespace {self.namespace!r}, or it is not committed yet"
+        )
+
+
+class Duty:
+    """A part of the store. Methods with `@reads` or `@writes` are transactions, written as plain functions over a
+    connection. Callers await them, and leave out the connection."""
+
+    def __init__(self, core: StoreCore) -> None:
+        self._core = core
+        self.transactions: Database | FewAtOnce = core.database
+
+
+def reads(work: Callable[Concatenate[D, Connection, P], T]) -> Callable[Concatenate[D, P], Coroutine[Any, Any, T]]:
+    @wraps(work)
+    async def perform(self: D, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await self.transactions.read(lambda connection: work(self, connection, *args, **kwargs))
+
+    return perform
+
+
+def writes(work: Callable[Concatenate[D, Connection, P], T]) -> Callable[Concatenate[D, P], Coroutine[Any, Any, T]]:
+    @wraps(work)
+    async def perform(self: D, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await self.transactions.write(lambda connection: work(self, connection, *args, **kwargs))
+
+    return perform
+
+
+def change_run(connection: Connection, row: Row, **values: Any) -> None:
+    connection.execute(update(runs).where(runs.c.id == row["id"]).values(**values))
+
+
+def note_event(
+    connection: Connection,
+    rows: Sequence[Row],
+    event: str,
+    state: RunState,
+    now: datetime,
+    reason: str | None = None,
+    by: str | None = None,
+    **more: str,
+) -> None:
+    """Record an event of these runs that neither their rows nor their attempts show."""
+    told = {"reason": reason, "by": by, **more}
+    detail = {key: clean(value) for key, value in told.items() if value is not None}
+    entry = {"at": now, "event": event, "state": state.value, "detail": encode(detail) if detail else None}
+    connection.execute(insert(events), [entry | {"run_id": row["id"], "attempt": row["attempt"]} for row in rows])
+
+
+def set_aside(connection: Connection, run_id: str, now: datetime, problem: str) -> None:
+    """Make a damaged run a dead letter. So it harms no others, and can be looked at, mended and deleted."""
+    ended = {"state": RunState.DEAD_LETTERED.value, "finished_at": now, "reason": f"damaged: {problem}"}
+    connection.execute(update(runs).where(runs.c.id == run_id).values(**ended, lane="", unique_digest=None))
+
+
+def delete_runs(connection: Connection, ids: Sequence[str]) -> None:
+    """Delete runs with all that belongs to them. All deleting of runs goes through here."""
+    for start in range(0, len(ids), 5000):  # SQLite limits the number of parameters
+        for column in (waits.c.waiter_id, steps.c.run_id, attempts.c.run_id, events.c.run_id, runs.c.id):
+            connection.execute(delete(column.table).where(among(column, ids[start : start + 5000])))
+
+
+def delete_named(connection: Connection, table: Table, *conditions: ColumnElement[bool]) -> None:
+    """Delete such rows of a table whose key has a `name`. It looks for them first: on MariaDB and MySQL a DELETE waits
+    for each locked row that it passes over."""
+    names = connection.execute(select(table.c.name).where(*conditions)).scalars().all()
+    for start in range(0, len(names), 5000):
+        connection.execute(delete(table).where(among(table.c.name, names[start : start + 5000]), *conditions))
+
+
+def clean(words: str | None) -> str | None:
+    """An operator's words, cut to a length and to characters that every database takes."""
+    return None if words is None else clip(words, LIMITS.error_message)
+
+
+def holds(fence: Fence) -> tuple[ColumnElement[bool], ...]:
+    """The conditions under which this attempt still owns its run."""
+    return (
+        runs.c.id == fence.run_id,
+        runs.c.attempt == fence.attempt,
+        runs.c.claimed_by == fence.owner,
+        runs.c.state == RunState.RUNNING.value,
+    )

@@ -1,0 +1,1 @@
+"""Insert, claim, settle and lease. Imports no feature."""

@@ -1,0 +1,141 @@
+"""Dispatches: envelopes become rows, in groups or in a transaction of the caller's."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from operator import attrgetter
+from typing import TypeAlias
+
+from sqlalchemy import Connection, select
+
+from actorjobs._jobs.dispatch.envelopes import outline
+from actorjobs._model.run import Accepted, Envelope
+from actorjobs._model.transaction import Transaction
+from actorjobs._store.context import StoreCore, delete_runs
+from actorjobs._store.schema.tables import runs
+from actorjobs._store.sql.database import LockHeld
+from actorjobs._store.sql.new_rows import MANY, NewRows, rows_of
+from actorjobs._store.user_transactions import CallerTransactions
+from actorjobs.errors import InvalidOption, StoreUnavailable
+
+KEY_WAIT_ALONE_SECONDS = 0.1
+
+GONE = "the run that conflicts with this dispatch kept disappearing: dispatch again"
+
+_TIES = attrgetter("idempotency_key", "unique", "replay_of", "after", "batch")
+"""A dispatch without any of these can find no other run than its own."""
+
+Changes: TypeAlias = list[Callable[[], object]]
+
+
+Admit: TypeAlias = Callable[
+    [Connection, Sequence[Envelope], NewRows, float | None], tuple[list[Accepted | Exception], Changes]
+]
+"""Inserts runs that may relate to other runs. The last argument limits the wait for a lock, in seconds."""
+
+
+class Dispatches:
+    """`store.dispatches`: what makes runs."""
+
+    def __init__(self, core: StoreCore, callers: CallerTransactions, admit: Admit) -> None:
+        self._core = core
+        self._callers = callers
+        self._admit = admit
+
+    async def insert(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted | Exception]:
+        """Accept each envelope on its own: a conflict or an error is the answer to that one alone."""
+        database = self._core.database
+        if not any(any(_TIES(one)) for one in envelopes):
+            return await database.write(lambda c: self._accept_plain(c, envelopes), only="one statement")
+        try:
+            return await database.write(lambda connection: self.accept_each(connection, envelopes))
+        except LockHeld:
+            return [await self._accept_alone(envelope) for envelope in envelopes]
+
+    def _accept_plain(self, connection: Connection, envelopes: Sequence[Envelope]) -> list[Accepted | Exception]:
+        """Each of these can find no other run than its own, if it was sent before."""
+        rows = rows_of(envelopes)
+        new = [(one, row) for one, row in zip(envelopes, rows, strict=True) if not isinstance(row, Exception)]
+        went_in = iter(self._core.add_runs(connection, self._core.namespace, new) if new else ())
+        answers: list[Accepted | Exception] = []
+        for row in rows:
+            if isinstance(row, Exception):
+                answers.append(row)
+            elif next(went_in):
+                answers.append(Accepted(run_id=row["id"], existing=False))
+            else:
+                answers.append(already_inserted(self._core, connection, row["id"]) or StoreUnavailable(GONE))
+        return answers
+
+    async def _accept_alone(self, envelope: Envelope) -> Accepted | Exception:
+        """Accept one of a group that has waited long enough for a key in another open transaction."""
+
+        def work(connection: Connection) -> Accepted | Exception:
+            return self.accept_each(connection, [envelope], KEY_WAIT_ALONE_SECONDS)[0]
+
+        try:
+            return await self._core.database.write(work)
+        except LockHeld:
+            return StoreUnavailable(
+                f"another open transaction holds the key or the place of run {envelope.id}: dispatch again later"
+            )
+
+    def accept_each(
+        self, connection: Connection, envelopes: Sequence[Envelope], key_wait_seconds: float | None = None
+    ) -> list[Accepted | Exception]:
+        """`insert` as a part of a transaction of the store's."""
+        answers, changes = self._admit(connection, envelopes, rows_of(envelopes), key_wait_seconds)
+        for change in changes:
+            change()
+        return answers
+
+    async def insert_all(self, envelopes: Sequence[Envelope], tx: Transaction | None = None) -> Sequence[Accepted]:
+        """Accept all or none, in the caller's transaction if given. On SQLite thousands of plain runs are accepted in
+        parts, so that others go between."""
+        if tx is not None:
+            return await self._callers.run(tx, lambda connection: self._accept_all(connection, envelopes))
+        most = self._core.dialect.most_inserted or len(envelopes)
+        if len(envelopes) > most and not any(any(_TIES(one)) for one in outline(envelopes)):
+            answers: list[Accepted] = []
+            try:
+                for start in range(0, len(envelopes), most):
+                    answers += await self.insert_all(envelopes[start : start + most])
+            except StoreUnavailable as error:
+                error.may_have_happened |= bool(answers)
+                raise
+            return answers
+        # Much is prepared in a thread of its own, where it holds up neither the loop nor other writers.
+        rows = await asyncio.to_thread(rows_of, envelopes) if len(envelopes) >= MANY else None
+        return await self._core.requests.write(lambda connection: self._accept_all(connection, envelopes, rows))
+
+    def insert_in(self, envelopes: Sequence[Envelope], tx: Transaction) -> Sequence[Accepted]:
+        """Accept all or none in a synchronous transaction of the caller's, in the caller's thread."""
+        return self._callers.run_here(tx, lambda connection: self._accept_all(connection, envelopes))
+
+    def _accept_all(
+        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows | None = None
+    ) -> list[Accepted]:
+        answers, changes = self._admit(connection, envelopes, rows or rows_of(envelopes), None)
+        for index, answer in enumerate(answers):
+            if isinstance(answer, Exception):
+                # The caller's transaction may go on, therefore the others are taken out of it.
+                new = [other.run_id for other in answers if isinstance(other, Accepted) and not other.existing]
+                delete_runs(connection, new)
+                if len(answers) > 1:
+                    answer.args = (f"envelope {index}: {answer}",)
+                raise answer
+        for change in changes:
+            change()
+        return [answer for answer in answers if isinstance(answer, Accepted)]
+
+
+def already_inserted(core: StoreCore, connection: Connection, run_id: str) -> Accepted | Exception | None:
+    """The answer when this very run was dispatched before."""
+    of_id = select(runs.c.namespace).where(runs.c.id == run_id)
+    namespace = connection.execute(core.dialect.of_now(of_id)).scalar()
+    if namespace is None:
+        return None
+    if namespace != core.namespace:
+        return InvalidOption(f"run id {run_id} is taken in another namespace")
+    return Accepted(run_id=run_id, existing=True)

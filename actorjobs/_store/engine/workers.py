@@ -1,0 +1,158 @@
+"""Workers: which of them live, by their leases, and what they serve."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from functools import cache
+
+from sqlalchemy import Connection, TextClause, and_, delete, false, insert, null, or_, select, update
+
+from actorjobs._store.context import Duty, reads, writes
+from actorjobs._store.records import Serves, WorkerInfo
+from actorjobs._store.schema.columns import MICROSECOND
+from actorjobs._store.schema.tables import ANSWERS_SQL, FRESH_SECONDS, workers
+from actorjobs._store.sql.rows import Row, readable, serves_of, serves_text
+from actorjobs._store.sql.syntax import Words, statement
+
+_LOCKED = "locked name"
+WATCHERS = 3
+"""So many workers of a fleet look after what needs to be done once for all. If one dies, the others are there."""
+LOCK_COUNTS_FOR = timedelta(minutes=1)
+"""A proxy may keep the connection of a dead host open."""
+
+_ALIVE = "id = :owner AND died_at IS NULL"
+_ELDERS = f"""(SELECT count(*) FROM (
+  SELECT 1 AS one FROM actorjobs_workers me JOIN actorjobs_workers w ON w.namespace = me.namespace
+    AND w.started_at <= me.started_at AND (w.started_at < me.started_at OR w.id < me.id)
+    AND (me.schedules IS NULL OR w.schedules = me.schedules)
+  WHERE me.id = :owner AND {ANSWERS_SQL} AND w.beat_at BETWEEN {{now}} - {{fresh}} AND {{now}} + {{fresh}}
+  LIMIT {WATCHERS}) elders)"""
+
+
+@cache
+def _beat_sql(words: Words, *, binds_time: bool) -> Sequence[TextClause]:
+    """The statements of a heartbeat. The last one counts the older workers."""
+    now = beat_at = words.now
+    if binds_time:  # this clock may stand still
+        now, beat_at = ":now", "CASE WHEN beat_at = :now THEN :at ELSE :now END"
+    beat = f"UPDATE actorjobs_workers SET beat_at = {beat_at}, loop_lag = :loop_lag WHERE {_ALIVE}"
+    elders = _ELDERS.format(now=now, fresh=words.seconds.format(FRESH_SECONDS))
+    if words.returns:
+        return [statement(words, f"{beat} RETURNING {elders}")]
+    return [statement(words, beat), statement(words, f"SELECT {elders} FROM actorjobs_workers WHERE {_ALIVE}")]
+
+
+class Workers(Duty):
+    """`store.workers`: the leases of worker processes."""
+
+    @writes
+    def join(self, connection: Connection, worker: WorkerInfo) -> datetime:
+        """Register a lease; the database's time."""
+        now = self._core.now(connection)
+        connection.execute(
+            insert(workers).values(
+                id=worker.id,
+                namespace=self._core.namespace,
+                host=worker.host,
+                boot_id=worker.boot_id,
+                pid=worker.pid,
+                lock_path=worker.lock_path,
+                started_at=now,
+                beat_at=now,
+            )
+        )
+        return now
+
+    async def beat(self, owner: str, *, loop_lag: float = 0.0) -> int | None:
+        """Renew the lease. Returns how many living workers have started before this one, or None when it has been
+        declared dead. It counts up to `WATCHERS`, and leaves out those whose event loop stands still, and those with
+        other schedules: only workers that declare a schedule make its runs, so each release needs watchers of its own.
+
+        A change of `beat_at` is how others see that the worker lives. While it cannot beat, its open connection shows
+        that: see `without_connection`. So spare connections are closed just before a beat."""
+        await self._core.database.close_spare()
+        return await self._core.database.write(lambda one: self._beat(one, owner, loop_lag), only="one write")
+
+    def _beat(self, connection: Connection, owner: str, loop_lag: float) -> int | None:
+        self._lock_name(connection, owner)
+        dialect, values = self._core.dialect, dict[str, object](owner=owner, loop_lag=loop_lag)
+        if dialect.binds_time:
+            values |= {"now": (at := self._core.clock.now()), "at": at + MICROSECOND}
+        results = [connection.execute(one, values) for one in _beat_sql(dialect.words, binds_time=dialect.binds_time)]
+        return results[-1].scalar()
+
+    def _lock_name(self, connection: Connection, owner: str) -> None:
+        if connection.info.get(_LOCKED) != owner and self._core.dialect.lock_name(connection, owner):
+            connection.info[_LOCKED] = owner
+
+    @reads
+    def without_connection(self, connection: Connection, silent: Sequence[WorkerInfo]) -> Sequence[WorkerInfo]:
+        """Those of the workers whose heartbeat has no open connection any more, or was last heard of a minute ago."""
+        since = self._core.now(connection) - LOCK_COUNTS_FOR
+        return [
+            one
+            for one in silent
+            if one.beat_at is None or one.beat_at < since or not self._core.dialect.is_locked(connection, one.id)
+        ]
+
+    @writes
+    def leave(self, connection: Connection, owner: str) -> None:
+        """Delete the lease."""
+        connection.execute(delete(workers).where(workers.c.id == owner))
+
+    @writes
+    def blame(self, connection: Connection, owner: str, run_id: str) -> None:
+        """Note which run is bringing this worker down, so that only this run is counted as lost."""
+        connection.execute(update(workers).where(workers.c.id == owner).values(blamed=run_id))
+
+    @writes
+    def serve(self, connection: Connection, owner: str, serves: Serves) -> None:
+        """Note what this worker serves, so that others can tell why a run does not start."""
+        values = {"serves": serves_text(serves), "schedules": serves.release, "queues": f" {' '.join(serves.queues)} "}
+        connection.execute(update(workers).where(workers.c.id == owner).values(values))
+
+    @writes
+    def declare_dead(self, connection: Connection, seen: Sequence[WorkerInfo]) -> Sequence[str]:
+        """Mark these workers as dead, except those that have renewed their lease since; the ids of those marked."""
+        unchanged = or_(false(), *(and_(workers.c.id == one.id, workers.c.beat_at == one.beat_at) for one in seen))
+        dying = and_(workers.c.namespace == self._core.namespace, workers.c.died_at.is_(None), unchanged)
+        # A row that is locked is skipped: that worker is just renewing its lease.
+        query = select(workers.c.id).where(dying).order_by(workers.c.id).with_for_update(skip_locked=True)
+        ids = [row.id for row in connection.execute(query)]
+        if ids:
+            died_at = self._core.now(connection)
+            connection.execute(update(workers).where(workers.c.id.in_(ids)).values(died_at=died_at))
+        return ids
+
+    @reads
+    def first_to_measure(self, connection: Connection) -> str | None:
+        """The id of the oldest living worker that reports metrics, or has not said yet what it serves."""
+        measures = or_(workers.c.serves.is_(None), self._core.dialect.contains(workers.c.serves, '"measures":true'))
+        living = workers.c.namespace == self._core.namespace, workers.c.died_at.is_(None)
+        query = select(workers.c.id).where(*living, measures).order_by(workers.c.started_at, workers.c.id)
+        return connection.execute(query.limit(1)).scalar()
+
+    @reads
+    def list(
+        self, connection: Connection, ids: Sequence[str] | None = None, *, with_serves: bool = True
+    ) -> Sequence[WorkerInfo]:
+        """All workers, dead ones too, in the order of their start. With `ids` only these. What they serve has some
+        kilobytes for each."""
+        mine = workers.c.namespace == self._core.namespace
+        columns = [*(workers.c[name] for name in _SAME), workers.c.died_at]
+        query = select(*columns, workers.c.serves if with_serves else null().label("serves"))
+        query = query.where(mine).order_by(workers.c.started_at, workers.c.id)
+        if ids is not None:
+            query = query.where(workers.c.id.in_(ids))
+        return [_worker_of(row) for row in connection.execute(query).mappings()]
+
+
+_SAME = ("id", "host", "boot_id", "pid", "lock_path", "started_at", "beat_at", "blamed", "loop_lag")
+
+
+def _worker_of(row: Row) -> WorkerInfo:
+    row, _ = readable(workers, row)
+    return WorkerInfo(
+        **{name: row[name] for name in _SAME}, is_dead=row["died_at"] is not None, serves=serves_of(row["serves"])
+    )

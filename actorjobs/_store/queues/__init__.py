@@ -1,0 +1,1 @@
+"""Queue settings, queue depth and the worker's poll."""

@@ -1,0 +1,423 @@
+"""Schedules: their rows, and the transaction in which their ticks become runs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from datetime import datetime, timedelta
+from functools import lru_cache, partial
+from hashlib import sha256
+from typing import Any, Final
+
+from pydantic import ValidationError
+from sqlalchemy import Connection, bindparam, delete, func, select, update
+
+from actorjobs._codec import decode, encode
+from actorjobs._codec.encryption import check_decrypted
+from actorjobs._jobs import Schedule
+from actorjobs._jobs.declare.schedule import run_for
+from actorjobs._jobs.partitions import key_of
+from actorjobs._model.lifecycle import TERMINAL, WAITING
+from actorjobs._model.run import Accepted, Envelope, RunState
+from actorjobs._model.timing import TickPlan, Timing, due_ticks, plan
+from actorjobs._store.context import Duty, StoreCore, clean, reads, writes
+from actorjobs._store.engine.dispatches import Dispatches
+from actorjobs._store.limits.overrides import settings_of
+from actorjobs._store.records import DueSchedules, Mark, ScheduleInfo, Serves, Ticked
+from actorjobs._store.schema.tables import runs, schedules, workers
+from actorjobs._store.sql.rows import MARK_COLUMNS, Row, mark_of, readable, serves_of
+from actorjobs._store.workflows import transitions as changes
+from actorjobs.errors import DuplicateRun, IdempotencyConflict, PayloadInvalid, StoreUnavailable, UnknownSchedule
+
+HELD_FOR: Final = timedelta(seconds=1)
+"""How often a tick looks whether the run that it waits for is over."""
+PUT_OFF_FOR: Final = timedelta(seconds=10)
+"""How long a schedule with a problem rests. Another worker may not have that problem."""
+PUT_TOGETHER: Final = 500
+RELEASES_KNOWN: Final = 20
+LONGEST_SECONDS: Final = 0.2
+"""After a long time without workers it takes a while to find the missed ticks. Others wait for the transaction."""
+
+_ACTIVE: Final = tuple(state.value for state in RunState if state not in TERMINAL)
+_OF_ONE_RUN: Final = {"id", "traceparent", "baggage", "parent"}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Declaration:
+    """The schedules that an application has in its code, by name, and a digest of them."""
+
+    schedules: Mapping[str, Schedule]
+    release: str
+
+
+def declared(given: Sequence[Schedule]) -> Declaration:
+    texts = [encode([one.name, asdict(one.timing), one.envelope.model_dump_json(exclude=_OF_ONE_RUN)]) for one in given]
+    digest = sha256("".join(sorted(texts)).encode()).hexdigest()[:16]
+    return Declaration(schedules={one.name: one for one in given}, release=digest)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Step:
+    """What to do with a schedule that is due: a plan and the runs for it, or the problem that prevents this."""
+
+    row: Row
+    plan: TickPlan | None = None
+    runs: Sequence[Envelope] = ()
+    cancels: bool = False
+    problem: str | None = None
+
+
+class ScheduleStore(Duty):
+    """`store.schedules`. Methods that take one name raise `UnknownSchedule` when the namespace has no such schedule."""
+
+    def __init__(self, core: StoreCore, dispatches: Dispatches) -> None:
+        super().__init__(core)
+        self._dispatches = dispatches
+        self._mine = schedules.c.namespace == core.namespace
+
+    async def put(self, schedule: Schedule) -> Mapping[str, int]:
+        """Write a schedule of its own. One that is there keeps its next tick, unless its times have changed: then it
+        goes on from now. Returns the number of ticks that waited and are dropped with that, if any."""
+        return await self._core.database.write(partial(self._put, {schedule.name: schedule}, None))
+
+    async def declare(self, declaration: Declaration, *, is_again: bool = False) -> Mapping[str, int]:
+        """The same for all schedules that an application has in its code. If this is an older release, and workers of
+        the newer one live, nothing changes. With `is_again`, schedules that somebody has deleted stay deleted."""
+        dropped, given = dict[str, int](), [*declaration.schedules.values()]
+        if is_again:
+            theirs = await self._core.database.read(partial(self._of_others, declaration.release))
+            given = [one for one in given if one.name in theirs]
+        for start in range(0, len(given), PUT_TOGETHER):
+            some = {one.name: one for one in given[start : start + PUT_TOGETHER]}
+            dropped |= await self._core.database.write(partial(self._put, some, declaration.release))
+        return dropped
+
+    def _of_others(self, release: str, connection: Connection) -> set[str]:
+        """The schedules that follow another release."""
+        query = select(schedules.c.name).where(self._mine, schedules.c.release != release)
+        return {*connection.execute(query).scalars()}
+
+    def _put(self, given: Mapping[str, Schedule], release: str | None, connection: Connection) -> dict[str, int]:
+        now, wanted = self._core.now(connection), {name: _written(one, release) for name, one in given.items()}
+        query = select(schedules).where(self._mine).order_by(schedules.c.name)
+        # Only what changes is locked, so that a worker starts also while another one stands still in a tick.
+        cipher, stored = self._core.cipher, connection.execute(query.where(schedules.c.name.in_(wanted))).mappings()
+        for same in map(cipher.decrypt_row, stored.all()):
+            if all(same[column] == value for column, value in wanted[same["name"]].items()):
+                del wanted[same["name"]]
+        locked = query.where(schedules.c.name.in_(wanted)).with_for_update()
+        known = {row["name"]: row for row in connection.execute(locked).mappings()} if wanted else {}
+        newer = self._newer(connection, known.values(), release)
+        new, dropped = list[dict[str, Any]](), dict[str, int]()
+        for name, values in sorted(wanted.items()):
+            row = known.get(name)
+            if row is not None and row["release"] in newer:
+                continue
+            older = [] if row is None else [one for one in (*_older(row), row["release"]) if one not in (None, release)]
+            values["older_releases"] = " ".join(older[-RELEASES_KNOWN:]) or None
+            values["envelope"] = cipher.encrypt(given[name].envelope.job, name, values["envelope"])
+            if row is None or _times_of(row["timing"]) != _times_of(values["timing"]):
+                next_at = given[name].timing.next_after(now)
+                is_paused = row is not None and row["due_at"] is None
+                values.update(next_at=next_at, due_at=None if is_paused else next_at, problem=None)
+                if row is not None and not is_paused and (count := _due_of(row, now)):
+                    dropped[name] = count
+                    values["missed"] = row["missed"] + count
+            if row is None:
+                new.append({"namespace": self._core.namespace, "name": name, **values})
+            elif any(row[column] != value for column, value in values.items()):
+                self._change(connection, name, **values)
+        if new:
+            connection.execute(self._core.dialect.insert_or_ignore(schedules), new)
+        return dropped
+
+    def _newer(self, connection: Connection, rows: Collection[Row], release: str | None) -> set[str]:
+        """The releases after this one that these schedules follow, and that living workers have."""
+        newer = {row["release"] for row in rows if release is not None and release in _older(row)} - {None}
+        return newer & {serves.release for serves in self._fleet(connection)} if newer else newer
+
+    def _fleet(self, connection: Connection) -> Sequence[Serves]:
+        """What the living workers serve."""
+        living = workers.c.namespace == self._core.namespace, workers.c.died_at.is_(None)
+        fleet = map(serves_of, connection.execute(select(workers.c.serves).where(*living)).scalars())
+        return [one for one in fleet if one is not None]
+
+    @reads
+    def get(self, connection: Connection, name: str) -> ScheduleInfo:
+        return self._info(connection, name)
+
+    @reads
+    def envelope(self, connection: Connection, name: str) -> Envelope:
+        """What each run of the schedule asks for."""
+        return _envelope_of(self._core.cipher.decrypt_row(self._row(connection, name)))
+
+    @writes
+    def pause(self, connection: Connection, name: str, reason: str | None) -> ScheduleInfo:
+        """Let it make no more runs."""
+        self._row(connection, name, lock=True)
+        self._change(connection, name, due_at=None, reason=clean(reason))
+        return self._info(connection, name)
+
+    @writes
+    def resume(self, connection: Connection, name: str) -> ScheduleInfo:
+        """Let a paused schedule go on from now. Ticks during the pause are not made up."""
+        row = self._row(connection, name, lock=True)
+        if row["due_at"] is None:
+            next_at = _timing_of(row).next_after(self._core.now(connection))
+            self._change(connection, name, next_at=next_at, due_at=next_at, reason=None)
+        return self._info(connection, name)
+
+    @writes
+    def delete(self, connection: Connection, name: str) -> None:
+        """Its runs stay."""
+        self._row(connection, name, lock=True)
+        connection.execute(delete(schedules).where(self._mine, schedules.c.name == name))
+
+    @writes
+    def note_run(self, connection: Connection, name: str, run_id: str) -> None:
+        """Count a run that no tick has made as the last one, unless the last one is not over yet."""
+        row = self._row(connection, name, lock=True)
+        if not self._active(connection, [row]):
+            self._change(connection, name, last_run=run_id)
+
+    def _row(self, connection: Connection, name: str, *, lock: bool = False) -> Row:
+        query = select(schedules).where(self._mine, schedules.c.name == name)
+        row = connection.execute(query.with_for_update() if lock else query).mappings().first()
+        if row is None:
+            raise UnknownSchedule(f"there is no schedule {name!r} in namespace {self._core.namespace!r}")
+        return row
+
+    def _info(self, connection: Connection, name: str) -> ScheduleInfo:
+        [info] = self._infos(connection, [self._row(connection, name)])
+        return info
+
+    def _change(self, connection: Connection, name: str, **values: Any) -> None:
+        connection.execute(update(schedules).where(self._mine, schedules.c.name == name).values(**values))
+
+    @reads
+    def due(self, connection: Connection) -> DueSchedules:
+        """Which schedules have a tick that is due, and when the next one follows."""
+        first = select(func.min(schedules.c.due_at)).where(self._mine)
+        what = (schedules.c.name, schedules.c.is_declared)
+        next_at, now = connection.execute(first).scalar(), self._core.now(connection)
+        names: dict[str, bool] = {}
+        if next_at is not None and next_at <= now:
+            due = select(*what).where(self._mine, schedules.c.due_at <= now).order_by(schedules.c.due_at)
+            names = {row.name: bool(row.is_declared) for row in connection.execute(due)}
+            next_at = connection.execute(first.where(schedules.c.due_at > now)).scalar()
+        return DueSchedules(names=names, next_due=None if next_at is None else (next_at - now).total_seconds())
+
+    async def tick(self, names: Sequence[str]) -> Sequence[Ticked]:
+        """Make the runs of those that are due, and move the schedules on, in one transaction.
+
+        Schedules that another worker has in hand are left to it. If one of them makes the transaction fail, the others
+        are tried without it: then there is an answer for each transaction."""
+        try:
+            return [await self._core.database.write(lambda connection: self._tick(connection, names))]
+        except StoreUnavailable:
+            raise
+        except Exception as error:
+            if len(names) > 1:
+                half = len(names) // 2
+                return [*await self.tick(names[:half]), *await self.tick(names[half:])]
+            problem = _text_of(error)
+        return [await self._core.database.write(lambda connection: self._put_off(connection, names[0], problem))]
+
+    def _put_off(self, connection: Connection, name: str, problem: str) -> Ticked:
+        row = self._row(connection, name, lock=True)
+        self._change(connection, name, due_at=self._core.now(connection) + PUT_OFF_FOR, problem=problem)
+        return Ticked(problems={} if row["problem"] == problem else {name: problem})
+
+    def _tick(self, connection: Connection, names: Sequence[str]) -> Ticked:
+        now = self._core.now(connection)
+        due = select(schedules).where(self._mine, schedules.c.name.in_(names), schedules.c.due_at <= now)
+        locked = due.order_by(schedules.c.name).with_for_update(skip_locked=True)
+        rows = [readable(schedules, row)[0] for row in connection.execute(locked).mappings()]
+        if not rows:
+            return Ticked()
+        active = self._active(connection, rows)
+        settings = settings_of(connection, self._core.namespace)
+        paused = {one.key for one in settings if one.rule.is_paused}
+        until = time.monotonic() + LONGEST_SECONDS
+        steps: list[_Step] = []
+        for row in rows:
+            steps.append(_step(self._core.cipher.decrypt_row(row), now, paused, is_active=row["last_run"] in active))
+            if time.monotonic() >= until:
+                break
+        canceled = self._cancel(connection, [step.row["last_run"] for step in steps if step.cancels], now)
+        made = [run for step in steps for run in step.runs]
+        given = self._dispatches.accept_each(connection, made) if made else []
+        answers = {run.id: _taken(answer) for run, answer in zip(made, given, strict=True)}
+        after = [_after(step, answers, now) for step in steps]
+        connection.execute(update(schedules).where(self._mine, schedules.c.name == bindparam("of")), after)
+        accepted = [(run, answer) for run in made if isinstance(answer := answers[run.id], Accepted)]
+        told = {step.row["name"]: step.row["problem"] for step in steps}
+        return Ticked(
+            runs=[run for run, _ in accepted],
+            answers=[answer for _, answer in accepted],
+            canceled=canceled,
+            missed={step.row["name"]: count for step in steps if (count := _missed(step, answers))},
+            problems={new["of"]: new["problem"] for new in after if new["problem"] not in (None, told[new["of"]])},
+        )
+
+    def _active(self, connection: Connection, rows: Iterable[Row]) -> set[str]:
+        """The last runs of these schedules that are not over."""
+        ids = [row["last_run"] for row in rows if row["last_run"] is not None]
+        query = select(runs.c.id).where(runs.c.id.in_(ids), runs.c.state.in_(_ACTIVE))
+        return set(connection.execute(query).scalars()) if ids else set()
+
+    def _cancel(self, connection: Connection, run_ids: Sequence[str], now: datetime) -> list[Mark]:
+        if not run_ids:
+            return []
+        query = select(*(runs.c[name] for name in MARK_COLUMNS)).where(runs.c.id.in_(run_ids)).order_by(runs.c.id)
+        rows = connection.execute(query.with_for_update()).mappings().all()
+        changed = [
+            mark_of(row) for row in changes.cancel(connection, rows, now, "its schedule makes the next run", None)
+        ]
+        return [replace(mark, state=RunState.CANCELED) if mark.state in WAITING else mark for mark in changed]
+
+    @reads
+    def list(self, connection: Connection) -> Sequence[ScheduleInfo]:
+        """All schedules, by name."""
+        query = select(schedules).where(self._mine).order_by(schedules.c.name)
+        return self._infos(connection, connection.execute(query).mappings().all())
+
+    def _infos(self, connection: Connection, rows: Sequence[Row]) -> Sequence[ScheduleInfo]:
+        served = set[str]()
+        if any(row["is_declared"] for row in rows):
+            served = {name for one in self._fleet(connection) for name in one.schedules}
+        rows = [self._core.cipher.decrypt_row(row) for row in rows]
+        return [_info_of(row, is_served=not row["is_declared"] or row["name"] in served) for row in rows]
+
+
+def _written(schedule: Schedule, release: str | None) -> dict[str, Any]:
+    """The columns that say what a schedule is."""
+    return {
+        "timing": encode(asdict(schedule.timing), what="timing"),
+        "envelope": schedule.envelope.model_dump_json(exclude=_OF_ONE_RUN),
+        "is_declared": release is not None,
+        "release": release,
+    }
+
+
+def _step(row: Row, now: datetime, paused: Collection[str], *, is_active: bool) -> _Step:
+    """An error in one schedule, such as a time zone that is missing on this machine, does not stop the others. `paused`
+    are keys of limits: the ticks of a tenant that is paused count as missed."""
+    try:
+        timing, was_held = _timing_of(row), row["problem"] is None and row["due_at"] > row["next_at"]
+        planned = plan(timing, row["next_at"], now, is_active=is_active, was_held=was_held)
+        envelope = _envelope_of(row)
+        if envelope.tenant is not None and key_of("tenant", envelope.tenant) in paused:
+            return _Step(row=row, problem=f"tenant {envelope.tenant} is paused")
+        made = [run_for(tick, row["name"], timing, envelope) for tick in planned.runs]
+    except Exception as error:
+        return _Step(row=row, problem=_text_of(error))
+    cancels = is_active and bool(made) and timing.overlap == "cancel_running"
+    return _Step(row=row, plan=planned, runs=made, cancels=cancels)
+
+
+def _taken(answer: Accepted | Exception) -> Accepted | Exception:
+    """A run that is there already is as good as a new one."""
+    if isinstance(answer, IdempotencyConflict | DuplicateRun):
+        return Accepted(run_id=answer.run_id, existing=True)
+    return answer
+
+
+def _missed(step: _Step, answers: Mapping[str, Accepted | Exception]) -> int:
+    """The ticks that made no run, also because another one has the place of a unique run."""
+    given = [answers[run.id] for run in step.runs if run.unique is not None]
+    merged = sum(isinstance(answer, Accepted) and answer.existing for answer in given)
+    return 0 if step.plan is None else step.plan.missed + merged
+
+
+def _after(step: _Step, given: Mapping[str, Accepted | Exception], now: datetime) -> dict[str, Any]:
+    """The columns that the row gets, with its name as `of`."""
+    answers = [given[run.id] for run in step.runs]
+    kept = {name: step.row[name] for name in ("next_at", "last_tick_at", "last_run", "missed")}
+    refused = next((_text_of(answer) for answer in answers if isinstance(answer, Exception)), step.problem)
+    if step.plan is None or refused is not None:
+        return kept | {"of": step.row["name"], "due_at": now + PUT_OFF_FOR, "problem": refused}
+    next_at = step.plan.next_at
+    moved: dict[str, Any] = {
+        "next_at": next_at,
+        "due_at": now + HELD_FOR if step.plan.is_held else next_at,
+        "problem": None,
+    }
+    if answers and isinstance(last := answers[-1], Accepted):
+        moved |= {"last_tick_at": step.plan.runs[-1], "last_run": last.run_id}
+    return kept | {"of": step.row["name"], "missed": kept["missed"] + _missed(step, given)} | moved
+
+
+def _text_of(error: Exception) -> str:
+    return clean(f"{type(error).__name__}: {error}") or ""
+
+
+def _timing_of(row: Row) -> Timing:
+    return _timing(row["timing"])
+
+
+@lru_cache(maxsize=10_000)
+def _timing(text: str) -> Timing:
+    return Timing(**decode(text))
+
+
+def _older(row: Row) -> Sequence[str]:
+    """The releases before the one that the schedule follows."""
+    return str(row["older_releases"] or "").split()
+
+
+def _due_of(row: Row, now: datetime) -> int:
+    """How many ticks are due, and have made no run yet."""
+    try:
+        return 0 if row["next_at"] > now else due_ticks(_timing_of(row), row["next_at"], now)[2]
+    except Exception:  # the old times cannot be read
+        return 0
+
+
+def _times_of(timing: str) -> list[Any] | None:
+    """What decides when a schedule ticks. None if that cannot be read."""
+    try:
+        return [decode(timing)[name] for name in ("cron", "tz", "every")]
+    except (PayloadInvalid, LookupError, TypeError):
+        return None
+
+
+def _envelope_of(row: Row) -> Envelope:
+    """`PayloadInvalid` for a damaged row. (The error of pydantic would repeat the payload.)"""
+    check_decrypted(str(row["envelope"]))
+    try:
+        return Envelope.model_validate_json(row["envelope"])
+    except ValidationError:
+        raise PayloadInvalid("its envelope cannot be read: delete it, or restart a worker that declares it") from None
+
+
+def job_scheduled(envelope: str) -> str:
+    """The job of a stored envelope. Empty if that is damaged."""
+    try:
+        return _envelope_of({"envelope": envelope}).job
+    except PayloadInvalid:
+        return ""
+
+
+def _info_of(row: Row, *, is_served: bool) -> ScheduleInfo:
+    """A damaged schedule makes no runs, and its `problem` says why."""
+    row, damage = readable(schedules, row)
+    asked: dict[str, Any] = {"job": "", "queue": ""}
+    try:
+        envelope = _envelope_of(row)
+        asked = asdict(_timing_of(row)) | {
+            name: getattr(envelope, name) for name in ("job", "queue", "tenant", "payload")
+        }
+    except Exception as error:
+        damage.append(_text_of(error))
+    is_paused = row["due_at"] is None
+    return ScheduleInfo(
+        **{name: row[name] for name in ("name", "reason", "last_tick_at", "last_run", "missed")},
+        **asked,
+        problem="; ".join(damage) or row["problem"],
+        next_at=None if is_paused else row["next_at"],
+        is_paused=is_paused,
+        is_declared=bool(row["is_declared"]),
+        is_served=is_served,
+    )

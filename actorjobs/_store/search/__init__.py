@@ -1,0 +1,1 @@
+"""Read-only queries: filters, pagination, history, error groups, statistics."""

@@ -1,0 +1,1 @@
+"""The interface that each database implements, and the row mapping that all of them share."""

@@ -1,0 +1,1 @@
+"""Runs that relate to other runs: dependencies, batches, steps, uniqueness, replays."""

@@ -1,0 +1,369 @@
+"""Steps: what runs have done and what they wait for, and the messages for them.
+
+The n-th message of a name belongs to the n-th wait for that name, whoever comes first. Waits and messages are written
+under a lock on the run's row, and so is the end of an attempt. So no message is lost while a run falls asleep.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime
+
+from sqlalchemy import Connection, delete, exists, insert, or_, select, update
+from sqlalchemy.exc import IntegrityError
+
+from actorjobs._codec import encode
+from actorjobs._codec.encryption import ENCRYPTED, check_decrypted
+from actorjobs._jobs.steps.names import (
+    DISPATCH,
+    GIVEN_UP,
+    RUN_WAIT,
+    SLEEP,
+    WAIT,
+    is_wait,
+    message_name,
+    moved_on,
+    numbered,
+    run_message,
+    run_waited_for,
+    wait_key,
+)
+from actorjobs._jobs.steps.values import made_by
+from actorjobs._model.claims import Fence, Settlement
+from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._model.run import AFTER_OTHERS, Run, RunState, StepRecord
+from actorjobs._model.transaction import Transaction
+from actorjobs._store.context import Duty, StoreCore, holds, reads, writes
+from actorjobs._store.schema.columns import EPOCH, MICROSECOND, among
+from actorjobs._store.schema.tables import SENT, runs, steps, waits
+from actorjobs._store.sql.cipher import Cipher
+from actorjobs._store.sql.database import RowLocked
+from actorjobs._store.sql.new_rows import may_be_id
+from actorjobs._store.sql.rows import MessageRow, Row, StepRow, json_in, readable, run_of
+from actorjobs._store.user_transactions import CallerTransactions
+from actorjobs._store.workflows.batches import left_around, make_anew
+from actorjobs._store.workflows.graph import AT_ONCE
+from actorjobs._support.frozen import frozen
+from actorjobs.errors import RunStateConflict
+
+TELLS = "its end"
+"""In the column `takes` of the table of waits, this marks a handler that sleeps until another run is over."""
+HOLDS_BACK = or_(waits.c.takes.is_(None), waits.c.takes != TELLS)
+"""The condition for all other waits: those that keep a run from starting."""
+
+_COLUMNS = tuple(steps.c[name] for name in ("name", "result", "error", "due_at", "at"))
+
+
+@frozen
+class Message:
+    """A message for a run. `value` is JSON text. Of several messages with one `key` a run gets the first."""
+
+    run_id: str
+    name: str
+    value: str
+    key: str | None = None
+
+
+class Steps(Duty):
+    """`store.steps`."""
+
+    def __init__(self, core: StoreCore, callers: CallerTransactions) -> None:
+        super().__init__(core)
+        self._callers = callers
+
+    async def save(self, items: Sequence[tuple[Fence, StepRecord]]) -> Sequence[bool | RowLocked]:
+        """Record steps of running attempts. False where another attempt owns the run, or a message was there first.
+        `RowLocked` for the steps of a run that begins a wait while another transaction has locked it."""
+        waiting = {fence.run_id for fence, step in items if is_wait(step.name)}
+
+        def work(connection: Connection) -> list[bool | RowLocked]:
+            skipped = _lock(self._core, connection, waiting, skips_locked=True)[1] if waiting else ()
+            saved = self._save(connection, [one for one in items if one[0].run_id not in skipped])
+            return [RowLocked() if one.run_id in skipped else (one.run_id, step.name) in saved for one, step in items]
+
+        return await self._core.database.write(work, only=None if waiting else "one statement")
+
+    def _save(self, connection: Connection, items: Sequence[tuple[Fence, StepRecord]]) -> set[tuple[str, str]]:
+        asked = [one for one in items if one[1].name.startswith(RUN_WAIT) and one[1].error is None]
+        for fence, step in items:
+            if step.error == GIVEN_UP and is_wait(step.name):
+                _make_way(self._core, connection, fence, step.name)
+        for fence, step in asked:  # who asks again, wants to know how that run is now
+            told = steps.c.run_id == fence.run_id, steps.c.name == step.name, exists().where(*holds(fence))
+            connection.execute(update(steps).where(*told).values(attempt=0))
+        rows = [_row_of(fence, step, self._core.cipher) for fence, step in items]
+        saved = self._core.dialect.save_steps(connection, rows) if rows else set[tuple[str, str]]()
+        if asked:
+            self._await_runs(connection, [(run_waited_for(step.name), fence.run_id) for fence, step in asked])
+        return saved
+
+    def _await_runs(self, connection: Connection, pairs: Sequence[tuple[str, str]]) -> None:
+        """Each pair has a run and a waiter. Record that the waiter gets a message when the run is over. If it is over
+        already, send the message now."""
+        new = [{"after_id": after, "waiter_id": waiter, "takes": TELLS} for after, waiter in pairs]
+        connection.execute(self._core.dialect.insert_or_ignore(waits), new)
+        tell_ends(self._core, connection, [after for after, _ in pairs])
+
+    async def save_in(self, fence: Fence, step: StepRecord, tx: Transaction) -> bool:
+        """The same in the caller's transaction. Of two that record the same step, only one can commit."""
+
+        def work(connection: Connection) -> bool:
+            if connection.execute(select(runs.c.id).where(*holds(fence))).first() is None:
+                return False
+            result = self._core.cipher.encrypt(fence.job, fence.run_id, step.result)
+            row = {"run_id": fence.run_id, "name": step.name, "attempt": fence.attempt, "result": result}
+            try:
+                with connection.begin_nested():
+                    connection.execute(insert(steps).values(**row, at=self._core.now(connection)))
+            except IntegrityError:
+                return False
+            return True
+
+        return await self._callers.run(tx, work)
+
+    @reads
+    def of(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Mapping[str, StepRecord]]:
+        """The steps of each of these runs by name, in the order in which they were recorded."""
+        found: dict[str, dict[str, StepRecord]] = defaultdict(dict)
+        query = select(steps.c.run_id, *_COLUMNS).where(among(steps.c.run_id, run_ids))
+        for row in connection.execute(query.order_by(steps.c.at, steps.c.name)).mappings():
+            sound, _ = readable(steps, self._core.cipher.decrypt_row(row))
+            found[row["run_id"]][row["name"]] = StepRecord(**{column.name: sound[column.name] for column in _COLUMNS})
+        return [found[run_id] for run_id in run_ids]
+
+    @writes
+    def send(self, connection: Connection, messages: Sequence[Message]) -> Sequence[str | Exception | None]:
+        """Keep these messages, and wake the runs that wait for them. The answer is the queue of a run that is due now;
+        or `RunNotFound`, `RunStateConflict` for a run that is over, `RowLocked` for one that is locked."""
+        return send(self._core, connection, messages, skips_locked=True)
+
+    async def send_in(self, message: Message, tx: Transaction) -> str | None:
+        """The same in the caller's transaction. Returns the queue of a run that is due then."""
+        return await self._callers.run(tx, lambda connection: self._send_one(connection, message))
+
+    def send_here(self, message: Message, tx: Transaction) -> str | None:
+        """The same in a synchronous transaction, in the caller's thread."""
+        return self._callers.run_here(tx, lambda connection: self._send_one(connection, message))
+
+    async def run_in(self, run_id: str, tx: Transaction) -> Run:
+        """The run as the caller's transaction sees it, without its errors. `RunNotFound`."""
+        return run_of(await self._callers.run(tx, lambda connection: self._core.row(connection, run_id)))
+
+    def run_here(self, run_id: str, tx: Transaction) -> Run:
+        """The same in a synchronous transaction, in the caller's thread."""
+        return run_of(self._callers.run_here(tx, lambda connection: self._core.row(connection, run_id)))
+
+    def _send_one(self, connection: Connection, message: Message) -> str | None:
+        [answer] = send(self._core, connection, [message])
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+
+class _Inbox:
+    """The messages for one run, and its waits for messages that have not come."""
+
+    def __init__(self, run: Row) -> None:
+        self.run = run
+        self.open, self.taken, self.keys = set[str](), set[str](), set[str]()
+        self.latest = EPOCH
+
+    def add(self, step: Row) -> None:
+        (self.taken if step["result"] or step["error"] else self.open).add(step["name"])
+        self.keys.add(step["key"] or "")
+        if step["at"] < AFTER_OTHERS:  # else it is damaged
+            self.latest = max(step["at"], self.latest)
+
+    def put(self, message: Message, now: datetime) -> MessageRow:
+        """The row of one more message."""
+        name = next(name for name in numbered(wait_key(message.name)) if name not in self.taken)
+        self.latest = max(now, self.latest + MICROSECOND)  # so that the times show the order
+        self.taken.add(name)
+        self.keys.add(message.key or "")
+        return MessageRow(run_id=message.run_id, name=name, result=message.value, key=message.key, at=self.latest)
+
+
+def send(
+    core: StoreCore, connection: Connection, messages: Sequence[Message], *, skips_locked: bool = False
+) -> list[str | Exception | None]:
+    """See `Steps.send`. Without `skips_locked` it waits for locks."""
+    known, skipped = _lock(core, connection, {one.run_id for one in messages}, skips_locked=skips_locked)
+    inboxes, now = {run_id: _Inbox(run) for run_id, run in known.items()}, core.now(connection)
+    theirs = select(steps).where(among(steps.c.run_id, known), steps.c.name.startswith(WAIT, autoescape=True))
+    for row in connection.execute(core.dialect.of_now(theirs)).mappings() if known else ():
+        inboxes[row["run_id"]].add(readable(steps, row)[0])
+    new, awaited = list[MessageRow](), list[MessageRow]()
+    answers, woken = list[str | Exception | None](), set[str]()
+    for one in messages:
+        inbox = inboxes.get(one.run_id)
+        if inbox is None:
+            answers.append(RowLocked() if one.run_id in skipped else core.not_found(one.run_id))
+            continue
+        run = readable(runs, inbox.run)[0]
+        state = RunState(run["state"])
+        if one.key and one.key in inbox.keys:
+            answers.append(None)
+        elif state in TERMINAL:
+            answers.append(RunStateConflict(f"run {one.run_id} is {state}: nobody will read the message"))
+        else:
+            added = inbox.put(one, now)
+            added["result"] = core.cipher.encrypt(run["job"], one.run_id, one.value)
+            is_awaited = added["name"] in inbox.open
+            (awaited if is_awaited else new).append(added)
+            is_due = is_awaited and state is RunState.SCHEDULED
+            answers.append(run["queue"] if is_due else None)
+            if is_due:
+                woken.add(one.run_id)
+    core.dialect.save_messages(connection, new, awaited)
+    if woken:
+        due = update(runs).where(among(runs.c.id, woken))
+        connection.execute(due.values(available_at=now, lane="", seq=runs.c.seq + 1))
+    return answers
+
+
+def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, new_id: str) -> None:
+    """Let the run `new_id` begin at this step of the run `old_id`. Both may be the same run.
+
+    It gets the records of the earlier steps, and all messages that were sent to the old run. If the step has no record,
+    all recorded steps count as earlier. If the step, or a later one, has added to a batch that is sealed by now, the
+    run begins at the step that made this batch.
+    """
+    query = select(steps).where(steps.c.run_id == old_id).order_by(steps.c.at, steps.c.name)
+    rows = [dict(readable(steps, core.cipher.decrypt_row(row))[0]) for row in connection.execute(query).mappings()]
+    check_decrypted(*(row[name] for row in rows for name in ("result", "error")))
+    names = [row["name"] for row in rows]
+    begin = [*names, step].index(step)
+    while True:
+        kept = {name for name in names[:begin] if not name.startswith(f"{step}/")}
+        before = [row for row in rows if row["name"] in kept]
+        after = [row for row in rows if row["name"] not in kept]
+        made = _made_by(after)
+        left = left_around(connection, made)
+        blocks = [names.index(row["name"]) for row in before if left.intersection(_made_by([row]))]
+        if not blocks:
+            break
+        begin = min(blocks)
+    if made:
+        make_anew(connection, made)
+    if old_id == new_id:
+        connection.execute(delete(steps).where(steps.c.run_id == old_id, steps.c.name.in_({*names} - kept)))
+        # Their dispatches make new runs: see `AttemptSteps.accept`.
+        own = among(runs.c.id, made), runs.c.parent == old_id
+        if made:
+            connection.execute(update(runs).where(*own).values(idempotency_key=None, key_expires_at=None))
+    elif before:
+        copies = [row | {"run_id": new_id, "attempt": SENT if row["attempt"] == SENT else 0} for row in before]
+        job = core.row(connection, new_id)["job"]
+        connection.execute(insert(steps), [core.cipher.encrypt_row(job, new_id, row) for row in copies])
+    sent = [
+        Message(run_id=new_id, name=message_name(row["name"]), value=row["result"], key=row["key"])
+        for row in after
+        if row["attempt"] == SENT and not row["name"].startswith(RUN_WAIT)
+    ]
+    send(core, connection, sent)
+
+
+def _made_by(rows: Sequence[Row]) -> list[str]:
+    """The runs and batches that these steps have made."""
+    return [made for row in rows if DISPATCH in row["name"] for made in made_by(row["result"])]
+
+
+def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) -> None:
+    """Let handlers that sleep go on at this time."""
+    are_asleep = steps.c.name.startswith(SLEEP, autoescape=True), steps.c.due_at > due
+    connection.execute(update(steps).where(among(steps.c.run_id, run_ids), *are_asleep).values(due_at=due))
+
+
+def tell_ends(
+    core: StoreCore, connection: Connection, ended: Collection[str] | None = None
+) -> tuple[Counter[str], set[str]]:
+    """Send a message to each handler that sleeps until one of the `ended` runs is over. Without `ended`, do this for
+    any runs that are over. Returns how many runs have become due, by queue, and the runs whose end has to be told again
+    because a waiter is locked."""
+    other = runs.alias("other_runs")
+    columns = waits.c.after_id, waits.c.waiter_id, other.c.state, other.c.result, other.c.reason, other.c.replayed_as
+    query = select(*columns).outerjoin(other, other.c.id == waits.c.after_id).limit(AT_ONCE)
+    query = query.where(waits.c.takes == TELLS)
+    query = query.where(or_(other.c.state.is_(None), other.c.state.in_([*TERMINAL])))
+    if ended is not None:
+        query = query.where(among(waits.c.after_id, ended))
+    found = connection.execute(query).all()
+    results = {one.after_id: core.cipher.decrypt(one.after_id, one.result) for one in found}
+    found = [one for one in found if not str(results[one.after_id]).startswith(ENCRYPTED)]  # others have that key
+    messages, untold = list[Message](), set[str]()
+    for after_id, waiter_id, state, _, reason, replayed_as in found:
+        told = {"state": state or "deleted", "reason": reason, "replayed_as": replayed_as}
+        told["result"] = json_in({"result": results[after_id]}, "result", object, [])
+        messages.append(Message(run_id=waiter_id, name=run_message(after_id), value=encode(told)))
+    answers = send(core, connection, messages, skips_locked=True) if messages else []
+    for (after_id, waiter_id, *_), answer in zip(found, answers, strict=True):
+        if isinstance(answer, RowLocked):
+            untold.add(after_id)
+        else:
+            connection.execute(delete(waits).where(waits.c.after_id == after_id, waits.c.waiter_id == waiter_id))
+    return Counter(queue for queue in answers if isinstance(queue, str)), untold
+
+
+def wake_sent(core: StoreCore, connection: Connection, asleep: Sequence[Settlement]) -> set[str]:
+    """Wake each of these runs whose message came while it was falling asleep. Returns their ids."""
+    awaits, woken = {one.claim.run_id: one.awaits for one in asleep}, set[str]()
+    theirs = among(steps.c.run_id, awaits)
+    came = select(steps.c.run_id, steps.c.name).where(theirs, steps.c.attempt == SENT)
+    for run_id in {run_id for run_id, name in connection.execute(came) if name in awaits[run_id]}:
+        due = {"state": RunState.QUEUED.value, "available_at": core.now(connection)}
+        is_asleep = runs.c.id == run_id, runs.c.state == RunState.SCHEDULED.value
+        if connection.execute(update(runs).where(*is_asleep).values(**due)).rowcount:
+            woken.add(run_id)
+    return woken
+
+
+def _make_way(core: StoreCore, connection: Connection, fence: Fence, name: str) -> None:
+    """The handler has canceled this wait. Messages that have come belong to the next ones."""
+    mine = steps.c.run_id == fence.run_id
+    query = select(*_COLUMNS).where(mine, steps.c.name.startswith(WAIT, autoescape=True), exists().where(*holds(fence)))
+    known = {
+        row.name: StepRecord(name=row.name, result=row.result, error=core.cipher.decrypt(fence.run_id, row.error))
+        for row in connection.execute(query)
+    }
+    for old, new in moved_on(known, name):
+        if new in known and not known[new].is_over:
+            connection.execute(delete(steps).where(mine, steps.c.name == new))
+        connection.execute(update(steps).where(mine, steps.c.name == old).values(name=new))
+
+
+def _lock(
+    core: StoreCore, connection: Connection, run_ids: Collection[str], *, skips_locked: bool
+) -> tuple[dict[str, Row], set[str]]:
+    """The rows of these runs, locked in the order of their ids, and the ids of those that were skipped."""
+    mine = runs.c.namespace == core.namespace, among(runs.c.id, sorted(filter(may_be_id, run_ids)))
+    query = select(runs.c.id, runs.c.state, runs.c.queue, runs.c.job).where(*mine)
+    rows = connection.execute(query.order_by(runs.c.id).with_for_update(skip_locked=skips_locked)).mappings()
+    locked: dict[str, Row] = {row["id"]: row for row in rows}
+    there = connection.execute(query).scalars() if skips_locked and len(locked) < len(run_ids) else ()
+    return locked, {*there}.difference(locked)
+
+
+def _row_of(fence: Fence, step: StepRecord, cipher: Cipher) -> StepRow:
+    return StepRow(
+        run_id=fence.run_id,
+        attempt=fence.attempt,
+        owner=fence.owner,
+        name=step.name,
+        result=cipher.encrypt(fence.job, fence.run_id, step.result),
+        error=cipher.encrypt(fence.job, fence.run_id, step.error),
+        due_at=step.due_at,
+    )
+
+
+class EarlyMessages:
+    """Wakes a run whose message arrived while it was being suspended."""
+
+    def __init__(self, core: StoreCore) -> None:
+        self._core = core
+
+    def select(self, settlements: Sequence[Settlement]) -> list[Settlement]:
+        return [one for one in settlements if one.awaits]
+
+    def apply(self, connection: Connection, settled: Sequence[Settlement]) -> set[str]:
+        return wake_sent(self._core, connection, settled)

@@ -1,0 +1,50 @@
+"""Names the jobs whose runs wait because no living worker knows them: most often somebody has forgotten to register
+one."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from actorjobs._engine.pool import Pool
+from actorjobs._engine.services import Core
+from actorjobs._store.records import serving
+
+logger = logging.getLogger("actorjobs.worker")
+
+SOON_SECONDS = 1.0
+MOST_LOOKED_AT = 20
+
+
+class UnknownJobs:
+    """Logs each job once."""
+
+    def __init__(self, core: Core, *, pools: Sequence[Pool]) -> None:
+        self._store = core.store
+        self._notifier = core.notifier
+        self._pools = pools
+        self._known = set(core.registry.jobs)
+        """Including those that were logged."""
+        self._is_first = True
+
+    async def look(self) -> float | None:
+        """Call this every few seconds. The seconds until the next look, if that is to be soon."""
+        if self._is_first:  # the store does not know yet what this worker serves, and has much to do at the start
+            self._is_first = False
+            return SOON_SECONDS
+        for pool in self._pools:
+            if not self._notifier.is_overdue(pool.queue) or pool.load.is_full:
+                continue  # if it is full, much may wait here, and searching it would take long
+            runs = await self._store.runs.due_of_others(pool.queue, self._known, MOST_LOOKED_AT)
+            fleet = serving(await self._store.workers.list(), pool.queue) if runs else []
+            for run in runs if fleet else ():
+                if run.job not in self._known and not any(serves.knows(run.job) for serves in fleet):
+                    self._known.add(run.job)
+                    logger.warning(
+                        "run %s waits in queue %s, because no worker knows its job %s: add the job to "
+                        "Runtime(jobs=[...]), or start a worker that has it",
+                        run.id,
+                        pool.queue,
+                        run.job,
+                    )
+        return None

@@ -1,0 +1,90 @@
+"""Writes the schedules for the entries of `beat_schedule`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from celery.schedules import crontab, maybe_schedule, schedule
+
+from actorjobs._model.cron import Cron
+from actorjobs._support.frozen import frozen
+from actorjobs.errors import InvalidOption
+from actorjobs.integrations.celery._migration.notes import Kind, Note
+from actorjobs.integrations.celery._migration.tasks import broker_of, signature_of
+from actorjobs.integrations.celery._migration.text import INDENT, literal
+from actorjobs.integrations.celery._names import job_name, queue_name
+from actorjobs.integrations.celery._transport.message import run_priority
+
+
+@frozen
+class WrittenSchedule:
+    """`queue` is None if its runs go to the queue of their job."""
+
+    source: str
+    queue: str | None
+
+
+def write_schedule(name: str, entry: Mapping[str, Any], task: Any, job: str, note: Note) -> WrittenSchedule | None:
+    """The schedule for an entry that calls `task`, whose job is the function `job`. None if there can be none."""
+    timing = _timing(maybe_schedule(entry["schedule"]), str(task.app.timezone), note)
+    if timing is None:
+        return None
+    given = signature_of(task).bind(*entry.get("args") or (), **entry.get("kwargs") or {}).arguments
+    payload = literal(given)
+    if payload is None:
+        note(Kind.LEFT_OUT, "its arguments are no plain values")
+        return None
+    options = _options(entry.get("options") or {}, broker_of(task.app), note)
+    text = ", ".join(f"{option}={literal(value)}" for option, value in options.items())
+    lines = [f'"{job_name(name).rstrip("-")}"', f"job={job}{f'.options({text})' if options else ''}", *timing]
+    lines += [f"payload={payload}"] if given else []
+    source = "aj.Schedule(\n" + "".join(f"{INDENT}{line},\n" for line in lines) + ")"
+    return WrittenSchedule(source=source, queue=options.get("queue"))
+
+
+def _options(given: Mapping[str, Any], broker: str, note: Note) -> dict[str, Any]:
+    options: dict[str, Any] = {}
+    for name, value in given.items():
+        match name:
+            case "queue":
+                options["queue"] = queue_name(value)
+            case "priority":
+                options["priority"] = run_priority(value, broker)
+            case "headers":
+                options["meta"] = {"celery": {"headers": value}}
+            case "time_limit" if value:
+                options["timeout"] = value
+            case "expires" if isinstance(value, int | float):
+                options["expires_in"] = value
+            case _:
+                note(Kind.LEFT_OUT, f"its option {name}")
+    return options
+
+
+def _timing(when: Any, tz: str, note: Note) -> list[str] | None:
+    if isinstance(when, crontab):
+        return _cron(when, tz, note)
+    every: Any = getattr(when, "run_every", None)
+    if type(when) is schedule and every.total_seconds() >= 1:
+        return [f"every={every.total_seconds():g}"]
+    note(Kind.LEFT_OUT, f"a schedule with times of its own: {type(when).__name__}")
+    return None
+
+
+def _cron(when: Any, tz: str, note: Note) -> list[str] | None:
+    fields = ("minute", "hour", "day_of_month", "month_of_year", "day_of_week")
+    written = {name: str(getattr(when, f"_orig_{name}")).replace(" ", "") for name in fields}
+    if not (written["day_of_month"].startswith("*") or written["day_of_week"].startswith("*")):
+        note(Kind.LEFT_OUT, "Celery wants both its day of the month and its day of the week, cron one of them")
+        return None
+    # Celery takes some texts that cron does not, and collections.
+    listed = {name: ",".join(map(str, sorted(getattr(when, name)))) for name in fields if written[name][:1] != "*"}
+    for texts in (written, written | listed):
+        expression = " ".join(texts.values())
+        with suppress(InvalidOption):
+            Cron(expression, tz)
+            return [f'cron="{expression}"', *([] if tz == "UTC" else [f'tz="{tz}"'])]
+    note(Kind.LEFT_OUT, f"cron cannot say {when!r}")
+    return None

@@ -1,0 +1,1 @@
+"""Run Celery tasks as jobs and report their results."""

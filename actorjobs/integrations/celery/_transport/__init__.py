@@ -1,0 +1,1 @@
+"""Consume and decode Celery messages."""

@@ -1,0 +1,29 @@
+"""Our tables in Django's database. They have migrations of their own, which run after Django's."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.conf import settings
+
+from actorjobs._store.backends.external import answer
+from actorjobs._store.backends.registry import dialect_of
+from actorjobs._store.sql.migrate import check_schema, delete_all
+from actorjobs._support.clock import SystemClock
+from actorjobs.integrations.django._database import borrowed
+
+
+def database() -> str:
+    """The alias of the database with the runs."""
+    alias: str = getattr(settings, "ACTORJOBS", {}).get("database", "default")
+    return alias
+
+
+def follow(using: str, **kwargs: Any) -> None:
+    """After `migrate`: bring our tables to the version that this code needs. After `flush`, which also ends each
+    `TransactionTestCase`: empty them."""
+    if using == database():
+        store = borrowed(using)
+        answer(check_schema(store, dialect_of(store.url, SystemClock()), migrate=True))
+        if "plan" not in kwargs:  # `migrate` has one
+            store.write_here(delete_all)

@@ -1,0 +1,129 @@
+"""The attributes of spans for dispatches and attempts. Payload fields are shown only if they are marked."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
+from typing import Any, Final, TypeAlias, cast
+
+from opentelemetry.trace import Span, StatusCode
+
+from actorjobs import _codec as codec
+from actorjobs._codec.redaction import Mask
+from actorjobs._jobs import DEFAULT_PRIORITY, Definition
+from actorjobs._model.claims import Claim
+from actorjobs._model.run import Envelope, ErrorInfo
+from actorjobs.telemetry import _conventions as names
+from actorjobs.telemetry._conventions import Destination
+
+LONGEST_SHOWN: Final = 256
+"""The most bytes of a payload field on a span."""
+MOST_KINDS: Final = 2048
+
+Attributes: TypeAlias = dict[str, str | int | float | bool]
+
+
+class Describing:
+    """Creates the attributes. Those that all spans of a job share are created once."""
+
+    def __init__(self, destination: Destination, definition_of: Callable[[str], Definition | None]) -> None:
+        self._destination = destination
+        self._definition_of = definition_of
+        self.common = lru_cache(MOST_KINDS)(self._common)
+        self._traced = lru_cache(MOST_KINDS)(self._traced_fields)
+        self._hidden = lru_cache(MOST_KINDS)(self._hidden_fields)
+
+    def dispatch(self, envelope: Envelope, operation: str) -> Attributes:
+        """The attributes of a dispatch."""
+        attributes = self._of_run(envelope.job, envelope.queue, operation, envelope.id)
+        if envelope.replay_of:
+            attributes[names.REPLAY_OF] = envelope.replay_of
+        if traced := self._traced(envelope.job):
+            attributes |= _shown(traced, envelope.payload, self._hidden(envelope.job))
+        return _extended(attributes, envelope.tenant, envelope.parent, envelope.priority)
+
+    def attempt(self, claim: Claim, actor: str | None) -> Attributes:
+        """The attributes of an attempt. Without an actor, its worker died."""
+        attributes = self._of_run(claim.job, claim.queue, names.PROCESS, claim.run_id)
+        attributes[names.ATTEMPT_NUMBER] = claim.attempt
+        attributes[names.ATTEMPT_MAX] = claim.max_attempts
+        attributes[names.QUEUE_WAIT] = max(0.0, (claim.claimed_at - claim.available_at).total_seconds())
+        attributes[names.WORKER_ID] = claim.owner
+        if actor is not None:
+            attributes[names.ACTOR_ID] = actor
+        if traced := self._traced(claim.job):
+            attributes |= _shown(traced, codec.decode(claim.payload), self._hidden(claim.job))
+        return _extended(attributes, claim.tenant, claim.parent, claim.priority)
+
+    def _of_run(self, job: str, queue: str, operation: str, run_id: str) -> Attributes:
+        attributes = self.common(job, queue, operation).copy()
+        attributes[names.MESSAGING_MESSAGE_ID] = attributes[names.RUN_ID] = run_id
+        return attributes
+
+    def _common(self, job: str, queue: str, operation: str) -> Attributes:
+        """The attributes that all spans of a job's operation share."""
+        place = self._destination.name(queue)
+        attributes: Attributes = {
+            names.MESSAGING_SYSTEM: self._destination.system,
+            names.MESSAGING_DESTINATION_NAME: place,
+            names.MESSAGING_OPERATION_NAME: operation,
+            names.MESSAGING_OPERATION_TYPE: operation,
+            names.JOB_NAME: job,
+            names.QUEUE_NAME: queue,
+        }
+        if self._destination.system == names.RABBITMQ:
+            attributes[names.MESSAGING_RABBITMQ_DESTINATION_ROUTING_KEY] = place
+        if self._destination.host is not None and self._destination.port is not None:
+            attributes[names.SERVER_ADDRESS] = self._destination.host
+            attributes[names.SERVER_PORT] = self._destination.port
+        definition = self._definition_of(job) if operation == names.PROCESS else None
+        if definition is not None and definition.script:
+            attributes[names.CODE_FUNCTION_NAME] = definition.script.replace(":", ".")
+        return attributes
+
+    def _traced_fields(self, job: str) -> Sequence[str]:
+        definition = self._definition_of(job)
+        return () if definition is None else definition.payload.traced
+
+    def _hidden_fields(self, job: str) -> frozenset[str]:
+        definition = self._definition_of(job)
+        return frozenset() if definition is None else definition.hidden_fields
+
+
+def record(span: Span, error: ErrorInfo, *, is_failure: bool) -> None:
+    """Add an error as the record keeps it: shortened, and without passwords in addresses."""
+    event = {
+        names.EXCEPTION_TYPE: error.name,
+        names.EXCEPTION_MESSAGE: error.message,
+        names.EXCEPTION_STACKTRACE: error.stack,
+    }
+    span.add_event(names.EXCEPTION, {name: text for name, text in event.items() if text})
+    if is_failure:
+        span.set_attribute(names.ERROR_TYPE, error.name)
+        span.set_status(StatusCode.ERROR, f"{error.name}: {error.message}")
+
+
+def _extended(
+    attributes: Attributes, tenant: str | None, parent: str | None, priority: int = DEFAULT_PRIORITY
+) -> Attributes:
+    """Add attributes that most runs do not have."""
+    if tenant:
+        attributes[names.TENANT_ID] = tenant
+    if parent:
+        attributes[names.PARENT_RUN_ID] = parent
+    if priority != DEFAULT_PRIORITY:
+        attributes[names.PRIORITY] = priority
+    return attributes
+
+
+def _shown(fields: Sequence[str], payload: Any, hidden: frozenset[str]) -> Attributes:
+    """The payload fields that are marked to be shown, without the secrets in them."""
+    given = cast("Mapping[str, Any]", payload if isinstance(payload, dict) else {})
+    values = Mask(hidden, payload).content({name: given[name] for name in fields if name in given})
+    return {f"{names.PAYLOAD}{name}": _plain(values[name]) for name in fields if values.get(name) is not None}
+
+
+def _plain(value: Any) -> str | int | float | bool:
+    if isinstance(value, bool | float) or (isinstance(value, int) and -(1 << 63) <= value < 1 << 63):
+        return value
+    return codec.clip(value if isinstance(value, str) else codec.encode(value), LONGEST_SHOWN)

@@ -1,0 +1,160 @@
+"""What people can do with runs: with one, with some, and with all that match a search."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from actorjobs._admin.audit import described
+from actorjobs._admin.filters import chosen, parse_time
+from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
+from actorjobs._model.run import Run, RunState
+from actorjobs._runtime import BulkResult, Runs
+from actorjobs.errors import ActorJobsError, InvalidOption
+from actorjobs.web._auth.permissions import Right, User
+from actorjobs.web._request import Visit
+
+LIVE: Final = frozenset(RunState) - TERMINAL
+
+VERBS: Final[Mapping[str, frozenset[RunState]]] = {
+    "cancel": LIVE,
+    "retry": REOPENABLE,
+    "replay": TERMINAL,
+    "reschedule": WAITING,
+    "delete": WAITING | TERMINAL,
+}
+"""The states of the runs that each can be done to."""
+
+RIGHTS: Final[Mapping[str, Right]] = {
+    "cancel": "cancel",
+    "retry": "retry",
+    "replay": "retry",
+    "reschedule": "retry",
+    "delete": "delete",
+}
+
+Change: TypeAlias = Callable[[str], Awaitable[object]]
+
+
+def verbs_for(user: User, state: RunState | None = None) -> list[str]:
+    """What this user can do to a run in this state, or in any."""
+    return [verb for verb, states in VERBS.items() if RIGHTS[verb] in user.may and (state is None or state in states)]
+
+
+def need_verb(visit: Visit, verb: str) -> None:
+    """`InvalidOption` unless there is such a change, `PolicyDenied` unless the user may make it."""
+    if verb not in VERBS:
+        raise InvalidOption(f"there is nothing called {verb!r}: {', '.join(VERBS)}")
+    visit.need(RIGHTS[verb])
+
+
+def need_editing(visit: Visit) -> None:
+    """`PolicyDenied` unless the user may replay with another payload, which is as much as a dispatch."""
+    for right in ("retry", "payloads", "dispatch"):
+        visit.need(right)
+
+
+def change_of(runs: Runs, verb: str, *, by: str, reason: str | None, run_at: datetime | None) -> Change:
+    """A function that does it to one run."""
+    changes: dict[str, Change] = {
+        "cancel": lambda run_id: runs.cancel(run_id, reason=reason, by=by),
+        "retry": lambda run_id: runs.retry(run_id, reason=reason, by=by),
+        "replay": lambda run_id: runs.replay_run(run_id, reason=reason),
+        "delete": runs.delete,
+    }
+    if verb == "reschedule":
+        if run_at is None:
+            raise InvalidOption("say when: 2026-01-31T12:00Z, or how long from now, like 5m")
+        return lambda run_id: runs.reschedule(run_id, run_at, by=by)
+    return changes[verb]
+
+
+async def send(visit: Visit, name: str, value: Any, *, key: str | None = None) -> Run:
+    """Send a message to the run that this request is about."""
+    visit.need("dispatch")
+    run = await visit.run(visit.request.path_params["id"])
+    await visit.runtime.runs.send(run.id, name, value, key=key)
+    return run
+
+
+async def change_one(visit: Visit, verb: str, run: Run, *, reason: str | None, at: str | None) -> object:
+    """Do it to one run."""
+    change = change_of(visit.runtime.runs, verb, by=visit.user.name, reason=reason, run_at=time_in(at))
+    return await change(run.id)
+
+
+def time_in(text: str | None) -> datetime | None:
+    """A time from now on; None for None."""
+    return None if text is None else parse_time("the time", text, is_ahead=True)
+
+
+async def count(visit: Visit, verb: str, criteria: Mapping[str, Any]) -> int:
+    """How many runs match to which this can be done."""
+    return (await _many(visit.runtime.runs, verb)(**_possible(verb, criteria), dry_run=True)).matched
+
+
+async def start(
+    visit: Visit,
+    verb: str,
+    *,
+    criteria: Mapping[str, Any] | None = None,
+    ids: Sequence[str] = (),
+    reason: str | None = None,
+    run_at: datetime | None = None,
+    rate: float | None = None,
+) -> int:
+    """Do it in the background to the runs with these ids, or to all that match the criteria. Returns the id of the
+    operation."""
+    for run_id in () if visit.user.scope.is_whole else ids:
+        await visit.run(run_id)
+    target = ", ".join(f"run {one}" for one in ids) if criteria is None else described(chosen(None, criteria))
+    runs, by = visit.runtime.runs, visit.user.name
+    change = change_of(runs, verb, by=by, reason=reason, run_at=run_at)
+
+    async def work(on_progress: Callable[[int, int], object]) -> BulkResult:
+        if criteria is not None:
+            many = _many(runs, verb, by=by, reason=reason, run_at=run_at)
+            return await many(**_possible(verb, criteria), rate=rate, on_progress=on_progress)
+        left = ids
+        if verb == "replay":  # what a newer run does is not done twice
+            found = await visit.runtime.store.runs.get_each(ids)
+            left = [run.id for run in found if isinstance(run, Run) and run.replayed_as is None]
+        return replace(await _each(left, change, on_progress), skipped=len(ids) - len(left))
+
+    return await visit.site.operations.start(verb, target, visit.user.scope, work)
+
+
+def _many(
+    runs: Runs, verb: str, *, by: str | None = None, reason: str | None = None, run_at: datetime | None = None
+) -> Callable[..., Awaitable[BulkResult]]:
+    """A function that does it to all runs that match."""
+    many: dict[str, Callable[..., Awaitable[BulkResult]]] = {
+        "cancel": partial(runs.cancel_many, by=by, reason=reason),
+        "retry": partial(runs.retry_many, by=by, reason=reason),
+        "replay": partial(runs.replay_many, reason=reason),
+        "reschedule": partial(runs.reschedule_many, by=by, run_at=run_at),
+        "delete": runs.delete_many,
+    }
+    return many[verb]
+
+
+def _possible(verb: str, criteria: Mapping[str, Any]) -> dict[str, Any]:
+    """The criteria with those states in which it can be done. `InvalidOption` if there are none."""
+    states = [state for state in RunState if state in criteria.get("state", list(RunState)) and state in VERBS[verb]]
+    if not states:
+        raise InvalidOption(f"{verb} cannot be done to runs in this state")
+    return {**criteria, "state": states}
+
+
+async def _each(ids: Sequence[str], change: Change, on_progress: Callable[[int, int], object]) -> BulkResult:
+    failed: list[tuple[str, str]] = []
+    for number, run_id in enumerate(ids, start=1):
+        try:
+            await change(run_id)
+        except ActorJobsError as error:
+            failed.append((run_id, str(error)))
+        on_progress(number, len(ids))
+    return BulkResult(matched=len(ids), done=len(ids) - len(failed), failed=tuple(failed[:100]))

@@ -1,0 +1,1 @@
+"""Text, charts and timelines. Knows nothing about requests."""

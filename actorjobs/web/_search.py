@@ -1,0 +1,142 @@
+"""The language of the filters: `state:dead_lettered queue:mail payload.order.id:1042 since:2h "some text"`."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from difflib import get_close_matches
+from typing import Any, Final
+
+from actorjobs._admin.filters import parse_time
+from actorjobs._model.run import is_run_id
+from actorjobs._store.records import ErrorGroup
+from actorjobs._store.search.error_groups import MOST_GROUPS
+from actorjobs._store.search.terms import Term, check_length, terms_of
+from actorjobs.errors import InvalidOption
+
+WORDS: Final = {
+    "state": "state",
+    "job": "job",
+    "queue": "queue",
+    "tenant": "tenant",
+    "tag": "tag",
+    "worker": "worker",
+    "error": "error",
+    "key": "idempotency_key",
+    "since": "since",
+    "until": "until",
+    "ended": "ended_since",
+    "parent": "parent",
+    "batch": "batch",
+    "replayed": "replayed",
+}
+AS_PEOPLE_SAY: Final = {"failed": "dead_lettered", "dead": "dead_lettered", "waiting": "queued"}
+"""States by other names."""
+_TIMES: Final = ("since", "until", "ended")
+_PAYLOAD: Final = "payload."
+_QUOTES: Final = str.maketrans(dict.fromkeys("\u201c\u201d\u201e", '"'))
+"""Phones write these instead of the plain ones."""
+_NUMBER_SIGN = re.compile(r"^#(?=\d)")
+_GROUP = re.compile(r"[0-9a-f]{16}")
+
+
+def parse_search(text: str) -> dict[str, Any]:
+    """The criteria of `runs.list`. What is no filter is a word for its `search`. `InvalidOption` for what cannot be
+    meant."""
+    check_length(text)
+    if "\0" in text:
+        raise InvalidOption("a search has no NUL characters")
+    criteria: dict[str, Any] = {}
+    payload: dict[str, str] = {}
+    words: list[str] = []
+    terms = terms_of(text.translate(_QUOTES))
+    named = Counter(term.name for term in terms if _is_filter(term))
+    if twice := next((name for name, number in named.items() if number > 1), None):
+        hint = ": for several states, write state:dead_lettered,canceled" if twice == "state" else ""
+        raise InvalidOption(f"{twice} is there twice{hint}")
+    for term in terms:
+        if term.name in WORDS:
+            criteria[WORDS[term.name]] = _value(term)
+        elif _is_filter(term):
+            payload[term.name.removeprefix(_PAYLOAD)] = term.value
+        elif term.text:
+            words.append(_NUMBER_SIGN.sub("", term.written))
+    if payload:
+        criteria["payload"] = payload
+    if words:
+        criteria["search"] = " ".join(words)
+    return criteria
+
+
+def _is_filter(term: Term) -> bool:
+    return term.name in WORDS or (term.name.startswith(_PAYLOAD) and term.name != _PAYLOAD)
+
+
+def notes(text: str) -> list[str]:
+    """What to say of a search that has found nothing: for each name that is no filter, how it was understood."""
+    return [_note(term) for term in terms_of(text) if term.name and not _is_filter(term)]
+
+
+def _note(term: Term) -> str:
+    if not term.is_field:
+        return (
+            f"no filter is called {term.name}, so {term.text} was looked for as text. A field within others is written "
+            f"payload.{term.text}"
+        )
+    similar = get_close_matches(term.name, WORDS, n=1)
+    hint = f". Did you mean {similar[0]}:{term.value}?" if similar else ""
+    return f"no filter is called {term.name}, so it was looked for as a field of payloads{hint}"
+
+
+def _value(term: Term) -> Any:
+    name, value = term.name, term.value
+    if name in _TIMES:
+        return parse_time(name, value)
+    if name == "replayed":
+        if value not in ("yes", "no"):
+            raise InvalidOption("replayed is yes or no")
+        return value == "yes"
+    if name == "job" and not term.is_quoted:
+        return f"{value.rstrip('*')}*"
+    if name == "state":
+        return [AS_PEOPLE_SAY.get(part, part) for part in value.split(",") if part]
+    return value
+
+
+async def criteria_of(text: str, errors: Callable[[], Awaitable[Sequence[ErrorGroup]]]) -> dict[str, Any]:
+    """The same, with the class of an error replaced by the groups that have it. `errors()` has all groups."""
+    criteria = parse_search(text)
+    wanted = criteria.get("error")
+    if wanted is not None and not _GROUP.fullmatch(wanted):
+        groups = await errors()
+        if len(groups) >= MOST_GROUPS:
+            raise InvalidOption("there are too many kinds of errors to find one by its class: see the page Errors")
+        criteria["error"] = [group.id for group in groups if group.error.name == wanted]
+    return criteria
+
+
+def run_id_in(text: str) -> str | None:
+    """The id, if the text is nothing else."""
+    word = text.strip().removeprefix("id:")
+    return word if is_run_id(word) else None
+
+
+def term_in(text: str, name: str) -> str | None:
+    """What the search has for this name."""
+    return next((term.value for term in terms_of(text) if term.name == name), None)
+
+
+def with_term(text: str, name: str, value: str | None) -> str:
+    """The search with another value for this name; None removes it."""
+    terms = [term.written for term in terms_of(text) if term.name != name]
+    return " ".join([*terms, *([] if value is None else [term(name, value)])])
+
+
+def term(name: str, value: str) -> str:
+    """One term, with quotes if it needs them. Without quotes, a job stands for all that begin like it."""
+    return f"{name}:{value}" if name != "job" and re.fullmatch(r'[^\s"\\]+', value) else f'{name}:"{_escaped(value)}"'
+
+
+def _escaped(value: str) -> str:
+    return value.replace("\\", "\\\\").replace('"', '\\"')

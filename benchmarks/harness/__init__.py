@@ -1,0 +1,1 @@
+"""What runs a benchmark: processes, servers, workloads and trials."""

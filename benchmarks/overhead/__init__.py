@@ -1,0 +1,1 @@
+"""What one feature adds to a run."""

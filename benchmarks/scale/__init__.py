@@ -1,0 +1,1 @@
+"""Large fleets and large stores."""

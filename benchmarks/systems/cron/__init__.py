@@ -1,0 +1,22 @@
+"""Applications with many schedules that tick every minute, one module for each system. `benchmarks.features.schedulers` starts
+them. Needs nothing but the standard library."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+from benchmarks.harness.plan import Plan
+
+TICKS = "ticks.txt"
+COUNT = "BENCHMARK_SCHEDULES"
+
+plan = Plan.current()
+count = int(os.environ[COUNT])
+_file = os.open(Path(plan.folder) / TICKS, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+
+
+def note() -> None:
+    """Write down that a job has started: processes share the file."""
+    os.write(_file, b"%.3f\n" % time.time())

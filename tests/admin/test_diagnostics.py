@@ -1,0 +1,247 @@
+"""Explaining, following and checking what is in the store, through a runtime that works."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import aclosing
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, field_validator
+
+import actorjobs as aj
+from actorjobs._admin.diagnostics import doctor
+from actorjobs._store.search import pagination as pages
+from actorjobs._worker import worker
+from actorjobs._worker.maintenance import stuck_handlers as slot_watch
+from tests.conftest import MakeRuntime
+from tests.support.waiting import until
+
+
+class Work(BaseModel):
+    n: int = 0
+
+
+@aj.job("test:wait", queue="waiting")
+async def wait(payload: Work) -> int:
+    await asyncio.sleep(payload.n)
+    return payload.n
+
+
+async def test_a_busy_queue_is_explained(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(wait, queues={"waiting": 1}) as runtime:
+        first = await wait.dispatch(Work(n=60))
+        while (await first.run()).state is not aj.RunState.RUNNING:
+            await asyncio.sleep(0.01)
+        rest = [await wait.dispatch(Work()) for _ in range(3)]
+        running = await runtime.runs.explain(first.id)
+        assert (running.verdict, "in attempt 1" in running.reasons[0]) == ("running", True)
+        waiting = await runtime.runs.explain(rest[-1].id)
+        assert waiting.verdict == "busy"
+        assert waiting.reasons[0].startswith("All 1 slots of queue waiting on 1 living worker are taken.")
+        assert waiting.reasons[1].endswith(f"{first.id} (test:wait).")
+        assert waiting.reasons[2].startswith("2 due runs of its queue go first")
+        await runtime.queues.pause("waiting", reason="later")
+        assert (await runtime.runs.explain(rest[0].id)).verdict == "paused"
+        await runtime.runs.cancel_many(queue="waiting")
+        assert (await runtime.runs.explain(rest[0].id)).verdict == "canceled"
+
+
+@aj.job("test:one", queue="waiting", limits=aj.Concurrency(1, key="one"))
+async def one_at_once() -> None:
+    await asyncio.sleep(60)
+
+
+async def test_a_page_of_runs_has_the_verdicts_of_each(make_runtime: MakeRuntime) -> None:
+    unknown = aj.JobRef("test:unknown", Work, None)
+    async with make_runtime(one_at_once, wait, queues={"waiting": 2, "off": 1}) as runtime:
+        running = await one_at_once.dispatch()
+        while (await running.run()).state is not aj.RunState.RUNNING:
+            await asyncio.sleep(0.01)
+        await runtime.queues.pause("off")
+        expected = {
+            running.id: "running",
+            (await one_at_once.dispatch()).id: "limited",
+            (await wait.options(queue="off").dispatch(Work())).id: "paused",
+            (await wait.options(queue="off", delay=3600).dispatch(Work())).id: "not due",
+            (await wait.options(after=running).dispatch(Work())).id: "after others",
+            (await unknown.options(queue="waiting").dispatch(Work())).id: "unknown job",
+        }
+        assert await runtime.runs.verdicts(await runtime.runs.list()) == expected
+        assert {run_id: (await runtime.runs.explain(run_id)).verdict for run_id in expected} == expected
+
+
+@aj.job("test:hang", queue="waiting")
+async def hang() -> None:
+    async def deep_inside() -> None:
+        await released.wait()
+
+    await deep_inside()
+
+
+@aj.job("test:hang-in-thread", queue="waiting")
+def hang_in_thread(ctx: aj.JobContext) -> None:
+    while ctx.cancel_reason is None:
+        time.sleep(0.01)
+
+
+released = asyncio.Event()
+
+
+async def test_handlers_that_hold_all_slots_for_long_are_named(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(worker, "SLOTS_SECONDS", 0.05)
+    monkeypatch.setattr(slot_watch, "LONG_SECONDS", 0.3)
+    monkeypatch.setattr(doctor, "LATE_SECONDS", 0.3)
+    async with make_runtime(wait, hang, hang_in_thread, queues={"waiting": 2}) as runtime:
+        hanging = [await hang.dispatch(), await hang_in_thread.dispatch()]
+        await asyncio.sleep(0.6)
+        assert not caplog.records  # nothing waits for the slots
+        waiting = await wait.dispatch(Work())
+        await until(lambda: len(caplog.records) == 2)
+        await asyncio.sleep(0.3)  # now it is late
+        [first, second] = [record.getMessage() for record in caplog.records]
+        explained = await runtime.runs.explain(waiting.id)
+        [advice] = [one.advice for one in await runtime.examine() if "are due for" in one.found]
+        for handle in hanging:
+            await handle.cancel()
+        await waiting.result(timeout=60)
+    assert f"run {hanging[0].id} (test:hang) has been running for" in first
+    assert "await released.wait()" in first
+    assert f"run {hanging[1].id} (test:hang-in-thread) has been running for" in second
+    assert "time.sleep(0.01)" in second
+    assert explained.reasons[1].endswith(f"{hanging[0].id} (test:hang).")
+    assert hanging[0].id in advice
+
+
+async def test_late_runs_are_found_behind_very_many_others(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"FEW": 0, "SCAN_SECONDS": 0.0, "FIRST_WINDOW": 1}.items():
+        monkeypatch.setattr(pages, name, value)
+    monkeypatch.setattr(doctor, "LATE_SECONDS", 0.0)
+    async with make_runtime(wait).client() as runtime:
+        over, _ = await wait.dispatch(Work()), await wait.dispatch(Work())
+        await over.cancel()
+        assert [one for one in await runtime.examine() if "1 wait" in one.found and "was accepted" in one.found]
+
+
+async def test_a_tail_tells_each_step_once_and_in_order(make_runtime: MakeRuntime) -> None:
+    watcher = make_runtime()
+    async with make_runtime(wait) as runtime, watcher.client():
+        with runtime.override():
+            assert await (await wait.dispatch(Work(n=0))).result(timeout=60) == 0
+            before = (await wait.dispatch(Work())).id
+            await watcher.runs.wait(before, timeout=60)
+        steps: list[tuple[str, str]] = []
+        ids: list[str] = []
+
+        async def follow() -> None:
+            tail: Any = watcher.runs.tail(job="test:w*")
+            async with aclosing(tail):
+                async for change in tail:
+                    steps.append((change.run_id, change.entry.event))
+                    if [run_id in ids for run_id, step in steps if step == "succeeded"].count(True) == 3:
+                        return
+
+        following = asyncio.create_task(follow())
+        with runtime.override():
+            while not steps:  # it has not begun yet
+                await (await wait.dispatch(Work())).result(timeout=60)
+                await asyncio.sleep(0.3)
+            for _ in range(3):
+                ids.append((await wait.dispatch(Work())).id)
+                await asyncio.sleep(0.3)
+        await asyncio.wait_for(following, 60)
+    for run_id in ids:
+        assert [event for one, event in steps if one == run_id] == ["accepted", "started", "succeeded"]
+    assert before not in {one for one, _ in steps}
+
+
+class NobodyReads:
+    def allows(self, access: aj.Access) -> bool:
+        return access.action == "enqueue" or access.run is None
+
+
+async def test_the_policy_hides_runs_from_a_tail_and_explains_nothing(make_runtime: MakeRuntime) -> None:
+    runtime = make_runtime(wait, policy=NobodyReads())
+    async with runtime.client():
+        handle = await wait.dispatch(Work())
+        with pytest.raises(aj.PolicyDenied):
+            await runtime.runs.explain(handle.id)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(
+                anext(runtime.runs.tail(since=(await runtime.store.runs.get(handle.id)).inserted_at)), 1.2
+            )
+
+
+class Odd(BaseModel):
+    n: int
+
+    @field_validator("n")
+    @classmethod
+    def fails(cls, value: int) -> int:
+        raise RuntimeError(f"canary {value}")
+
+
+async def in_text() -> str:
+    return "secret"
+
+
+async def in_numbers() -> int:
+    return 7
+
+
+async def test_recorded_steps_that_this_code_could_not_read(make_runtime: MakeRuntime) -> None:
+    @aj.job("test:pay", queue="waiting")
+    async def older(ctx: aj.JobContext) -> None:
+        await ctx.step("charge", in_text)
+        await ctx.wait_for("approval", str)
+
+    @aj.job("test:pay", queue="waiting")
+    async def newer(ctx: aj.JobContext) -> None:
+        await ctx.step("charge", in_numbers)
+        await ctx.step("log", lambda: None)
+
+    async with make_runtime(older) as runtime:
+        run = await older.dispatch()
+        async with asyncio.timeout(60):
+            while len(await runtime.runs.steps(run.id)) < 2:
+                await asyncio.sleep(0.01)
+        assert (await runtime.check_pending()).misfits == ()
+    async with make_runtime(newer).client() as runtime:
+        [misfit] = (await runtime.check_pending()).misfits
+        assert (misfit.job, misfit.runs, "charge" in misfit.reason, "secret" in misfit.reason) == (
+            "test:pay",
+            1,
+            True,
+            False,
+        )
+
+
+async def test_what_this_code_could_not_perform(make_runtime: MakeRuntime) -> None:
+    @aj.job("test:wait", queue="waiting", version=3)
+    async def newer(payload: Work) -> None: ...
+
+    @aj.job("test:odd", queue="waiting")
+    async def odd(payload: Work) -> None: ...
+
+    @aj.job("test:odd", queue="waiting")
+    async def raising(payload: Odd) -> None: ...
+
+    new, old = make_runtime(newer, odd), make_runtime(wait, raising)
+    async with new.client():
+        await newer.dispatch(Work())
+        await odd.dispatch(Work(n=7))
+        done = await odd.dispatch(Work())
+        await done.cancel()
+        report = await new.check_pending()
+        assert (report.checked, report.misfits) == (2, ())
+    async with old.client():
+        report = await old.check_pending()
+    assert [(m.job, m.version, m.reason, m.runs) for m in report.misfits] == [
+        ("test:odd", 1, "payload: a validator raised RuntimeError", 1),
+        ("test:wait", 3, "newer version: this code knows it up to 1", 1),
+    ]

@@ -1,0 +1,1 @@
+"""`actorjobs worker`."""

@@ -1,0 +1,1 @@
+"""Dispatch, claim, perform and settle."""

@@ -1,0 +1,282 @@
+"""Actors of the application's own: started and stopped with their queue, renewed when a handler asks for it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+import actorjobs as aj
+from actorjobs._engine import pool
+from tests.conftest import MakeRuntime
+from tests.support.waiting import until
+
+QUICK = aj.Retry(attempts=3, backoff=aj.Fixed(0.01))
+
+
+class Mailer(aj.Actor):
+    """Counts its lives instead of opening connections."""
+
+    lives: list[Mailer]
+    refuses = 0
+
+    def __init__(self) -> None:
+        self.sent = 0
+        self.is_open = self.is_connected = False
+
+    async def on_start(self) -> None:
+        if type(self).refuses:
+            type(self).refuses -= 1
+            raise ConnectionRefusedError("no mail server")
+        self.is_open = self.is_connected = True
+        type(self).lives.append(self)
+
+    async def is_alive(self) -> bool:
+        return self.is_connected
+
+    async def on_stop(self) -> None:
+        self.is_open = False
+
+
+@pytest.fixture(autouse=True)
+def _no_lives() -> None:
+    Mailer.lives = []
+    Mailer.refuses = 0
+
+
+@aj.job("mail:send", queue="smtp", retry=QUICK)
+async def send(ctx: aj.JobContext, what: str = "") -> int:
+    mailer = ctx.actor(Mailer)
+    assert mailer.is_open
+    mailer.sent += 1
+    if what == "breaks" and ctx.attempt == 1:
+        await asyncio.sleep(0.1)
+        raise aj.RestartActor("the connection is gone")
+    if what == "always breaks":
+        raise aj.RestartActor("the connection is gone")
+    await asyncio.sleep(60 if what == "hangs" else 0.01)
+    return mailer.sent
+
+
+@aj.job("mail:thread", queue="smtp")
+def send_in_a_thread(ctx: aj.JobContext) -> bool:
+    return ctx.actor(Mailer).is_open
+
+
+@aj.job("mail:plain", queue="plain", retry=aj.Retry(attempts=1))
+async def plain(ctx: aj.JobContext) -> None:
+    ctx.actor(Mailer)
+
+
+def smtp(concurrency: int = 1, actor: Any = Mailer) -> dict[str, aj.Queue]:
+    return {"smtp": aj.Queue(concurrency=concurrency, actor=actor)}
+
+
+async def test_an_actor_keeps_its_state_from_run_to_run(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(send, send_in_a_thread, queues=smtp()):
+        results = [await (await send.dispatch()).result(timeout=60) for _ in range(3)]
+        assert await (await send_in_a_thread.dispatch()).result(timeout=60)
+        assert results == [1, 2, 3]
+        assert len(Mailer.lives) == 1
+        assert Mailer.lives[0].is_open
+    assert not Mailer.lives[0].is_open
+
+
+async def test_each_actor_has_an_instance_of_its_own(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(send, queues=smtp(4)) as runtime:
+        await until(lambda: len(Mailer.lives) == 4)
+        handles = [await send.dispatch() for _ in range(40)]
+        for handle in handles:
+            await handle.result(timeout=60)
+        assert len(Mailer.lives) == 4
+        assert sum(mailer.sent for mailer in Mailer.lives) == 40
+        assert runtime.statistics()["smtp"].busy == 0
+
+
+async def test_a_handler_may_have_its_actor_renewed(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(send, queues=smtp()) as runtime:
+        handle = await send.dispatch("breaks")
+        assert await handle.result(timeout=60) == 1
+        first, second = Mailer.lives
+        assert not first.is_open
+        assert second.is_open
+        [interrupted, _] = await runtime.runs.attempts(handle.id)
+        assert interrupted.outcome is aj.Outcome.INTERRUPTED
+        assert interrupted.error is not None
+        assert interrupted.error.name == "RestartActor"
+        assert (await handle.run()).failures == 0
+        assert runtime.health == {}
+
+
+async def test_a_run_for_which_no_actor_is_good_enough_fails(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(send, queues=smtp()) as runtime:
+        handle = await send.dispatch("always breaks")
+        with pytest.raises(aj.RunFailed):
+            await handle.result(timeout=60)
+        outcomes = [attempt.outcome for attempt in await runtime.runs.attempts(handle.id)]
+        assert outcomes == [aj.Outcome.INTERRUPTED, aj.Outcome.FAILED] * 3
+        assert (await handle.run()).failures == 3
+
+
+async def test_a_run_begins_only_with_an_actor_that_is_alive(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pool, "IDLE_SECONDS", 0)
+    async with make_runtime(send, queues=smtp(4)) as runtime:
+        await until(lambda: len(Mailer.lives) == 4)
+        for mailer in Mailer.lives:
+            mailer.is_connected = False
+        handle = await send.dispatch()
+        assert await handle.result(timeout=60) == 1
+        assert [attempt.number for attempt in await runtime.runs.attempts(handle.id)] == [1]
+        assert [mailer.sent for mailer in Mailer.lives[:4]] == [0] * 4
+
+
+async def test_a_run_whose_actor_cannot_be_replaced_goes_back_to_its_queue(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pool, "IDLE_SECONDS", 0)
+    async with make_runtime(send, queues=smtp()) as runtime:
+        await until(lambda: Mailer.lives)
+        Mailer.lives[0].is_connected, Mailer.refuses = False, 1_000_000
+        handle = await send.dispatch()
+        while (await runtime.runs.explain(handle.id)).verdict != "held":
+            await asyncio.sleep(0.01)
+        Mailer.refuses = 0
+        assert await handle.result(timeout=60) == 1
+        assert (await handle.run()).failures == 0
+        assert runtime.health == {}
+
+
+async def test_a_run_whose_actor_was_being_asked_at_the_end_is_handed_back(
+    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pool, "IDLE_SECONDS", 0)
+    asked = asyncio.Event()
+
+    class Thinker(aj.Actor):
+        async def is_alive(self) -> bool:
+            asked.set()
+            return await asyncio.Event().wait()
+
+    async with make_runtime(send, queues=smtp(actor=Thinker), grace=0):
+        handle = await send.dispatch()
+        await asked.wait()
+    async with make_runtime(send, queues={"smtp": 1}).client() as runtime:
+        assert (await runtime.runs.get(handle.id)).state is aj.RunState.QUEUED
+
+
+async def test_an_interrupted_actor_is_renewed_alone(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(send, queues=smtp(2)) as runtime:
+        await until(lambda: len(Mailer.lives) == 2)
+        handle = await send.options(timeout=0.05, retry=aj.Retry(attempts=1)).dispatch("hangs")
+        with pytest.raises(aj.RunFailed):
+            await handle.result(timeout=60)
+        await until(lambda: len(Mailer.lives) == 3)
+        assert sorted(mailer.is_open for mailer in Mailer.lives) == [False, True, True]
+        assert runtime.health == {}
+
+
+async def test_what_one_actor_has_lost_the_others_have_lost_too(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(send, queues=smtp(4)) as runtime:
+        await until(lambda: len(Mailer.lives) == 4)
+        for handle in await runtime.dispatch_many([send.envelope("breaks") for _ in range(4)]):
+            await handle.result(timeout=60)
+        await until(lambda: [mailer.is_open for mailer in Mailer.lives] == [False] * 4 + [True] * 4)
+
+
+async def test_an_actor_that_cannot_start_holds_its_queue_with_a_reason(make_runtime: MakeRuntime) -> None:
+    Mailer.refuses = 1_000_000
+    async with make_runtime(send, queues=smtp()) as runtime:
+        await until(lambda: runtime.health)
+        handle = await send.dispatch()
+        while (explained := await runtime.runs.explain(handle.id)).verdict != "held":
+            assert explained.run.state is aj.RunState.QUEUED
+            await asyncio.sleep(0.01)
+        assert "no mail server" in runtime.health["queue smtp"]
+        assert "no mail server" in explained.reasons[0]
+        Mailer.refuses = 0
+        assert await handle.result(timeout=60) == 1
+        assert runtime.health == {}
+        assert runtime.statistics()["smtp"].hold is None
+
+
+async def test_an_actor_has_the_application_s_context(make_runtime: MakeRuntime) -> None:
+    seen: list[Any] = []
+
+    class Curious(aj.Actor):
+        async def on_start(self) -> None:
+            seen.append(self.app)
+
+    @asynccontextmanager
+    async def services() -> AsyncIterator[str]:
+        yield "services"
+
+    async with make_runtime(send, queues=smtp(2, Curious), context=services):
+        await until(lambda: len(seen) == 2)
+        assert seen == ["services"] * 2
+
+
+async def test_an_actor_that_takes_long_to_start_holds_up_its_own_queue_alone(make_runtime: MakeRuntime) -> None:
+    class Slow(aj.Actor):
+        async def on_start(self) -> None:
+            await asyncio.sleep(3600)
+
+    @aj.job("mail:quick", queue="quick")
+    async def quick() -> int:
+        return 1
+
+    async with asyncio.timeout(60):
+        async with make_runtime(send, quick, queues=smtp(2, Slow)):
+            waiting = await send.dispatch()
+            assert await (await quick.dispatch()).result(timeout=60) == 1
+            assert (await waiting.run()).state is aj.RunState.QUEUED
+
+
+@pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt(), ValueError("smtp://user:hunter2@mail is down")])
+async def test_whatever_a_start_raises_ends_that_actor_alone(make_runtime: MakeRuntime, error: BaseException) -> None:
+    class Broken(aj.Actor):
+        async def on_start(self) -> None:
+            raise error
+
+    @aj.job("mail:quick", queue="quick")
+    async def quick() -> int:
+        return 1
+
+    async with make_runtime(send, quick, queues=smtp(1, Broken)) as runtime:
+        await until(lambda: runtime.health)
+        assert await (await quick.dispatch()).result(timeout=60) == 1
+        assert "hunter2" not in str(runtime.health)
+        assert type(error).__name__ in str(runtime.health)
+
+
+async def test_a_queue_without_that_actor_says_so(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(plain):
+        with pytest.raises(aj.RunFailed, match=r"queue 'plain' has no actor of class Mailer"):
+            await (await plain.dispatch()).result(timeout=60)
+
+
+@pytest.mark.parametrize("actor", [Mailer(), object, "Mailer", 5])
+def test_only_classes_of_actors_are_taken(actor: Any) -> None:
+    with pytest.raises(aj.InvalidOption, match="class derived from Actor"):
+        aj.Queue(actor=actor)
+
+
+async def test_a_handler_is_tested_with_an_actor_of_the_test_s(monkeypatch: pytest.MonkeyPatch) -> None:
+    mailer = Mailer()
+    await mailer.on_start()
+    assert await send(aj.JobContext.fake(actor=mailer)) == 1
+
+
+async def test_scaling_starts_and_stops_actors(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(send, queues=smtp(1)) as runtime:
+        await runtime.queues.scale("smtp", 3)
+        while sum(mailer.is_open for mailer in Mailer.lives) != 3:
+            await asyncio.sleep(0.01)
+        await runtime.queues.scale("smtp", 1)
+        while sum(mailer.is_open for mailer in Mailer.lives) != 1:
+            await asyncio.sleep(0.01)
+        assert await (await send.dispatch()).result(timeout=60)

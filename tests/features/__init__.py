@@ -1,0 +1,1 @@
+"""Each feature, end to end, on a virtual clock."""

@@ -1,0 +1,164 @@
+"""Chains: runs that follow each other, of which each gets the result of the one before."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, RootModel
+
+import actorjobs as aj
+from actorjobs.testing import InlineDispatcher, RecordingDispatcher
+from tests.conftest import MakeRuntime
+from tests.features.test_batches import ended
+
+
+class Image(BaseModel):
+    url: str
+    width: int = 100
+
+
+class Urls(RootModel[list[str]]):
+    pass
+
+
+@aj.job("test:fetch")
+async def fetch(url: str) -> Image:
+    return Image(url=url)
+
+
+@aj.job("test:resize")
+async def resize(image: Image) -> str:
+    return f"{image.url} {image.width}"
+
+
+@aj.job("test:publish")
+async def publish(text: str, title: str = "none", width: int = 0) -> list[str]:
+    return [text, title, str(width)]
+
+
+@aj.job("test:join")
+async def join(urls: Urls) -> str:
+    return ", ".join(urls.root)
+
+
+@aj.job("test:fail", retry=aj.Retry(attempts=1))
+async def fail(url: str) -> None:
+    raise ValueError(url)
+
+
+@aj.job("test:add-one")
+async def add_one(n: int) -> int:
+    return n + 1
+
+
+JOBS = (fetch, resize, publish, join, fail, add_one)
+
+
+async def test_each_step_takes_what_it_was_not_given_from_the_result_before(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(*JOBS) as runtime:
+        steps = (fetch.step("a"), resize.step(width=800), publish.step(title="new"), join.step())
+        run = await aj.chain(*steps).dispatch()
+        assert await run.result(timeout=60) == "a 800, new, 0"
+        assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 4
+        run = await aj.chain(fetch.step("a"), resize.step(Image(url="b")), publish.step(width=1)).dispatch()
+        assert await run.result(timeout=60) == ["b 100", "none", "1"]
+        run = await aj.chain(fetch.step("a"), publish.options(priority=9).step(text="b")).dispatch()
+        assert await run.result(timeout=60) == ["b", "none", "100"]
+        assert (await run.run()).priority == 9
+
+
+@aj.job("test:charge")
+async def charge(order: int) -> dict[str, int]:
+    return {"order": order, "paid": 4200}
+
+
+@aj.job("test:invoice")
+async def invoice(paid: dict[str, int], language: str = "en") -> str:
+    return f"{language} {paid}"
+
+
+@aj.job("test:archive")
+async def archive(order: Any, folder: str = "new") -> str:
+    return f"{folder} {order}"
+
+
+@aj.job("test:remind")
+async def remind(note: dict[str, int] | None = None) -> str:
+    return str(note)
+
+
+class Parcel(BaseModel):
+    label: dict[str, int]
+
+
+async def test_a_dict_in_a_model_takes_the_field_of_its_name(make_runtime: MakeRuntime) -> None:
+    @aj.job("test:pack")
+    async def pack(parcel: Parcel) -> Parcel:
+        return parcel
+
+    async with make_runtime(pack):
+        run = await aj.chain(pack.step(Parcel(label={"grams": 7})), pack.step()).dispatch()
+        assert await run.result(timeout=60) == Parcel(label={"grams": 7})
+
+
+async def test_a_parameter_that_may_be_an_object_takes_the_whole_result(make_runtime: MakeRuntime) -> None:
+    """As in Celery. Unless it is a dict, a field of the same name comes first, and what has a default needs nothing."""
+    async with make_runtime(charge, invoice, archive, remind):
+        for step, result in (
+            (invoice.step(), "en {'order': 7, 'paid': 4200}"),
+            (invoice.step(language="de"), "de {'order': 7, 'paid': 4200}"),
+            (archive.step(), "new 7"),
+            (remind.step(), "None"),
+        ):
+            run = await aj.chain(charge.step(7), step).dispatch()
+            assert await run.result(timeout=60) == result
+
+
+async def test_the_same_step_may_come_again(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(*JOBS) as runtime:
+        run = await aj.chain(add_one.step(0), *[add_one.step()] * 3).dispatch()
+        assert await run.result(timeout=60) == 4
+        assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 4
+
+
+async def test_a_payload_that_does_not_fit_is_a_dead_letter_that_says_why(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(*JOBS):
+        run = await aj.chain(publish.step("a"), resize.step()).dispatch()
+        with pytest.raises(aj.RunFailed, match=r"payload\.url: Input should be a valid string"):
+            await run.result(timeout=60)
+
+
+async def test_what_cannot_work_is_refused_before_the_dispatch(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(*JOBS).client() as runtime:
+        for make, words in (
+            (lambda: aj.chain(fetch.step()), "payload.url"),
+            (lambda: aj.chain(fetch.step(size=1)), "unexpected keyword argument 'size'"),
+            (lambda: resize.step(width="wide"), "payload.width"),
+            (lambda: resize.step(height=1), "no field 'height'"),
+            (lambda: aj.chain(fetch.step("a"), resize.options(delay=5).step()), "leave out delay="),
+        ):
+            with pytest.raises((aj.PayloadInvalid, aj.InvalidOption), match=words):
+                make()
+        assert sum((await runtime.runs.count_by_state()).values()) == 0
+
+
+async def test_a_chain_in_a_batch_is_a_part_of_it(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(*JOBS) as runtime:
+        async with runtime.batch("images", then=publish.envelope("all done")) as batch:
+            run = await batch.dispatch(aj.chain(fetch.step("a"), resize.step()))
+        assert await run.result(timeout=60) == "a 100"
+        assert (await ended(runtime, batch)).total == 2
+        [then] = await runtime.runs.list(batch=f"then:{batch.id}")
+        assert then.result == ["all done", "none", "0"]
+
+
+async def test_stand_ins_take_chains_too() -> None:
+    with InlineDispatcher(jobs=JOBS, on_error=lambda error, job: None):
+        run = await aj.chain(fetch.step("a"), resize.step(width=8)).dispatch()
+        assert await run.result() == "a 8"
+        run = await aj.chain(fail.step("a"), resize.step(width=8)).dispatch()
+        assert (await run.run()).state is aj.RunState.SCHEDULED
+    with RecordingDispatcher() as recorded:
+        await aj.chain(fetch.step("a"), resize.step(width=8)).dispatch()
+        recorded.assert_dispatched(resize, {"width": 8})

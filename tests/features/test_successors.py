@@ -1,0 +1,525 @@
+"""A run that does the work of another one takes its place: batch, chain, callbacks and results follow it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+
+import pytest
+
+import actorjobs as aj
+from tests.features.test_batches import ended
+from tests.support.waiting import becomes
+
+is_mended = False
+seen: list[str] = []
+here: list[aj.Runtime] = []
+done: dict[str, str] = {}
+
+
+@aj.job("places:work", retry=aj.Retry(attempts=1))
+async def work(label: str) -> str:
+    if label == "bad" and not is_mended:
+        raise ValueError(label)
+    return label
+
+
+@aj.job("places:follow")
+async def follow(label: str) -> str:
+    return f"{label}, then more"
+
+
+@aj.job("places:then")
+async def then(ctx: aj.JobContext) -> None:
+    assert ctx.batch is not None
+    seen.extend(sorted([run.result async for run in ctx.batch.runs("succeeded")]))
+
+
+@aj.job("places:call")
+async def call(name: str) -> None:
+    seen.append(name)
+
+
+@aj.job("places:once", unique=aj.Unique(("name",), on_conflict="replace"))
+async def once(name: str, text: str) -> str:
+    return text
+
+
+@aj.job("places:resize", unique=aj.Unique(("width",)))
+async def resize(image: str, width: int = 800) -> str:
+    return f"{image} at {width}"
+
+
+@aj.job("places:load", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
+async def load(ctx: aj.JobContext, files: int) -> list[str]:
+    """Fills a batch for each file, and fails after that."""
+    ids: list[str] = []
+    for file in range(files):
+        async with here[0].batch("pages", then=then) as batch:
+            for page in range(3):
+                name = f"{file}-{page}"
+                await batch.dispatch(work.options(idempotency_key=name), name)
+        ids.append(batch.id)
+    if ctx.attempt == 1:
+        raise ConnectionError("after the work")
+    return ids
+
+
+@aj.job("places:load-plain", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
+async def load_plain(ctx: aj.JobContext) -> list[str]:
+    """Fills a batch without any keys, and fails after that."""
+    async with here[0].batch("pages") as batch:
+        runs = [await batch.dispatch(call, "same") for _ in range(2)]
+        runs += await batch.dispatch_many([call.envelope("many")])
+        runs.append(await batch.dispatch(aj.chain(work.step("first"), follow.step())))
+    if ctx.attempt == 1:
+        raise ConnectionError("after the work")
+    return [run.id for run in runs]
+
+
+@aj.job("places:load-rest", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
+async def load_rest(ctx: aj.JobContext) -> list[str]:
+    """Goes past the file that the first attempt has done."""
+    for file in "xy":
+        if file not in done:
+            async with here[0].batch("pages", then=call.envelope(f"{file} done")) as batch:
+                await batch.dispatch(work.options(idempotency_key=file), file)
+            done[file] = batch.id
+            if ctx.attempt == 1:
+                raise ConnectionError("after the first file")
+    return [*done.values()]
+
+
+latest_may_end = asyncio.Event()
+
+
+@aj.job("places:latest", unique=aj.Unique(("name",), while_="queued", on_conflict="replace"))
+async def latest(name: str, text: str) -> str:
+    if text != "newest":
+        await latest_may_end.wait()
+    return text
+
+
+@pytest.fixture(params=["sqlite_url", pytest.param("postgres_url", marks=pytest.mark.long)])
+def url(request: pytest.FixtureRequest) -> str:
+    found: str = request.getfixturevalue(request.param)
+    return found
+
+
+@pytest.fixture
+async def runtime(url: str) -> AsyncGenerator[aj.Runtime]:
+    global is_mended, latest_may_end
+    is_mended, latest_may_end = False, asyncio.Event()
+    seen.clear()
+    done.clear()
+    async with aj.Runtime(
+        store=url, jobs=[work, follow, then, latest, resize, call, once, load, load_rest, load_plain], grace=1
+    ) as runtime:
+        here[:] = [runtime]
+        yield runtime
+
+
+async def failed(runtime: aj.Runtime) -> None:
+    """Wait for the dead letter of this test. From now on its work succeeds."""
+    global is_mended
+    await becomes(lambda: _is_any(runtime, "dead_lettered"))
+    is_mended = True
+
+
+async def _is_any(runtime: aj.Runtime, state: str) -> bool:
+    return bool((await runtime.runs.list(state=state)).runs)
+
+
+@pytest.mark.parametrize("how", ["replay", "the same key", "replay of a replay"])
+async def test_its_batch_and_its_chain_go_on(runtime: aj.Runtime, how: str) -> None:
+    keyed = work.options(idempotency_key="k")
+    async with runtime.batch("b", then=then) as batch:
+        await batch.dispatch(work, "good")
+        old = await batch.dispatch(keyed, "bad")
+    after = await follow.options(after=old).dispatch("first")
+    await failed(runtime)
+    if how == "the same key":
+        new = await keyed.dispatch("bad")
+    else:
+        new = await old.replay()
+    if how == "replay of a replay":
+        assert await new.result(timeout=60) == "bad"
+        await old.replay()  # a copy, which belongs to nothing
+    info = await ended(runtime, batch)
+    assert (info.state, info.done, info.failed, info.total) == ("succeeded", 2, 0, 2)
+    assert seen == ["bad", "good"]
+    assert await after.result(timeout=60) == "first, then more"
+    assert await old.result(timeout=60) == "bad"
+    assert (await old.run()).replayed_as == new.id
+
+
+async def test_who_waits_later_waits_for_the_new_one(runtime: aj.Runtime) -> None:
+    old = await work.dispatch("bad")
+    await failed(runtime)
+    new = await old.replay()
+    assert await new.result(timeout=60) == "bad"
+    assert await (await follow.options(after=old).dispatch("late")).result(timeout=60) == "late, then more"
+
+
+async def test_the_work_is_not_done_twice(runtime: aj.Runtime) -> None:
+    async with runtime.batch("b") as batch:
+        old = await batch.dispatch(work, "bad")
+    await failed(runtime)
+    new = await old.replay()
+    with pytest.raises(aj.DuplicateRun, match=f"run {new.id} does its work now: retry that one"):
+        await runtime.runs.retry(old.id)
+    await runtime.batches.retry(batch.id)
+    assert (await ended(runtime, batch)).total == 1
+    assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 1
+
+
+async def test_the_newest_of_unique_runs_stands_for_the_others(runtime: aj.Runtime) -> None:
+    async with runtime.batch("b", then=then) as batch:
+        old = await batch.dispatch(latest, "a", "old")
+        await becomes(lambda: _is_any(runtime, "running"))
+        await batch.dispatch(latest, "a", "new")
+        await latest.dispatch("a", "newest")
+    await old.cancel()
+    info = await ended(runtime, batch)
+    assert (info.state, info.total) == ("succeeded", 1)
+    assert seen == ["newest"]
+
+
+async def test_nothing_waits_for_itself(runtime: aj.Runtime) -> None:
+    one, two = work.envelope("one"), work.envelope("two")
+    after = {name: work.options(after=envelope.id).envelope(name) for name, envelope in (("one", two), ("two", one))}
+    both = [after[name].model_copy(update={"id": envelope.id}) for name, envelope in (("one", one), ("two", two))]
+    with pytest.raises(aj.InvalidOption, match=f"{one.id} after {two.id} after {one.id}|{two.id} after {one.id}"):
+        await runtime.dispatch_many(both)
+    async with runtime.batch("outer") as outer, outer.batch("inner") as inner:
+        for batch in (outer, inner):
+            with pytest.raises(aj.InvalidOption, match=f"{batch.id}, which cannot end before this run"):
+                await inner.dispatch(work.options(after=batch), "good")
+        await outer.dispatch(work.options(after=inner), "good")
+    assert (await ended(runtime, outer)).state == "succeeded"
+
+
+async def test_a_canceled_batch_takes_no_more_runs(runtime: aj.Runtime) -> None:
+    async with runtime.batch("b") as batch:
+        waiting = await batch.dispatch(work.options(delay=3600), "good")
+        await batch.dispatch(latest, "a", "old")
+        await becomes(lambda: _is_any(runtime, "running"))
+        await runtime.batches.cancel(batch.id)
+        with pytest.raises(aj.RunStateConflict, match="was canceled, and takes no more runs"):
+            await batch.dispatch(work, "good")
+    assert (await ended(runtime, batch)).state == "failed"
+    await runtime.runs.retry(waiting.id)
+    assert (await ended(runtime, batch)).done == 1
+
+
+async def test_a_delay_ends_before_the_run_expires(runtime: aj.Runtime) -> None:
+    with pytest.raises(aj.InvalidOption, match="would expire before its delay is over"):
+        await work.options(delay=60, expires_in=60).dispatch("good")
+
+
+async def test_a_batch_is_filled_again_by_many_at_once(runtime: aj.Runtime) -> None:
+    async with runtime.batch("b", then=then) as batch:
+        keyed = [work.options(idempotency_key=f"k{n}") for n in range(20)]
+        olds = [await batch.dispatch(one, "bad") for one in keyed]
+        for old in olds:
+            with pytest.raises(aj.RunFailed):
+                await old.result(timeout=60)
+        await failed(runtime)
+        news = await asyncio.gather(*(batch.dispatch(one, "bad") for one in keyed))
+    info = await ended(runtime, batch)
+    assert (info.state, info.done, info.total) == ("succeeded", 20, 20)
+    assert [(await old.run()).replayed_as for old in olds] == [new.id for new in news]
+
+
+# --- a batch is over when nothing in it can go on by itself -----------------------------------------------------------
+
+
+def calls(name: str) -> dict[str, aj.Envelope]:
+    """Callbacks that say when they are called."""
+    return {word: call.envelope(f"{name}.{word}") for word in ("then", "catch", "finally_")}
+
+
+async def test_a_chain_that_fails_ends_its_batch(runtime: aj.Runtime) -> None:
+    async with runtime.batch("b", **calls("b")) as batch:
+        last = await batch.dispatch(aj.chain(work.step("bad"), follow.step(), follow.step()))
+    with pytest.raises(aj.RunFailed, match="of 'places:work' is dead_lettered: ValueError: bad"):
+        await last.result(timeout=60)
+    info = await ended(runtime, batch)
+    assert (info.state, info.failed, info.total, seen) == ("failed", 1, 3, ["b.catch", "b.finally_"])
+    await failed(runtime)
+    await runtime.batches.retry(batch.id)
+    assert (await ended(runtime, batch)).done == 3
+    assert seen[2:] == ["b.then", "b.finally_"]
+    assert await last.result(timeout=60) == "bad, then more, then more"
+
+
+async def test_a_dead_letter_ends_the_batches_that_wait_for_it(runtime: aj.Runtime) -> None:
+    outside = await work.dispatch("bad")
+    async with runtime.batch("outer", **calls("outer")) as outer, outer.batch("inner", **calls("inner")) as inner:
+        waiting = await inner.dispatch(follow.options(after=outside), "it")
+    after = await follow.options(after=outer).dispatch("all")
+    assert (await ended(runtime, outer)).state == "failed"
+    assert seen == ["inner.catch", "inner.finally_", "outer.catch", "outer.finally_"]
+    with pytest.raises(aj.RunFailed, match=f"waits for {outer.id}, which has failed") as failure:
+        await after.result(timeout=60)
+    assert failure.value.run_id == after.id
+    await failed(runtime)
+    await outside.replay()
+    assert await after.result(timeout=60) == "all, then more"
+    assert await waiting.result(timeout=60) == "it, then more"
+    assert seen[4:] == ["inner.then", "inner.finally_", "outer.then", "outer.finally_"]
+
+
+async def test_a_batch_does_not_end_while_its_runs_are_retried(runtime: aj.Runtime) -> None:
+    async with runtime.batch("b", **calls("b")) as batch:
+        await batch.dispatch_many([work.envelope("bad") for _ in range(450)])  # retried in three transactions
+    await ended(runtime, batch)
+    await failed(runtime)
+    await runtime.batches.retry(batch.id)
+    assert (await ended(runtime, batch)).done == 450
+    assert seen == ["b.catch", "b.finally_", "b.then", "b.finally_"]
+
+
+async def test_a_retry_brings_back_what_was_canceled_with_a_run(runtime: aj.Runtime) -> None:
+    async with runtime.batch("b", **calls("b")) as batch:
+        last = await batch.dispatch(aj.chain(work.options(delay=3600).step("first"), follow.step(), follow.step()))
+    after = await follow.options(after=batch).dispatch("all")
+    await runtime.batches.cancel(batch.id)
+    assert (await after.run()).state == (await last.run()).state == "canceled"
+    await runtime.batches.retry(batch.id)
+    assert await last.result(timeout=60) == "first, then more, then more"
+    assert await after.result(timeout=60) == "all, then more"
+    assert seen[-2:] == ["b.then", "b.finally_"]
+    assert "b.catch" not in seen
+
+
+async def test_the_replay_of_a_run_that_waits_waits_too(runtime: aj.Runtime) -> None:
+    dead = await work.dispatch("bad")
+    await becomes(lambda: _is_any(runtime, "dead_lettered"))
+    last = await aj.chain(work.options(after=dead).step("good"), follow.step()).dispatch()
+    await last.cancel()
+    replayed = await last.replay()
+    assert (await replayed.run()).waits_for_others
+    await failed(runtime)
+    await dead.replay()
+    assert await replayed.result(timeout=60) == await last.result(timeout=60) == "good, then more"
+
+
+async def test_a_run_cannot_take_the_place_of_what_it_waits_for(runtime: aj.Runtime) -> None:
+    keyed = work.options(idempotency_key="k")
+    old = await keyed.dispatch("bad")
+    await becomes(lambda: _is_any(runtime, "dead_lettered"))
+    between = await follow.options(after=old).dispatch("it")
+    with pytest.raises(aj.InvalidOption, match=f"waits for run {old.id}, whose place this run would take"):
+        await work.options(idempotency_key="k", after=between).dispatch("bad")
+
+
+# --- unique runs ------------------------------------------------------------------------------------------------------
+
+
+async def test_a_unique_run_counts_in_each_batch_that_it_was_added_to(runtime: aj.Runtime) -> None:
+    await runtime.queues.pause("default")
+    async with runtime.batch("a", then=then) as a, runtime.batch("b", then=then) as b:
+        runs = [await batch.dispatch(once, "one", text) for batch, text in ((a, "old"), (b, "new"))]
+        runs.append(await once.dispatch("one", "newest"))
+    assert len({run.id for run in runs}) == 1
+    assert [(await batch.progress()).total for batch in (a, b)] == [1, 1]
+    await runtime.queues.resume("default")
+    for batch in (a, b):
+        info = await ended(runtime, batch)
+        assert (info.state, info.done, info.total) == ("succeeded", 1, 1)
+    assert seen == ["newest", "newest"]
+
+
+async def test_a_unique_step_takes_its_place_with_its_whole_payload(runtime: aj.Runtime) -> None:
+    chains = [aj.chain(work.step(name), once.step(text="same")) for name in ("cat", "dog", "cat")]
+    runs = [await one.dispatch() for one in chains]
+    assert [await run.result(timeout=60) for run in runs] == ["same"] * 3
+    performed = await runtime.runs.list(job="places:once", state="succeeded")  # the cats may be one or two
+    assert {run.payload["name"] for run in performed} == {"cat", "dog"}
+
+
+async def test_a_unique_step_has_the_defaults_of_its_parameters(runtime: aj.Runtime) -> None:
+    chains = [await aj.chain(work.step("cat"), resize.step()).dispatch() for _ in range(2)]
+    await asyncio.gather(*(run.result(timeout=60) for run in chains))
+    wide = await aj.chain(work.step("cat"), resize.step(width=1200)).dispatch()
+    assert await wide.result(timeout=60) == "cat at 1200"
+
+
+async def test_a_unique_run_that_waits_keeps_no_other_out(runtime: aj.Runtime) -> None:
+    dead = await work.dispatch("bad")
+    waiting = await once.options(after=dead).dispatch("one", "late")
+    assert await (await once.dispatch("one", "early")).result(timeout=60) == "early"
+    await failed(runtime)
+    await runtime.queues.pause("default")
+    twin = await once.dispatch("one", "twin")
+    await dead.replay()
+    await runtime.queues.resume("default")
+    # If a twin still waits when the run becomes due, that one gets its payload, and does its work.
+    assert await waiting.result(timeout=60) == "late"
+    assert await twin.result(timeout=60) in ("twin", "late")
+
+
+async def test_callbacks_are_never_merged(runtime: aj.Runtime) -> None:
+    async with runtime.batch("a", then=once.envelope("one", "then"), finally_=once.envelope("one", "finally")) as a:
+        await once.dispatch("one", "other")
+    async with runtime.batch("b", then=[once.envelope("one", "then"), call.envelope("more")]) as b:
+        pass
+    for batch in (a, b):
+        assert (await ended(runtime, batch)).state == "succeeded"
+    assert (await runtime.runs.count_by_state(job="places:once"))[aj.RunState.SUCCEEDED] == 4
+    assert seen == ["more"]
+
+
+# --- names and keys of batches ----------------------------------------------------------------------------------------
+
+
+async def test_batches_of_one_name_are_several(runtime: aj.Runtime) -> None:
+    async def fill(owner: str) -> str:
+        with aj.tenant(owner):
+            async with runtime.batch("import", key="monday", then=then) as batch:
+                await batch.dispatch(work, owner)
+                await asyncio.sleep(0)
+                await batch.dispatch(work, owner)
+        await ended(runtime, batch)
+        return batch.id
+
+    assert len({*await asyncio.gather(fill("acme"), fill("globex"))}) == 2
+    assert sorted(seen) == ["acme", "acme", "globex", "globex"]
+    assert {info.tenant for info in await runtime.batches.list(name="import")} == {"acme", "globex"}
+
+
+async def test_the_next_attempt_finds_the_batches_of_the_last_one(runtime: aj.Runtime) -> None:
+    run = await load.dispatch(2)
+    ids = await run.result(timeout=60)
+    assert len(ids) == 2
+    for batch_id in ids:
+        assert (await ended(runtime, aj.Batch(batch_id, runtime))).total == 3
+    assert sorted(seen) == sorted(["0-0", "0-1", "0-2", "1-0", "1-1", "1-2"])
+    assert len(await runtime.batches.list(name="pages")) == 2
+
+
+async def test_results_come_in_the_order_of_dispatch(runtime: aj.Runtime) -> None:
+    names = [f"{n}" for n in range(20)]
+    async with runtime.batch("b") as batch:
+        await batch.dispatch_many([work.envelope(name) for name in names[:10]])
+        for name in names[10:]:
+            await batch.dispatch(work, name)
+    await ended(runtime, batch)
+    assert [run.result async for run in batch.runs("succeeded")] == names
+
+
+async def test_another_attempt_may_leave_out_what_is_done(runtime: aj.Runtime) -> None:
+    ids = await (await load_rest.dispatch()).result(timeout=60)
+    assert len(ids) == 2
+    for batch_id in ids:
+        await ended(runtime, aj.Batch(batch_id, runtime))
+    assert sorted(seen) == ["x done", "y done"]
+
+
+async def test_a_policy_protects_the_batches_of_a_tenant(url: str) -> None:
+    class OwnTenant:
+        def allows(self, access: aj.Access) -> bool:
+            return access.tenant == access.caller
+
+    seen.clear()
+    async with aj.Runtime(store=url, jobs=[work, then], policy=OwnTenant(), grace=1) as runtime:
+        with aj.tenant("acme"):
+            async with runtime.batch("b", then=then) as batch:
+                await batch.dispatch(work, "good")
+                with aj.tenant("globex"):
+                    for denied in (
+                        batch.dispatch(work, "good"),
+                        work.options(after=batch).dispatch("good"),
+                        batch.progress(),
+                    ):
+                        with pytest.raises(aj.PolicyDenied):
+                            await denied
+                    assert await runtime.batches.list() == []
+            assert (await ended(runtime, batch)).state == "succeeded"
+    assert seen == ["good"]
+
+
+async def test_who_may_only_look_does_not_steer_a_batch(url: str) -> None:
+    class OnlyLook:
+        def allows(self, access: aj.Access) -> bool:
+            return access.caller is None or access.action == "read"
+
+    async with aj.Runtime(store=url, jobs=[work], policy=OnlyLook()) as runtime, runtime.batch("b") as batch:
+        with aj.tenant("support"):
+            assert (await runtime.batches.get(batch.id)).state == "open"
+            for change in (runtime.batches.seal, runtime.batches.cancel, runtime.batches.retry):
+                with pytest.raises(aj.PolicyDenied):
+                    await change(batch.id)
+        assert (await runtime.batches.get(batch.id)).state == "open"
+
+
+async def test_another_attempt_dispatches_nothing_twice(runtime: aj.Runtime) -> None:
+    run = await load_plain.dispatch()
+    ids = await run.result(timeout=60)
+    [batch] = await runtime.batches.list(name="pages")
+    info = await ended(runtime, aj.Batch(batch.id, runtime))
+    assert (info.done, info.total) == (5, 5)
+    assert len({*ids}) == 4
+    assert (await runtime.runs.get(ids[-1])).result == "first, then more"
+    assert sorted(name for name in seen if name in ("same", "many")) == ["many", "same", "same"]
+
+
+async def test_two_who_repair_at_once_do_the_work_once(runtime: aj.Runtime) -> None:
+    await runtime.dispatch_many([work.envelope("bad") for _ in range(60)])
+    await becomes(lambda: _are(runtime, "dead_lettered", 60))
+    await failed(runtime)
+    both = await asyncio.gather(*(runtime.runs.replay_many(job="places:work") for _ in range(2)))
+    assert sum(one.done for one in both) == 60
+    await becomes(lambda: _are(runtime, "succeeded", 60))
+    assert (await runtime.runs.retry_many(job="places:work")).done == 0
+
+
+async def _are(runtime: aj.Runtime, state: str, count: int) -> bool:
+    return (await runtime.runs.count_by_state())[aj.RunState(state)] == count
+
+
+async def test_a_chain_with_a_key_is_dispatched_once(runtime: aj.Runtime) -> None:
+    chains = [aj.chain(work.options(idempotency_key="k").step("a"), follow.step(), follow.step()) for _ in range(2)]
+    runs = [await one.dispatch() for one in chains]
+    assert [await run.result(timeout=60) for run in runs] == ["a, then more, then more"] * 2
+    assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 3
+
+
+async def test_a_canceled_run_keeps_its_attempts(runtime: aj.Runtime) -> None:
+    run = await load.options(delay=3600).dispatch(0)
+    await run.cancel()
+    assert (await runtime.runs.retry(run.id)).max_attempts == 2
+    assert await run.result(timeout=60) == []
+
+
+async def test_a_batch_that_was_canceled_while_it_was_filled_can_be_filled_again(runtime: aj.Runtime) -> None:
+    with suppress(LookupError):
+        async with runtime.batch("b", key="k", then=then) as batch:
+            await batch.dispatch(work, "one")
+            raise LookupError
+    await runtime.batches.cancel(batch.id)
+    await runtime.batches.retry(batch.id)
+    assert (await batch.progress()).state == "open"
+    async with runtime.batch("b", key="k", then=then) as batch:
+        await batch.dispatch(work, "two")
+    assert (await ended(runtime, batch)).done == 2
+    assert seen == ["one", "two"]
+
+
+async def test_a_batch_that_nobody_fills_any_more_can_be_sealed(runtime: aj.Runtime) -> None:
+    with suppress(LookupError):
+        async with runtime.batch("b", then=then) as batch:
+            await batch.dispatch(work, "one")
+            raise LookupError
+    await runtime.batches.seal(batch.id)
+    assert (await ended(runtime, batch)).state == "succeeded"
+
+
+async def test_two_batches_cannot_wait_for_each_other_by_dispatches_at_the_same_moment(runtime: aj.Runtime) -> None:
+    async with runtime.batch("one") as one, runtime.batch("other") as other:
+        both = one.dispatch(work.options(after=other), "a"), other.dispatch(work.options(after=one), "b")
+        answers = await asyncio.gather(*both, return_exceptions=True)
+    assert aj.InvalidOption in map(type, answers)
+    assert [(await ended(runtime, batch)).state for batch in (one, other)] == ["succeeded"] * 2

@@ -1,0 +1,62 @@
+"""The backlog: what waits, what is stuck, and for how long."""
+
+from __future__ import annotations
+
+import pytest
+
+from actorjobs._model.run import RunState
+from actorjobs._store import Store
+from actorjobs._store.records import Backlog, Queued
+from tests.store.conformance.support import (
+    QUEUE,
+    StoreSetting,
+    Travel,
+    accepted,
+    brought_to,
+    envelope,
+)
+
+
+class Counting(StoreSetting):
+    async def test_an_empty_store_has_no_backlog(self, store: Store, foreign: Store) -> None:
+        await accepted(foreign, envelope())
+        assert await store.queues.backlog() == Backlog()
+
+    @pytest.mark.core
+    async def test_a_backlog_has_every_queue_and_what_is_where(self, store: Store, travel: Travel) -> None:
+        await store.queues.declare(["idle"])
+        for state in RunState:
+            await brought_to(store, state, queue=f"of-{state}")
+        await accepted(store, envelope(), envelope(), envelope(delay=30))
+        await travel(20.0)
+        backlog = await store.queues.backlog()
+        assert dict(backlog.queues) == {
+            "idle": Queued(),
+            "of-queued": Queued(ready=1, oldest_age=20.0),
+            "of-retrying": Queued(retrying=1),
+            "of-running": Queued(running=1),
+            "of-scheduled": Queued(scheduled=1),
+            "of-dead_lettered": Queued(dead_lettered=1),
+            QUEUE: Queued(ready=2, oldest_age=20.0, scheduled=1),
+        }
+
+    @pytest.mark.core
+    async def test_due_runs_are_counted_in_every_queue_priority_and_lane(self, store: Store, foreign: Store) -> None:
+        await store.queues.declare(["idle", QUEUE])
+        await accepted(foreign, envelope())
+        for state in RunState:
+            await brought_to(store, state, queue=f"of-{state}")
+        runs = [envelope(priority=0), envelope(priority=9), envelope(), envelope(delay=3600)]
+        await accepted(store, *runs)
+        await self.limit(store, runs[2].id, "customer=7")
+        assert await store.queues.ready() == {"of-queued": 1, QUEUE: 3}
+
+    async def test_what_is_due_is_ready_and_its_age_counts_from_then(self, store: Store, travel: Travel) -> None:
+        await accepted(store, envelope(delay=30))
+        retrying = await brought_to(store, RunState.RETRYING)  # due in a minute
+        await travel(70.0)
+        queues = (await store.queues.backlog()).queues
+        assert queues[QUEUE] == Queued(ready=1, oldest_age=40.0)
+        assert queues[retrying.queue] == Queued(ready=1, oldest_age=10.0, again=1)
+        ages = {queue.name: (queue.ready, queue.oldest_age) for queue in await store.queues.list()}
+        assert ages == {QUEUE: (1, 40.0), retrying.queue: (1, 10.0)}

@@ -1,0 +1,204 @@
+"""Schedules: each tick makes one run, whoever looks, and whatever else happens."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Any
+
+import pytest
+
+from actorjobs._jobs import Schedule
+from actorjobs._model.run import Run, RunState
+from actorjobs._store import Store
+from actorjobs._store.records import ScheduleInfo, Ticked
+from actorjobs._store.schedules import declared
+from actorjobs._support.clock import Clock
+from actorjobs.errors import UnknownSchedule
+from tests.store.conformance.support import EVERYTHING, StoreSetting, Travel, end, envelope, take
+
+
+def schedule(name: str = "a", **options: Any) -> Schedule:
+    return Schedule(name, **{"job": envelope(), "every": 60, **options})
+
+
+async def put(store: Store, *schedules: Schedule, is_declared: bool = False) -> None:
+    if is_declared:
+        await store.schedules.declare(declared(schedules))
+    for one in () if is_declared else schedules:
+        await store.schedules.put(one)
+
+
+async def tick(store: Store) -> Ticked:
+    """What the ticks that are due lead to, in one transaction."""
+    [ticked] = await store.schedules.tick([*(await store.schedules.due()).names])
+    return ticked
+
+
+async def made(store: Store) -> Sequence[Run]:
+    return [*await store.runs.list(EVERYTHING, limit=1000, cursor=None, is_oldest_first=True)]
+
+
+def ticks_of(runs: Sequence[Run]) -> list[tuple[str, str]]:
+    return sorted((run.meta["schedule"], run.meta["tick"]) for run in runs)
+
+
+class Scheduling(StoreSetting):
+    @pytest.mark.core
+    async def test_each_tick_makes_one_run_whoever_looks(
+        self, store: Store, twin: Store, foreign: Store, travel: Travel, clock: Clock
+    ) -> None:
+        await put(store, *(schedule(f"s-{number}") for number in range(20)))
+        await put(foreign, schedule("s-1"))
+        first = await store.schedules.due()
+        assert not first.names
+        assert first.next_due == pytest.approx(60, abs=0.01)
+        expected = set[tuple[str, str]]()
+        for _ in range(3):
+            await travel(60)
+            names = [*(await store.schedules.due()).names]
+            assert len(names) == 20
+            await asyncio.gather(*(one.schedules.tick(names) for one in (store, twin, store, twin)))
+            while (await store.schedules.due()).names:
+                await tick(store)  # a lock that two of them wanted may have been left to neither
+            expected |= {(name, clock.now().isoformat()) for name in names}
+        runs = await made(store)
+        assert ticks_of(runs) == sorted(expected)
+        assert len({run.trace_id for run in runs}) == len(runs)
+        assert await made(foreign) == []
+
+    async def test_a_slow_process_makes_at_least_one_run_in_each_transaction(
+        self, store: Store, travel: Travel, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr("actorjobs._store.schedules.LONGEST_SECONDS", 0.0)
+        await put(store, schedule("a"), schedule("b"))
+        await travel(60)
+        assert [len((await tick(store)).runs) for _ in range(2)] == [1, 1]
+        assert not (await store.schedules.due()).names
+
+    @pytest.mark.core
+    async def test_an_edited_schedule_goes_on_from_now(self, store: Store, travel: Travel, clock: Clock) -> None:
+        await put(store, schedule(every=3600), is_declared=True)
+        begun = await store.schedules.get("a")
+        await travel(3600)
+        await put(store, schedule(every=3600, misfire="all", job=envelope(priority=9)), is_declared=True)
+        same = await store.schedules.get("a")
+        assert (same.next_at, same.misfire) == (begun.next_at, "all")  # a tick that was due meanwhile is not lost
+        await put(store, schedule(every=1800), is_declared=True)
+        assert (await store.schedules.get("a")).next_at == clock.now() + timedelta(seconds=1800)
+        assert not (await store.schedules.due()).names
+
+    async def test_a_paused_schedule_goes_on_from_now(self, store: Store, travel: Travel, clock: Clock) -> None:
+        await put(store, schedule())
+        paused = await store.schedules.pause("a", "too many")
+        assert (paused.is_paused, paused.next_at, paused.reason) == (True, None, "too many")
+        await travel(600)
+        await put(store, schedule(every=120))
+        assert (await store.schedules.due()).names == {}
+        resumed = await store.schedules.resume("a")
+        assert (resumed.is_paused, resumed.reason) == (False, None)
+        assert resumed.next_at == clock.now() + timedelta(seconds=120)
+        await store.schedules.delete("a")
+        assert await store.schedules.list() == []
+        for work in (store.schedules.get, store.schedules.resume, store.schedules.delete, store.schedules.envelope):
+            with pytest.raises(UnknownSchedule):
+                await work("a")
+
+    @pytest.mark.core
+    @pytest.mark.parametrize("overlap", ["allow", "skip", "queue", "cancel_running"])
+    async def test_a_tick_while_the_last_run_is_not_over(self, store: Store, travel: Travel, overlap: Any) -> None:
+        await put(store, schedule(overlap=overlap))
+        await travel(60)
+        await tick(store)
+        [claim] = await take(store)
+        await travel(60)
+        ticked = await tick(store)
+        info: ScheduleInfo = await store.schedules.get("a")
+        assert len(ticked.runs) == (overlap in ("allow", "cancel_running"))
+        assert info.missed == (overlap == "skip")
+        canceled = [(mark.run_id, mark.state, mark.is_asked) for mark in ticked.canceled]
+        assert bool(canceled) is (overlap == "cancel_running")
+        assert ((await store.runs.get(claim.run_id)).cancel_requested_at is not None) is bool(canceled)
+        await travel(600)  # the run takes ten minutes more
+        if overlap == "queue":
+            assert not (await tick(store)).runs
+            await end(store, claim)
+            await travel(1)
+            assert len((await tick(store)).runs) == 1
+            assert (await store.schedules.get("a")).missed == 10
+
+    async def test_a_tick_that_waits_is_counted_when_the_times_change(self, store: Store, travel: Travel) -> None:
+        await put(store, schedule(overlap="queue"))
+        await travel(60)
+        await tick(store)
+        await travel(60)
+        assert not (await tick(store)).runs
+        assert await store.schedules.put(schedule(overlap="queue", every=3600)) == {"a": 1}
+        assert (await store.schedules.get("a")).missed == 1
+
+    @pytest.mark.core
+    async def test_a_run_that_is_unique_in_a_period_follows_the_clock_of_its_schedule(
+        self, store: Store, travel: Travel
+    ) -> None:
+        # The store's clock stands at the beginning of 2030. On 31 March clocks in Berlin go forward.
+        unique = {"by": None, "while_": "active", "period": 86400.0, "on_conflict": "return", "max_wait": None}
+        daily = envelope(payload={}, unique=unique)
+        await put(store, Schedule("a", job=daily, cron="30 0 * * *", tz="Europe/Berlin"))
+        await travel(88 * 86400)
+        await tick(store)
+        for _ in range(5):
+            await travel(86400)
+            [answer] = (await tick(store)).answers
+            assert not answer.existing
+        await put(store, Schedule("b", job=daily, cron="0 12 * * *", tz="Europe/Berlin"))
+        await travel(86400)
+        ticked = await tick(store)
+        assert sum(answer.existing for answer in ticked.answers) == sum(ticked.missed.values()) == 1
+
+    async def test_a_paused_tenant_gets_what_the_schedule_makes_up(self, store: Store, travel: Travel) -> None:
+        await put(store, schedule(job=envelope(tenant="acme")), schedule("b", job=envelope(tenant="other")))
+        await store.limits.set("tenant=acme", lambda rule: replace(rule, is_paused=True))
+        await travel(60)
+        ticked = await tick(store)
+        assert [run.tenant for run in ticked.runs] == ["other"]
+        assert ticked.problems == {"a": "tenant acme is paused"}
+        await travel(3630)
+        await store.limits.set("tenant=acme", lambda rule: replace(rule, is_paused=None))
+        assert [run.tenant for run in (await tick(store)).runs].count("acme") == 1
+        assert (await store.schedules.get("a")).missed == 60
+
+    async def test_a_waiting_run_is_canceled_for_the_next(self, store: Store, travel: Travel) -> None:
+        await put(store, schedule(overlap="cancel_running"))
+        await travel(60)
+        first = (await tick(store)).runs[0].id
+        await travel(60)
+        assert [(mark.run_id, mark.state) for mark in (await tick(store)).canceled] == [(first, RunState.CANCELED)]
+
+    @pytest.mark.core
+    async def test_a_bad_schedule_harms_no_other(self, store: Store, travel: Travel) -> None:
+        await put(store, *(schedule(name) for name in "abcd"), schedule("e", job=envelope(queue="q" * 101)))
+        await self.write_schedule(store, "b", timing='{"cron":"@daily","tz":"Nowhere/nowhere"}')
+        await travel(60)
+        ticked = await tick(store)
+        assert sorted(run.meta["schedule"] for run in ticked.runs) == ["a", "c", "d"]
+        assert sorted(ticked.problems) == ["b", "e"]
+        await travel(60)
+        again = await tick(store)
+        assert (len(again.runs), again.problems) == (3, {})
+        assert "Nowhere" in ((await store.schedules.get("b")).problem or "")
+
+    async def write_schedule(self, store: Store, name: str, **columns: Any) -> None:
+        """Change the row of a schedule, past the store."""
+        raise NotImplementedError("a store's tests give the suite a method `write_schedule`")
+
+    async def test_a_tick_is_not_repeated_when_the_clock_is_set_back(self, store: Store, travel: Travel) -> None:
+        await put(store, schedule())
+        await travel(60)
+        [run] = (await tick(store)).runs
+        at = datetime.fromisoformat(run.meta["tick"])
+        await self.write_schedule(store, "a", next_at=at, due_at=at)
+        await put(store, schedule(job=envelope(payload="another")))
+        [again] = (await tick(store)).answers
+        assert (again.run_id, again.existing) == (run.id, True)

@@ -1,0 +1,237 @@
+"""Making databases for tests, and getting into them past the store."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import asyncpg
+import pytest
+from sqlalchemy import Connection, Dialect, Engine, create_engine, text, update
+from sqlalchemy.engine import make_url
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+from sqlalchemy.util import LRUCache
+
+from actorjobs._store import Store, open_store
+from actorjobs._store.schema.tables import metadata, runs, schedules
+from actorjobs._store.sql.migrate import upgrade
+from actorjobs._support.clock import Clock, SystemClock
+from actorjobs.errors import StoreUnavailable
+from tests.store.conformance import OpenStore, OpenTransaction
+
+
+class _CompiledStatements(LRUCache[Any, Any]):
+    """SQLAlchemy's keys have the engine's own dialect. These have its kind and the version of its server."""
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return super().get(self._shared(key), default)
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        super().__setitem__(self._shared(key), value)
+
+    def _shared(self, key: Any) -> Any:
+        return tuple((type(one), one.server_version_info) if isinstance(one, Dialect) else one for one in key)
+
+
+def share_compiled_statements(patch: pytest.MonkeyPatch) -> None:
+    """Most tests open new engines. To compile the same statements for each took a fifth of their time."""
+    compiled, init = _CompiledStatements(3000), Engine.__init__
+
+    def init_sharing(self: Engine, *args: Any, **kwargs: Any) -> None:
+        init(self, *args, **kwargs)
+        self.update_execution_options(compiled_cache=compiled)
+
+    patch.setattr(Engine, "__init__", init_sharing)
+
+
+def migrated_file(path: Path) -> Path:
+    """A SQLite file with the tables in it, all in one piece."""
+    engine = create_engine(f"sqlite:///{path}")
+    with engine.begin() as connection:
+        upgrade(connection)
+    engine.dispose()
+    return path
+
+
+async def create_database(server: str, *, is_migrated: bool = True) -> str:
+    """A new database on that server; its address."""
+    name = f"actorjobs_test_{os.getpid()}_{os.urandom(3).hex()}"
+    await _maintain(server, f"CREATE DATABASE {name}")
+    if _is_postgres(server):
+        await _maintain(server, f"ALTER DATABASE {name} SET synchronous_commit = off")
+    url = make_url(server).set(database=name)
+    if is_migrated:
+        engine = admin_engine(url.render_as_string(hide_password=False))
+        async with engine.begin() as connection:
+            await connection.run_sync(upgrade)
+        await engine.dispose()
+    return url.render_as_string(hide_password=False)
+
+
+def _is_postgres(url: str) -> bool:
+    return make_url(url).get_backend_name() in ("postgres", "postgresql")
+
+
+async def emptied(url: str) -> None:
+    """Delete every row."""
+    statements = [f"DELETE FROM {table}" for table in metadata.tables]
+    if _is_postgres(url):  # all in one message, because most tests begin with this
+        connection = await asyncpg.connect(url)
+        await connection.execute("; ".join(statements))
+        await connection.close()
+        return
+    engine = admin_engine(url)
+    async with engine.begin() as connection:
+        for statement in statements:
+            await connection.execute(text(statement))
+    await engine.dispose()
+
+
+async def drop_database(server: str, url: str) -> None:
+    force = "WITH (FORCE)" if _is_postgres(server) else ""
+    await _maintain(server, f"DROP DATABASE {make_url(url).database} {force}")
+
+
+async def _maintain(server: str, statement: str) -> None:
+    engine = admin_engine(server, isolation_level="AUTOCOMMIT")
+    async with engine.connect() as connection:
+        await connection.execute(text(statement))
+    await engine.dispose()
+
+
+def admin_engine(url: str, **options: Any) -> AsyncEngine:
+    """An engine of the test's own on a server's database."""
+    driver = "postgresql+asyncpg" if _is_postgres(url) else "mysql+asyncmy"
+    return create_async_engine(make_url(url).set(drivername=driver), **options)
+
+
+@asynccontextmanager
+async def opening(url: str) -> AsyncGenerator[OpenStore]:
+    """Opens stores on one database and closes them in the end."""
+    async with AsyncExitStack() as stack:
+
+        async def opened(namespace: str, clock: Clock) -> Store:
+            store = await open_store(url, namespace=namespace, clock=clock)
+            stack.push_async_callback(store.close)
+            await store.open()
+            return store
+
+        yield opened
+
+
+class Stores:
+    """Makes stores on databases anywhere, and closes them in the end."""
+
+    def __init__(self, stack: AsyncExitStack) -> None:
+        self._stack = stack
+
+    async def made(self, url: str, *, clock: Clock | None = None, **options: Any) -> Store:
+        store = await open_store(url, namespace="default", clock=clock or SystemClock(), **options)
+        self._stack.push_async_callback(store.close)
+        return store
+
+    async def opened(self, url: str, *, clock: Clock | None = None, **options: Any) -> Store:
+        store = await self.made(url, clock=clock, **options)
+        await store.open()
+        return store
+
+
+def engine_of(store: Store) -> AsyncEngine:
+    assert isinstance(store, Store)
+    return store.engine
+
+
+async def write_limit(store: Store, run_id: str, reason: str | None) -> None:
+    async with engine_of(store).begin() as connection:
+        await connection.execute(
+            update(runs).where(runs.c.id == run_id).values(lane="" if reason is None else f"5\x1f{reason}")
+        )
+
+
+async def write_schedule(store: Store, name: str, **columns: Any) -> None:
+    async with engine_of(store).begin() as connection:
+        await connection.execute(update(schedules).where(schedules.c.name == name).values(**columns))
+
+
+# --- transactions of an application ----------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class AsyncTransaction:
+    tx: AsyncSession | AsyncConnection
+
+    async def commit(self) -> None:
+        await self.tx.commit()
+
+    async def rollback(self) -> None:
+        await self.tx.rollback()
+
+
+@dataclass(frozen=True)
+class SyncTransaction:
+    tx: Session | Connection
+
+    async def commit(self) -> None:
+        self.tx.commit()
+
+    async def rollback(self) -> None:
+        self.tx.rollback()
+
+
+Begin = Callable[[], AbstractAsyncContextManager[OpenTransaction]]
+
+
+def transactions_on(store: Store) -> Mapping[str, Begin]:
+    """What `tx=` takes on this store. There is no driver without asyncio for PostgreSQL here."""
+    engine = engine_of(store)
+    driver = {"sqlite": "sqlite", "mysql": "mysql+pymysql"}.get(engine.url.get_backend_name())
+
+    @asynccontextmanager
+    async def async_session() -> AsyncGenerator[OpenTransaction]:
+        async with AsyncSession(engine) as session:
+            yield AsyncTransaction(session)
+
+    @asynccontextmanager
+    async def async_connection() -> AsyncGenerator[OpenTransaction]:
+        async with engine.connect() as connection:
+            yield AsyncTransaction(connection)
+
+    @asynccontextmanager
+    async def session() -> AsyncGenerator[OpenTransaction]:
+        sync_engine = create_engine(engine.url.set(drivername=str(driver)))
+        with Session(sync_engine) as session:
+            yield SyncTransaction(session)
+        sync_engine.dispose()
+
+    @asynccontextmanager
+    async def connection() -> AsyncGenerator[OpenTransaction]:
+        sync_engine = create_engine(engine.url.set(drivername=str(driver)))
+        with sync_engine.connect() as connection:
+            yield SyncTransaction(connection)
+        sync_engine.dispose()
+
+    kinds: dict[str, Begin] = {"async-session": async_session, "async-connection": async_connection}
+    if driver is not None:
+        kinds |= {"session": session, "connection": connection}
+    return kinds
+
+
+SECRET = "s3cr3t-w0rd"
+"""A password that no message may show."""
+
+
+async def is_unavailable(stores: Stores, url: str) -> str:
+    """What the error says when a store at this address, with the password `SECRET`, cannot be opened."""
+    store = await stores.made(url)
+    with pytest.raises(StoreUnavailable) as refusal:
+        await store.open()
+    assert SECRET not in str(refusal.value)
+    assert SECRET not in repr(store)
+    assert SECRET not in store.url
+    assert "\n" not in str(refusal.value)
+    return str(refusal.value)

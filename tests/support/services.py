@@ -1,0 +1,34 @@
+"""What the parts of a runtime share, for tests of a single part."""
+
+from __future__ import annotations
+
+from random import Random
+
+from actorjobs._brokers.notifier import Notifier
+from actorjobs._engine.events import Events
+from actorjobs._engine.services import Core
+from actorjobs._jobs.middleware import Hooks
+from actorjobs._jobs.policy import Guard
+from actorjobs._jobs.registry import Registry
+from actorjobs._store import Store
+from actorjobs._support.clock import Clock, SystemClock
+from actorjobs.telemetry._tracing.tracer import open_carrier
+from actorjobs.testing import RecordingDispatcher
+
+
+def core_on(store: Store, clock: Clock | None = None) -> Core:
+    """Without jobs, hooks, policy and spans. Dispatches of handlers are only recorded."""
+    clock, random = clock or SystemClock(), Random(0)
+    notifier = Notifier(store=store, clock=clock, random=random)
+    return Core(
+        registry=Registry({}),
+        hooks=Hooks(),
+        guard=Guard(None),
+        clock=clock,
+        random=random,
+        store=store,
+        notifier=notifier,
+        events=Events(store=store, clock=clock, notifier=notifier),
+        tracer=open_carrier(),
+        dispatcher=RecordingDispatcher(),
+    )

@@ -1,0 +1,1 @@
+"""Fleets, servers and the checker."""

@@ -1,0 +1,1 @@
+"""Collectors, applications and readers for these tests."""
