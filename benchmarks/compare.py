@@ -1,4 +1,6 @@
-"""Is this build slower than an older one? `python -m benchmarks.compare COMMIT [--store sqlite|postgresql] [--turns 40]`
+"""Compare this build with an earlier commit.
+
+    python -m benchmarks.compare COMMIT [--store sqlite|postgresql] [--turns 40]
 
 Each build has a process, and both take turns of some tenths of a second. So both see the same machine, however its
 speed changes. The figures are the medians of the ratios: 1.05 is 5 % faster than the older build. With `encryption`

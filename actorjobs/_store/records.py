@@ -1,4 +1,4 @@
-"""What the store says of workers, queues and lists of runs. (Claims and settlements are in `actorjobs._model.claims`.)"""
+"""Records that the store returns for workers, queues and lists of runs."""
 
 from __future__ import annotations
 

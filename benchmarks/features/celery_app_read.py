@@ -1,5 +1,7 @@
-"""The part of `benchmarks.features.celery_app` that is performed in the application's own environment: reads `moved_jobs` back
-and prints what differs from the Celery application, as JSON."""
+"""Import `moved_jobs` and print, as JSON, how it differs from the Celery application.
+
+`benchmarks.features.celery_app` runs this module in the application's own environment.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Five empty steps with DBOS, for `benchmarks.features.steps`: `python -m benchmarks.features.steps_dbos DATABASE RUNS`."""
+"""Run five empty steps with DBOS: `python -m benchmarks.features.steps_dbos DATABASE RUNS`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Five empty activities with Temporal's development server, for `benchmarks.features.steps`.
 
-`python -m benchmarks.features.steps_temporal PROGRAM RUNS`: the program is Temporal's command line, which keeps all in a file of
-SQLite."""
+`python -m benchmarks.features.steps_temporal PROGRAM RUNS`. PROGRAM is the Temporal CLI, which keeps its state in a
+SQLite file."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """What a dispatch adds to a web request: two endpoints of one server, of which one dispatches, asked in turn.
 
-    python -m benchmarks.overhead.web [--frameworks starlette fastapi aiohttp] [--on sqlite postgresql rabbitmq+postgresql]
-                             [--in-thread] [--rate 200] [--seconds 3] [--windows 7]
+    python -m benchmarks.overhead.web [--frameworks starlette fastapi aiohttp]
+        [--on sqlite postgresql rabbitmq+postgresql] [--in-thread] [--rate 200] [--seconds 3] [--windows 7]
 
 Each endpoint is asked `rate` times a second, at fixed times, however long the answers take. A window gives the median
 and the 99th percentile of both; shown are the medians of all windows, in milliseconds, and of those in which the

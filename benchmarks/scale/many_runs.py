@@ -1,6 +1,7 @@
 """What a store with very many runs costs: looking into it, draining it, and deleting old runs.
 
-    python -m benchmarks.scale.many_runs [--runs 1000000] [--waiting 100000] [--folder /var/tmp] [--only sqlite|postgresql]
+    python -m benchmarks.scale.many_runs [--runs 1000000] [--waiting 100000] [--folder /var/tmp]
+        [--only sqlite|postgresql]
 
 Fills a SQLite file, and a database on the server at ACTORJOBS_TEST_POSTGRES_URL, with runs that are over and some that
 wait, then prints

@@ -1,5 +1,7 @@
-"""Applications with many schedules that tick every minute, one module for each system. `benchmarks.features.schedulers` starts
-them. Needs nothing but the standard library."""
+"""Applications with many schedules that tick every minute, one module per system.
+
+`benchmarks.features.schedulers` starts them. This module needs only the standard library.
+"""
 
 from __future__ import annotations
 

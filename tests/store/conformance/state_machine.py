@@ -355,7 +355,7 @@ class StoreMachine:
 
 
 class Matching(StoreSetting):
-    """For databases other than SQLite. What SQLite does is held against a ledger: see `tests/store/state_machine.py`."""
+    """For databases other than SQLite, which `tests/store/state_machine.py` compares with a reference model."""
 
     @pytest.fixture
     async def openers(self, sqlite_url: str, open_store: OpenStore) -> AsyncGenerator[Openers]:

@@ -1,4 +1,4 @@
-"""An application whose workers do all that dashboards show: `actorjobs worker tests.telemetry.support.fleet:runtime`."""
+"""An application that exercises every dashboard panel: `actorjobs worker tests.telemetry.support.fleet:runtime`."""
 
 from __future__ import annotations
 
