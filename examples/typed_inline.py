@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs.testing import InlineDispatcher, RecordingDispatcher
+from actorjobs.testing import InlineDispatcher, RecordingDispatcher, fake_context
 
 
 class NewUser(BaseModel):
@@ -49,7 +49,7 @@ async def main() -> None:
     recorded.assert_dispatched(send_welcome, NewUser(email="alan@example.org"), times=1)
     print("recorded:", [(one.job, one.payload) for one in recorded.dispatches])
 
-    ctx = aj.JobContext.fake(app=App())
+    ctx = fake_context(app=App())
     print("called directly:", await send_welcome(NewUser(email="grace@example.org"), ctx), ctx.app.outbox)
 
 

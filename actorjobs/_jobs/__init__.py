@@ -12,7 +12,6 @@ from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.chain import Chain, chain
 from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable, RunHandle, request_for
-from actorjobs._jobs.fake_context import FakeContext
 from actorjobs._jobs.middleware import CallNext, DispatchNext
 from actorjobs._jobs.options.defaults import JobDefaults
 from actorjobs._jobs.options.isolation import Process
@@ -46,7 +45,6 @@ __all__ = [
     "DispatchNext",
     "Dispatchable",
     "EnvelopeOptions",
-    "FakeContext",
     "Job",
     "JobContext",
     "JobDefaults",

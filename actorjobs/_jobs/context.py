@@ -35,11 +35,9 @@ from actorjobs.errors import AttemptCanceled, ContextMissing, InvalidOption, des
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
-    from actorjobs._jobs.fake_context import FakeContext, FakeFields
     from actorjobs._model.lifecycle import AttemptResult
 
 C = TypeVar("C", default=None)
-AppT = TypeVar("AppT")
 ActorT = TypeVar("ActorT", bound=Actor)
 P = TypeVar("P", bound="BaseModel")
 R = TypeVar("R")
@@ -105,21 +103,6 @@ class JobContext(Generic[C]):
     """For the worker. None until the handler uses a step, sleeps, waits or dispatches."""
     after_checkpoint: Callable[[], Awaitable[None]] | None = None
     """For a middleware. The handler waits for it at each checkpoint, also in a child process, and gets its errors."""
-
-    @overload
-    @staticmethod
-    def fake(**overrides: Unpack[FakeFields]) -> FakeContext[None]: ...
-
-    @overload
-    @staticmethod
-    def fake(*, app: AppT, **overrides: Unpack[FakeFields]) -> FakeContext[AppT]: ...
-
-    @staticmethod
-    def fake(*, app: Any = None, **overrides: Unpack[FakeFields]) -> FakeContext[Any]:
-        """A context to call a handler with in a test, without a runtime. It records what the handler does."""
-        from actorjobs._jobs.fake_context import FakeContext
-
-        return FakeContext(app, overrides)
 
     @property
     def idempotency_key(self) -> str:

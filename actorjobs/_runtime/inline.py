@@ -1,11 +1,17 @@
-"""Performs an envelope in the calling process: one attempt, validated as usual, without a record."""
+"""Run a handler in the calling process, without a worker or a store.
+
+`Runtime.perform_envelope` and `InlineDispatcher` call `perform_here`. A `FakeContext`
+shares its in-memory link, but the test calls the handler itself.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -17,35 +23,97 @@ from actorjobs._engine.executor import CANCEL_GRACE_SECONDS
 from actorjobs._engine.invoke import handle
 from actorjobs._jobs import Definition, JobContext
 from actorjobs._jobs.dispatch.routing import Dispatcher
-from actorjobs._jobs.fake_context import LocalSteps
 from actorjobs._jobs.middleware import Middleware
+from actorjobs._jobs.steps.names import GIVEN_UP, moved_on, numbered, run_message, wait_key
+from actorjobs._jobs.steps.values import message_text
 from actorjobs._model.lifecycle import AttemptResult
-from actorjobs._model.run import CancelReason, Envelope, new_traceparent
+from actorjobs._model.run import CancelReason, Envelope, StepRecord, new_traceparent
 from actorjobs._model.transaction import Transaction
-from actorjobs._tasks import answering_loop, run_on_loop, start_task
-from actorjobs.errors import AttemptTimedOut, IgnoredCancellation, ResultInvalid
+from actorjobs._tasks import answering_loop, run_apart, run_on_loop, start_task
+from actorjobs.errors import AttemptTimedOut, ContextMissing, IgnoredCancellation, ResultInvalid
+
+
+class LocalSteps:
+    """Steps without a record. Sleeping takes no time. `messages` has those that the handler gets, by name."""
+
+    is_cancelable = True
+    is_replay = False
+
+    def __init__(self, messages: Mapping[str, Sequence[Any]] | None = None) -> None:
+        self.done: dict[str, StepRecord] = {}
+        self._time = datetime.now(UTC)
+        for name, values in (messages or {}).items():
+            for key, value in zip(numbered(wait_key(name)), values, strict=False):
+                self.done[key] = StepRecord(name=key, result=message_text(value), at=self._time)
+
+    def tell_end(self, run_id: str, result: Any) -> None:
+        """Another run has succeeded with this result."""
+        key, end = wait_key(run_message(run_id)), {"state": "succeeded", "result": result, "replayed_as": None}
+        self.done[key] = StepRecord(name=key, result=codec.encode(end), at=self._time)
+
+    async def load_steps(self) -> Mapping[str, StepRecord]:
+        return self.done
+
+    async def save_step(self, step: StepRecord) -> bool:
+        for old, new in moved_on(self.done, step.name) if step.error == GIVEN_UP else ():
+            self.done[new] = replace(self.done.pop(old), name=new)
+        is_free = step.name not in self.done or self.done[step.name].result is None
+        if is_free:
+            self.done[step.name] = step
+        return is_free
+
+    async def save_step_in(self, step: StepRecord, _tx: Any) -> bool:
+        return await self.save_step(step)
+
+    async def has_run(self, _run_id: str) -> bool:
+        return True
+
+    def span(self, _name: str) -> AbstractContextManager[object]:
+        return nullcontext()
+
+    def now(self) -> datetime:
+        return self._time
+
+    async def pause(self, seconds: float) -> None:
+        self._time += timedelta(seconds=seconds)
+
+    def fall_asleep(self, delay: float | None, awaits: tuple[str, ...]) -> None:
+        if delay is None:
+            names = ", ".join(awaits)
+            raise ContextMissing(f"the handler waits for ever at {names}: give it a message, or a timeout")
+        self._time += timedelta(seconds=delay)
+
+    def lost(self) -> None:
+        """There is no other attempt."""
 
 
 class LocalLink:
-    """Keeps progress and checkpoints of an attempt without a record."""
+    """An `AttemptLink` that keeps everything an attempt reports in memory.
 
-    def __init__(self) -> None:
-        self._loop = answering_loop()
-        self.progress: list[tuple[float, str | None]] = []
+    Calls from a `def` handler run on `loop`, or on a temporary loop if there is none.
+    """
+
+    def __init__(self, steps: LocalSteps, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        self._steps = steps
+        self._loop = loop
+        self.progresses: list[tuple[float, str | None]] = []
         self.checkpoints: list[Mapping[str, Any]] = []
-        self.steps = LocalSteps
+        self.completions: list[Any] = []
+
+    def steps(self) -> LocalSteps:
+        return self._steps
 
     async def save_progress(self, fraction: float, message: str | None) -> None:
-        self.progress.append((fraction, message))
+        self.progresses.append((fraction, message))
 
     async def save_checkpoint(self, state: Mapping[str, Any]) -> None:
         self.checkpoints.append(state)
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
-        """Does nothing: there is no record."""
+        self.completions.append(result)
 
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
-        return run_on_loop(self._loop, make)
+        return run_apart(make) if self._loop is None else run_on_loop(self._loop, make)
 
 
 async def perform_here(
@@ -108,6 +176,6 @@ def _context(envelope: Envelope, app: Any) -> JobContext[Any]:
         deadline=deadline,
         app=app,
         _idempotency_key=envelope.deduplication_key or envelope.idempotency_key or envelope.id,
-        _link=LocalLink(),
+        _link=LocalLink(LocalSteps(), answering_loop()),
         _meta=codec.encode(envelope.meta),
     )

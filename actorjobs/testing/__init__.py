@@ -1,5 +1,6 @@
-"""Dispatchers for the tests of applications. The pytest fixtures are in `actorjobs.testing.plugin`."""
+"""Test doubles for applications. The pytest fixtures are in `actorjobs.testing.plugin`."""
 
+from actorjobs.testing._context import FakeContext, FakeFields, fake_context
 from actorjobs.testing._dispatchers import Dispatched, InlineDispatcher, RecordingDispatcher
 
-__all__ = ["Dispatched", "InlineDispatcher", "RecordingDispatcher"]
+__all__ = ["Dispatched", "FakeContext", "FakeFields", "InlineDispatcher", "RecordingDispatcher", "fake_context"]

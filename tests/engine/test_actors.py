@@ -11,6 +11,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._engine import pool
+from actorjobs.testing import fake_context
 from tests.conftest import MakeRuntime
 from tests.support.waiting import until
 
@@ -268,7 +269,7 @@ def test_only_classes_of_actors_are_taken(actor: Any) -> None:
 async def test_a_handler_is_tested_with_an_actor_of_the_test_s(monkeypatch: pytest.MonkeyPatch) -> None:
     mailer = Mailer()
     await mailer.on_start()
-    assert await send(aj.JobContext.fake(actor=mailer)) == 1
+    assert await send(fake_context(actor=mailer)) == 1
 
 
 async def test_scaling_starts_and_stops_actors(make_runtime: MakeRuntime) -> None:

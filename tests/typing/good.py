@@ -15,7 +15,6 @@ from actorjobs._jobs import (
     ArgsDispatchable,
     Definition,
     Dispatchable,
-    FakeContext,
     Job,
     JobContext,
     JobRef,
@@ -28,6 +27,7 @@ from actorjobs._jobs import (
 )
 from actorjobs._model.retry import Custom, Exponential, Fixed, Retry
 from actorjobs._model.run import Envelope, HistoryEntry, Run
+from actorjobs.testing import FakeContext, fake_context
 
 
 class Services:
@@ -207,15 +207,15 @@ WHEN = datetime(2030, 1, 1, tzinfo=UTC)
 
 
 async def calling() -> None:
-    assert_type(await send_welcome(WELCOME, JobContext.fake(app=Services())), Receipt)
-    assert_type(await send_bare(WELCOME, JobContext.fake()), int)
-    assert_type(await send_bare(WELCOME, JobContext.fake(attempt=2, state={"a": 1})), int)
-    assert_type(send_in_thread(WELCOME, JobContext.fake(app=Services(), attempt=2)), str)
+    assert_type(await send_welcome(WELCOME, fake_context(app=Services())), Receipt)
+    assert_type(await send_bare(WELCOME, fake_context()), int)
+    assert_type(await send_bare(WELCOME, fake_context(attempt=2, state={"a": 1})), int)
+    assert_type(send_in_thread(WELCOME, fake_context(app=Services(), attempt=2)), str)
     assert_type(add_up(Numbers([1])), int)
-    assert_type(export(JobContext.fake(app=Services()), 7, fmt="x"), str)
+    assert_type(export(fake_context(app=Services()), 7, fmt="x"), str)
     assert_type(await plain(7, fmt="x"), str)
-    assert_type(JobContext.fake(), FakeContext[None])
-    assert_type(JobContext.fake(app=Services()), FakeContext[Services])
+    assert_type(fake_context(), FakeContext[None])
+    assert_type(fake_context(app=Services()), FakeContext[Services])
     assert_type(current_context(), JobContext[Any])
     assert_type(BuildReport(locale="de", pages=[1]).locale, str)
     assert_type(send_welcome.definition, Definition)

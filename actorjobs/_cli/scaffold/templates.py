@@ -52,9 +52,8 @@ ${function}_schedule = aj.Schedule(
 TEST = Template('''\
 """Tests of the job `$job`."""
 
-import actorjobs as aj
 import pytest
-from actorjobs.testing import RecordingDispatcher
+from actorjobs.testing import RecordingDispatcher, fake_context
 
 $imports
 
@@ -101,7 +100,7 @@ def test_text(job: str, function: str, queue: str, import_name: str) -> str:
         queue=queue,
         imports=plain if len(plain) <= LINE_LENGTH else _split(f"from {import_name} import (", names, ")"),
         ask=_call(f"        await dispatch_{function}(", ('"r-1"',), ")"),
-        perform=_call(f"    result = await {function}(", ("payload", "aj.JobContext.fake()"), ")"),
+        perform=_call(f"    result = await {function}(", ("payload", "fake_context()"), ")"),
     )
 
 

@@ -20,6 +20,7 @@ from actorjobs._jobs import Job, JobContext, JobRef, definition_of, definitions_
 from actorjobs._jobs.dispatch.request import Dispatchable
 from actorjobs._model.retry import Fixed, Retry
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
+from actorjobs.testing import fake_context
 
 SECRET = "s3cr3t-hunter2"
 
@@ -94,7 +95,7 @@ class Overriding(ApplicationJob[ReportRef, Report]):
 
 
 def fake() -> JobContext[Services]:
-    return JobContext.fake(app=Services())
+    return fake_context(app=Services())
 
 
 # --- definitions -----------------------------------------------------------------------------------------------------

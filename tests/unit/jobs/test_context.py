@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
-from actorjobs._jobs import FakeContext, Job, JobContext, current_context, job, running_context
+from actorjobs._jobs import Job, JobContext, current_context, job, running_context
 from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through
-from actorjobs._jobs.fake_context import LocalSteps
 from actorjobs._model.run import Accepted, CancelReason, Envelope
+from actorjobs._runtime.inline import LocalSteps
 from actorjobs.errors import ActorJobsError, AttemptCanceled, ContextMissing, InvalidOption, PayloadInvalid
-from actorjobs.testing import RecordingDispatcher
+from actorjobs.testing import FakeContext, RecordingDispatcher, fake_context
 
 SECRET = "s3cr3t-hunter2"
 
@@ -164,14 +164,14 @@ async def test_progress_reaches_the_attempt() -> None:
 @pytest.mark.parametrize("fraction", [-0.1, 1.1, 50, math.nan, math.inf, True, False, "0.5", None, SECRET])
 async def test_progress_goes_from_0_to_1(fraction: Any) -> None:
     with pytest.raises(InvalidOption, match="progress goes from 0 to 1") as refusal:
-        await JobContext.fake().progress(fraction)
+        await fake_context().progress(fraction)
     assert SECRET not in str(refusal.value)
 
 
 @pytest.mark.parametrize("message", [5, b"x", object()])
 async def test_the_message_of_a_progress_is_text(message: Any) -> None:
     with pytest.raises(InvalidOption, match="must be a string"):
-        await JobContext.fake().progress(0.5, message)
+        await fake_context().progress(0.5, message)
 
 
 async def test_a_checkpoint_becomes_the_state() -> None:
@@ -199,7 +199,7 @@ def test_before_the_first_checkpoint_the_state_is_empty() -> None:
     ],
 )
 async def test_a_checkpoint_is_json(state: Any, message: str) -> None:
-    ctx = JobContext.fake()
+    ctx = fake_context()
     with pytest.raises(PayloadInvalid) as refusal:
         await ctx.checkpoint(**state)
     assert message in str(refusal.value)
@@ -292,7 +292,7 @@ async def test_the_current_context_is_known_below_a_handler_only() -> None:
 
 
 async def test_a_fake_records_what_a_handler_does() -> None:
-    ctx = JobContext.fake(app="app", attempt=2, state={"page": 1})
+    ctx = fake_context(app="app", attempt=2, state={"page": 1})
     assert isinstance(ctx, FakeContext)
     assert (ctx.app, ctx.attempt, ctx.state) == ("app", 2, {"page": 1})
     await ctx.progress(0.5, "half")
@@ -307,7 +307,7 @@ async def test_a_fake_records_what_a_handler_does() -> None:
 
 
 def test_a_fake_serves_functions_too() -> None:
-    ctx = JobContext.fake(cancel_reason=CancelReason.TIMEOUT)
+    ctx = fake_context(cancel_reason=CancelReason.TIMEOUT)
     ctx.progress_sync(1)
     ctx.checkpoint_sync(a=1)
     assert ctx.dispatch_sync(count, 5).id == ctx.dispatches[0].id
@@ -317,10 +317,10 @@ def test_a_fake_serves_functions_too() -> None:
 
 
 def test_a_fake_has_sensible_defaults() -> None:
-    ctx = JobContext.fake()
+    ctx = fake_context()
     assert (ctx.app, ctx.attempt, ctx.failures, ctx.max_attempts, ctx.queue) == (None, 1, 0, 5, "default")
     assert (ctx.tenant, ctx.deadline, ctx.state, ctx.cancel_reason) == (None, None, {}, None)
-    assert ctx.run_id != JobContext.fake().run_id
+    assert ctx.run_id != fake_context().run_id
     assert ctx.trace_id is not None
 
 
@@ -333,10 +333,10 @@ def test_a_fake_has_messages_and_results(is_async: bool) -> None:
     async def main() -> tuple[str | None, int | None, int | None]:
         return handler(ctx)
 
-    ctx = JobContext.fake(messages={"answer": ["yes"]}, results={"note:count": [6]})
+    ctx = fake_context(messages={"answer": ["yes"]}, results={"note:count": [6]})
     assert (asyncio.run(main()) if is_async else handler(ctx)) == ("yes", 6, None)
 
 
 def test_a_fake_refuses_fields_it_does_not_have() -> None:
     with pytest.raises(TypeError, match="has no field atempt"):
-        JobContext.fake(atempt=2)  # type: ignore[call-overload]
+        fake_context(atempt=2)  # type: ignore[call-overload]

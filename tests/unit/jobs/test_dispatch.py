@@ -16,7 +16,7 @@ from actorjobs._model.retry import Exponential, Fixed, Retry
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, HistoryEntry, Run, RunState, trace_id_of
 from actorjobs._model.transaction import Transaction
 from actorjobs.errors import InvalidOption, NoRuntime, PayloadInvalid, ResultInvalid, ResultTimeout, RunFailed
-from actorjobs.testing import RecordingDispatcher
+from actorjobs.testing import RecordingDispatcher, fake_context
 
 SECRET = "s3cr3t-hunter2"
 WHEN = datetime(2030, 1, 1, tzinfo=UTC)
@@ -206,7 +206,7 @@ def test_the_tenant_at_hand_is_taken_along() -> None:
 
 
 async def test_within_a_handler_the_trace_goes_on() -> None:
-    context = JobContext.fake()
+    context = fake_context()
     bind_handler(context, RecordingDispatcher())
     envelope = welcome.envelope(Welcome(email="a"))
     assert envelope.trace_id == context.trace_id == trace_id_of(context.traceparent)

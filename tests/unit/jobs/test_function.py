@@ -20,6 +20,7 @@ from actorjobs._codec import encode
 from actorjobs._jobs import ArgsJob, Definition, JobContext, PayloadJob, definition_of, job
 from actorjobs._model.retry import Exponential, Fixed, Retry
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
+from actorjobs.testing import fake_context
 from tests.unit.jobs import late_annotations
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ async def tick() -> None: ...
 
 
 def fake() -> JobContext[Services]:
-    return JobContext.fake(app=Services())
+    return fake_context(app=Services())
 
 
 # --- what a definition says ------------------------------------------------------------------------------------------

@@ -1,0 +1,138 @@
+"""A `JobContext` without a runtime, for tests that call a handler directly."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from itertools import islice
+from typing import Any, TypedDict, TypeVar, overload
+
+from typing_extensions import Unpack
+
+from actorjobs import _codec as codec
+from actorjobs._jobs.context import C, JobContext
+from actorjobs._jobs.dispatch.batch import Batch
+from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
+from actorjobs._jobs.options.queue import Actor
+from actorjobs._model.run import Accepted, CancelReason, Envelope, StepRecord, new_id, new_traceparent
+from actorjobs._runtime.inline import LocalLink, LocalSteps
+
+AppT = TypeVar("AppT")
+R = TypeVar("R")
+
+
+class FakeFields(TypedDict, total=False):
+    """The fields of the attempt that a test can set. `state` is the last checkpoint. `messages` are those that
+    `ctx.wait_for` returns, by name, and `results` what the runs return that the handler dispatches, by job."""
+
+    run_id: str
+    job: str
+    queue: str
+    attempt: int
+    failures: int
+    max_attempts: int
+    tenant: str | None
+    traceparent: str | None
+    deadline: datetime | None
+    idempotency_key: str | None
+    meta: dict[str, Any]
+    state: dict[str, Any]
+    cancel_reason: CancelReason | None
+    actor: Actor | None
+    batch: Batch | None
+    messages: Mapping[str, Sequence[Any]]
+    results: Mapping[str, Sequence[Any]]
+
+
+class FakeContext(JobContext[C]):
+    """A `JobContext` that records what the handler does. Sleeping takes no time.
+
+    Create it with `fake_context()`.
+    """
+
+    __slots__ = ("_local_link", "_results", "dispatches")
+
+    def __init__(self, app: C, fields: FakeFields) -> None:
+        unknown = set(fields) - set(FakeFields.__annotations__)
+        if unknown:
+            raise TypeError(f"fake_context() has no field {', '.join(sorted(unknown))}")
+        state = fields.get("state")
+        run_id = fields.get("run_id") or new_id()
+        self._local_link = LocalLink(LocalSteps(fields.get("messages")))
+        super().__init__(
+            run_id=run_id,
+            job=fields.get("job", "fake:job"),
+            queue=fields.get("queue", "default"),
+            attempt=fields.get("attempt", 1),
+            failures=fields.get("failures", 0),
+            max_attempts=fields.get("max_attempts", 5),
+            tenant=fields.get("tenant"),
+            traceparent=fields.get("traceparent") or new_traceparent(),
+            deadline=fields.get("deadline"),
+            app=app,
+            _link=self._local_link,
+            _idempotency_key=fields.get("idempotency_key") or run_id,
+            _meta=codec.encode(fields.get("meta", {})),
+            _actor=fields.get("actor"),
+            batch=fields.get("batch"),
+            cancel_reason=fields.get("cancel_reason"),
+            _checkpoint=codec.encode(state, what="state", limit=codec.LIMITS.checkpoint) if state else None,
+        )
+        self.dispatches: list[Envelope] = []
+        """The envelopes that the handler dispatched."""
+        self._results = {job: iter(results) for job, results in fields.get("results", {}).items()}
+
+    @property
+    def progresses(self) -> list[tuple[float, str | None]]:
+        """The fraction and message of each `progress()` call."""
+        return self._local_link.progresses
+
+    @property
+    def checkpoints(self) -> list[Mapping[str, Any]]:
+        """The state passed to each `checkpoint()` call."""
+        return self._local_link.checkpoints
+
+    @property
+    def completions(self) -> list[Any]:
+        """The result passed to each `complete_in()` call."""
+        return self._local_link.completions
+
+    @property
+    def steps_done(self) -> Mapping[str, StepRecord]:
+        """The steps, sleeps and messages by name."""
+        return self._local_link.steps().done
+
+    async def _send(self, request: DispatchRequest[R]) -> RunHandle[R]:
+        [answer] = await self._own_steps.accept([request.envelope], self._accept, None)
+        return RunHandle(answer.run_id, job=request.envelope.job, decode=request.decode, existing=answer.existing)
+
+    async def _accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
+        self.dispatches += envelopes
+        for one in envelopes:
+            for result in islice(self._results.get(one.job, iter(())), 1):
+                self._local_link.steps().tell_end(one.id, result)
+        return [Accepted(run_id=one.id, existing=False) for one in envelopes]
+
+
+@overload
+def fake_context(**overrides: Unpack[FakeFields]) -> FakeContext[None]: ...
+
+
+@overload
+def fake_context(*, app: AppT, **overrides: Unpack[FakeFields]) -> FakeContext[AppT]: ...
+
+
+def fake_context(*, app: Any = None, **overrides: Unpack[FakeFields]) -> FakeContext[Any]:
+    """Create a context for calling a handler directly in a test, without a runtime.
+
+    Args:
+        app: The value of `ctx.app`.
+        **overrides: Fields of the attempt, as listed in `FakeFields`.
+
+    Returns:
+        A context that records what the handler does.
+
+    Raises:
+        TypeError: An override is not a field of `FakeFields`.
+    """
+    return FakeContext(app, overrides)
