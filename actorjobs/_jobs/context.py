@@ -18,6 +18,7 @@ from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.request import (
     ArgsDispatchable,
     Dispatchable,
+    DispatchMixin,
     DispatchRequest,
     JobClass,
     RunHandle,
@@ -65,7 +66,7 @@ class AttemptLink(Protocol):
 
 
 @dataclass(slots=True, kw_only=True, eq=False, repr=False)
-class JobContext(Generic[C]):
+class JobContext(DispatchMixin, Generic[C]):
     """The current attempt of a run. `app` is the application's own context.
 
     `attempt` counts from 1. `failures` counts the attempts that failed; the run ends when it reaches `max_attempts`.
@@ -237,21 +238,7 @@ class JobContext(Generic[C]):
         """
         await self._link.complete_in(tx, result)
 
-    @overload
-    async def dispatch(self, job: Dispatchable[P, R], payload: P, /, **options: Unpack[Options]) -> RunHandle[R]: ...
-
-    @overload
-    async def dispatch(self, job: JobClass[P, R], payload: P, /, **options: Unpack[Options]) -> RunHandle[R]: ...
-
-    @overload
-    async def dispatch(self, job: ArgsDispatchable[A, R], /, *args: A.args, **kwargs: A.kwargs) -> RunHandle[R]: ...
-
-    @overload
-    async def dispatch(self, job: Envelope, /, *, tx: Transaction | None = None) -> RunHandle[Any]: ...
-
-    async def dispatch(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
-        """Create a child run: its `parent` is this run, and it has the same trace and tenant. In a handler with steps
-        this is a step by itself."""
+    async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
         return await self._send(self._as_child(request_for(job, *args, **kwargs)))
 
     def progress_sync(self, fraction: float, message: str | None = None) -> None:

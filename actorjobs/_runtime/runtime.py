@@ -10,12 +10,11 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Gen
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from random import Random, SystemRandom
 from types import TracebackType
-from typing import Any, ParamSpec, Self, TypeVar, overload
+from typing import Any, Self, TypeVar
 from weakref import WeakSet
 
 from anyio import CancelScope
 from anyio.from_thread import start_blocking_portal
-from pydantic import BaseModel
 from typing_extensions import Unpack
 
 from actorjobs._admin.audit import Audit
@@ -40,11 +39,9 @@ from actorjobs._engine.envelope_validation import (
 )
 from actorjobs._isolation.child_guard import refuse_in_child
 from actorjobs._jobs import (
-    ArgsDispatchable,
     Batch,
     Definition,
     Dispatchable,
-    Job,
     JobDefaults,
     Queue,
     RunHandle,
@@ -53,6 +50,7 @@ from actorjobs._jobs import (
 )
 from actorjobs._jobs.dispatch.batch import Callbacks
 from actorjobs._jobs.dispatch.envelopes import Envelopes, outline
+from actorjobs._jobs.dispatch.request import DispatchMixin
 from actorjobs._jobs.dispatch.routing import (
     Dispatcher,
     accept_once,
@@ -62,7 +60,7 @@ from actorjobs._jobs.dispatch.routing import (
     open_dispatcher,
 )
 from actorjobs._jobs.middleware import DispatchMiddleware, Hooks, Middleware, Observer
-from actorjobs._jobs.options.spec import EnvelopeOptions, Options
+from actorjobs._jobs.options.spec import EnvelopeOptions
 from actorjobs._jobs.policy import Guard, Policy
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Accepted, Envelope
@@ -81,9 +79,6 @@ from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StoreRefu
 from actorjobs.telemetry._metrics.instruments import MeterProvider
 
 T = TypeVar("T")
-P = TypeVar("P", bound=BaseModel)
-R = TypeVar("R")
-A = ParamSpec("A")
 
 logger = logging.getLogger("actorjobs.runtime")
 
@@ -103,7 +98,7 @@ def _forked() -> None:
 os.register_at_fork(after_in_child=_forked)
 
 
-class Runtime(Dispatcher):
+class Runtime(DispatchMixin, Dispatcher):
     """Jobs, store, broker and pools in one object. Creating it connects to nothing and reads no environment variables.
 
     `async with runtime:` dispatches and performs runs in this event loop. `async with runtime.client():` only
@@ -325,20 +320,7 @@ class Runtime(Dispatcher):
     def knows(self, job: str) -> bool:
         return job in self._registry.jobs
 
-    @overload
-    async def dispatch(self, job: Dispatchable[P, R], payload: P, /, **options: Unpack[Options]) -> RunHandle[R]: ...
-
-    @overload
-    async def dispatch(self, job: type[Job[P, R, Any]], payload: P, /, **options: Unpack[Options]) -> RunHandle[R]: ...
-
-    @overload
-    async def dispatch(self, job: ArgsDispatchable[A, R], /, *args: A.args, **kwargs: A.kwargs) -> RunHandle[R]: ...
-
-    @overload
-    async def dispatch(self, job: Envelope, /, *, tx: Transaction | None = None) -> RunHandle[Any]: ...
-
-    async def dispatch(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
-        """Dispatch through this runtime. Returns when the run is committed."""
+    async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
         if isinstance(job, Envelope):
             checked(job, self._open_one.core.registry)
         request = request_for(job, *args, **kwargs)

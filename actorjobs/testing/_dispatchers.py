@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -16,6 +16,7 @@ from typing import Any, Self
 from actorjobs._codec import decode, encode, truncate_error
 from actorjobs._jobs import Definition, RunHandle, definition_of, request_for
 from actorjobs._jobs.dispatch.batch import BatchKeeper
+from actorjobs._jobs.dispatch.request import DispatchMixin
 from actorjobs._jobs.dispatch.routing import dispatching_through
 from actorjobs._model.run import AFTER_OTHERS, Accepted, Envelope, HistoryEntry, Run, RunState, new_id
 from actorjobs._model.transaction import Transaction
@@ -28,7 +29,7 @@ from actorjobs.errors import Cancel, IdempotencyConflict, InvalidOption, ResultT
 OnError = Callable[[BaseException, str], None]
 
 
-class StandIn:
+class StandIn(DispatchMixin):
     """What both share: inside `with`, every dispatch goes to them."""
 
     def __init__(self) -> None:
@@ -59,9 +60,8 @@ class StandIn:
     def knows(self, job: str) -> bool:
         return True
 
-    async def dispatch(self, job: Any, /, *args: Any, **options: Any) -> RunHandle[Any]:
-        """The same as `job.dispatch(...)`, through this dispatcher."""
-        return await request_for(job, *args, **options).send(self)
+    async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
+        return await request_for(job, *args, **kwargs).send(self)
 
     async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         existing = self._known(envelope)

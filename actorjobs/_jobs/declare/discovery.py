@@ -7,10 +7,10 @@ from collections.abc import Callable
 from importlib import import_module
 from operator import attrgetter
 from types import ModuleType
-from typing import Any, cast
+from typing import Any
 
 from actorjobs._jobs.declare.classes import ClassDefinition, Job, definition_of_class
-from actorjobs._jobs.declare.function import ArgsJob, PayloadJob
+from actorjobs._jobs.declare.function import FunctionJob
 from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.definition import Definition, FunctionDefinition
 from actorjobs.errors import InvalidOption
@@ -23,8 +23,8 @@ def definition_of(job: Any) -> Definition:
     """The definition of a function job or job class. `InvalidOption` for anything else."""
     if isinstance(job, Definition):
         return job
-    if isinstance(job, PayloadJob | ArgsJob):
-        return cast("PayloadJob[Any, Any, ..., Any]", job).definition
+    if isinstance(job, FunctionJob):
+        return job.definition
     if _is_job_class(job):
         return definition_of_class(job)
     if type(job) in foreign:
@@ -44,7 +44,7 @@ def definitions_in(module: ModuleType) -> list[Definition]:
 
 
 def _is_concrete(value: Any) -> bool:
-    return isinstance(value, PayloadJob | ArgsJob) or (_is_job_class(value) and "name" in vars(value))
+    return isinstance(value, FunctionJob) or (_is_job_class(value) and "name" in vars(value))
 
 
 def _is_job_class(value: Any) -> bool:

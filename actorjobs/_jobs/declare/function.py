@@ -12,7 +12,7 @@ from typing_extensions import TypeVar, Unpack
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.declare.signature import read_signature
 from actorjobs._jobs.definition import Definition, FunctionDefinition, define, errors_of
-from actorjobs._jobs.dispatch.request import A, ArgsDispatchable, Dispatchable, P, R
+from actorjobs._jobs.dispatch.request import A, ArgsDispatchable, BaseDispatchable, Dispatchable, P, R
 from actorjobs._jobs.options.spec import JobOptions, check_job_name
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 
@@ -21,38 +21,29 @@ Returned = TypeVar("Returned")
 AppT = TypeVar("AppT")
 
 
-class PayloadJob(Dispatchable[P, R], Generic[P, R, Call, Returned]):
+class FunctionJob(BaseDispatchable[R], Generic[R, Call, Returned]):
+    """A job that wraps a function and can still be called like it."""
+
+    def __init__(self, function: Callable[Call, Returned], definition: Definition) -> None:
+        super().__init__(definition)
+        functools.update_wrapper(self, function)
+        self._function = function
+        self.definition = definition
+
+    def __call__(self, *args: Call.args, **kwargs: Call.kwargs) -> Returned:
+        """Call the function directly: no run is created."""
+        return self._function(*args, **kwargs)
+
+    def __reduce__(self) -> str:
+        return self._function.__qualname__  # pickled by its name, like any function
+
+
+class PayloadJob(FunctionJob[R, Call, Returned], Dispatchable[P, R], Generic[P, R, Call, Returned]):
     """A function that takes one model. Calling it calls the function."""
 
-    def __init__(self, function: Callable[Call, Returned], definition: Definition) -> None:
-        super().__init__(definition)
-        functools.update_wrapper(self, function)
-        self._function = function
-        self.definition = definition
 
-    def __call__(self, *args: Call.args, **kwargs: Call.kwargs) -> Returned:
-        """Call the function directly: no run is created."""
-        return self._function(*args, **kwargs)
-
-    def __reduce__(self) -> str:
-        return self._function.__qualname__  # pickled by its name, like any function
-
-
-class ArgsJob(ArgsDispatchable[A, R], Generic[A, R, Call, Returned]):
+class ArgsJob(FunctionJob[R, Call, Returned], ArgsDispatchable[A, R], Generic[A, R, Call, Returned]):
     """A function that takes plain parameters. Calling it calls the function."""
-
-    def __init__(self, function: Callable[Call, Returned], definition: Definition) -> None:
-        super().__init__(definition)
-        functools.update_wrapper(self, function)
-        self._function = function
-        self.definition = definition
-
-    def __call__(self, *args: Call.args, **kwargs: Call.kwargs) -> Returned:
-        """Call the function directly: no run is created."""
-        return self._function(*args, **kwargs)
-
-    def __reduce__(self) -> str:
-        return self._function.__qualname__  # pickled by its name, like any function
 
 
 class JobDecorator:

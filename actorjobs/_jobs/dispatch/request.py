@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Generic, ParamSpec, Protocol, cast
+from typing import Any, Generic, ParamSpec, Protocol, cast, overload
 
 from pydantic import BaseModel
 from typing_extensions import TypeVar, Unpack
@@ -194,7 +194,7 @@ class JobClass(Protocol[P_contra, R_co]):
     async def dispatch(self, payload: P_contra, /) -> RunHandle[R_co]: ...
 
 
-class _Dispatchable(Generic[R]):
+class BaseDispatchable(Generic[R]):
     """A job with preset options and constructor arguments."""
 
     def __init__(
@@ -275,7 +275,7 @@ class _Dispatchable(Generic[R]):
         return f"<job {self._signature.name!r}>"
 
 
-class Dispatchable(_Dispatchable[R], Generic[P, R]):
+class Dispatchable(BaseDispatchable[R], Generic[P, R]):
     """A job that takes one pydantic model."""
 
     def _request(self, payload: P, **options: Unpack[Options]) -> DispatchRequest[R]:
@@ -323,7 +323,7 @@ class Dispatchable(_Dispatchable[R], Generic[P, R]):
         return Dispatchable(self._signature, preset=preset, constructor_args=self._constructor_args)
 
 
-class ArgsDispatchable(_Dispatchable[R], Generic[A, R]):
+class ArgsDispatchable(BaseDispatchable[R], Generic[A, R]):
     """A job that takes plain parameters. Its options are set with `.options(...)`."""
 
     def _request(self, *args: A.args, **kwargs: A.kwargs) -> DispatchRequest[R]:
@@ -362,6 +362,48 @@ class ArgsDispatchable(_Dispatchable[R], Generic[A, R]):
     def options(self, **options: Unpack[Options]) -> ArgsDispatchable[A, R]:
         """This job with preset options. Options of a later call replace them."""
         return ArgsDispatchable(self._signature, preset=check_options(options, self._preset))
+
+
+class DispatchMixin:
+    """The typed `dispatch(job, ...)` method of runtimes, contexts and test doubles."""
+
+    __slots__ = ()
+
+    @overload
+    async def dispatch(self, job: Dispatchable[P, R], payload: P, /, **options: Unpack[Options]) -> RunHandle[R]: ...
+
+    @overload
+    async def dispatch(self, job: JobClass[P, R], payload: P, /, **options: Unpack[Options]) -> RunHandle[R]: ...
+
+    @overload
+    async def dispatch(self, job: ArgsDispatchable[A, R], /, *args: A.args, **kwargs: A.kwargs) -> RunHandle[R]: ...
+
+    @overload
+    async def dispatch(self, job: Envelope, /, *, tx: Transaction | None = None) -> RunHandle[Any]: ...
+
+    async def dispatch(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
+        """Create a run and return once it is stored.
+
+        Called on a `JobContext`, this creates a child run with the trace and tenant of
+        its parent. In a handler that uses steps, the dispatch is itself a step.
+
+        Args:
+            job: A job or an envelope.
+            *args: The payload, or the arguments of a job with plain parameters.
+            **kwargs: `Options`, or the keyword arguments of a job with plain
+                parameters. An envelope accepts only `tx`.
+
+        Returns:
+            The handle of the run.
+
+        Raises:
+            PayloadInvalid: The payload does not match the job's type.
+            InvalidOption: `job` is not a job or an envelope, or an option is invalid.
+        """
+        return await self._dispatch(job, args, kwargs)
+
+    def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Awaitable[RunHandle[Any]]:
+        raise NotImplementedError
 
 
 def _several(payloads: object) -> Sequence[Any]:
