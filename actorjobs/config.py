@@ -3,7 +3,6 @@ read at import."""
 
 from __future__ import annotations
 
-import difflib
 import logging
 import os
 import tomllib
@@ -14,6 +13,7 @@ from typing import Any, Literal
 from pydantic import Field, SecretStr, ValidationError, field_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
+from actorjobs._support.text import closest_match, did_you_mean
 from actorjobs.errors import InvalidOption
 
 DEFAULT_STORE = "sqlite:///actorjobs.db"
@@ -50,8 +50,7 @@ class _PyprojectSource(PydanticBaseSettingsSource):
         known = set(self.settings_cls.model_fields)
         for name in table:
             if name not in known:
-                close = difflib.get_close_matches(name, known, 1)
-                hint = f": did you mean {close[0]!r}?" if close else ""
+                hint = did_you_mean(name, known)
                 raise InvalidOption(f"[tool.actorjobs] in pyproject.toml has an unknown setting {name!r}{hint}")
         return table
 
@@ -115,9 +114,9 @@ def _tell_of_misspelled(variables: tuple[str, ...]) -> None:
     known = {*Settings.model_fields, *(f"{name}_file" for name in FROM_FILES)}
     for variable in variables:
         name = variable.removeprefix(PREFIX).lower()
-        close = difflib.get_close_matches(name, known, 1, _ALIKE)
+        close = closest_match(name, known, _ALIKE)
         if name not in known and close:
-            logger.warning("%s is not a setting: did you mean %s%s?", variable, PREFIX, close[0].upper())
+            logger.warning("%s is not a setting: did you mean %s%s?", variable, PREFIX, close.upper())
 
 
 def _read_secret(variable: str) -> str:

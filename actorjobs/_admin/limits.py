@@ -11,9 +11,9 @@ from actorjobs._engine.services import Core
 from actorjobs._jobs import Rule, check_setting, key_of
 from actorjobs._jobs.options.limits import LONGEST_PERIOD, MOST
 from actorjobs._jobs.partitions import DYNAMIC, name_of
-from actorjobs._jobs.registry import nearest
 from actorjobs._store.records import LimitUse
 from actorjobs._support.clock import Duration, seconds
+from actorjobs._support.text import did_you_mean
 from actorjobs._support.validation import check_integer
 from actorjobs.errors import InvalidOption
 
@@ -87,7 +87,7 @@ class Limits:
         known = {*DYNAMIC, *(name_of(one.key) for one in await self._store.limits.use(most=10_000))}
         known.update(name_of(one.key) for one in await self._store.limits.settings())
         if name not in known:
-            raise InvalidOption(f"nothing has a limit {name!r}{nearest(name, known)}")
+            raise InvalidOption(f"nothing has a limit {name!r}{did_you_mean(name, known)}")
         await self._store.limits.set(key, change, reason, ends_pause=ends_pause)
         told = f"{name}={LEFT_OUT}" if has_value and name not in DYNAMIC else key  # such a value comes from payloads
         await self._audit.done(act, f"limit {told}{more}", reason=reason, tenant=value if name == "tenant" else None)

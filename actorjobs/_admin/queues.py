@@ -8,8 +8,8 @@ from actorjobs._admin.audit import Audit
 from actorjobs._admin.filters import check_words
 from actorjobs._engine.services import Core
 from actorjobs._jobs import check_concurrency, check_queue_name
-from actorjobs._jobs.registry import nearest
 from actorjobs._store.records import QueueInfo
+from actorjobs._support.text import did_you_mean
 from actorjobs.errors import UnknownQueue
 
 
@@ -31,7 +31,7 @@ class Queues:
             return
         known = [queue.name for queue in await self._store.queues.list()]
         if name not in known:
-            raise UnknownQueue(f"there is no queue {name!r}{nearest(name, [*known, *declared])}")
+            raise UnknownQueue(f"there is no queue {name!r}{did_you_mean(name, [*known, *declared])}")
 
     async def list(self) -> Sequence[QueueInfo]:
         """All queues that were declared or have runs, with the numbers of runs that wait and run."""

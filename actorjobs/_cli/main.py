@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from actorjobs._cli.interrupts import ignore_interrupts
 from actorjobs._cli.stdout import OutputFailed, checked_stdout
+from actorjobs._support.text import one_line
 from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid, UnknownJob, UnknownQueue, UnknownSchedule
 
 EXIT_FAILURE = 1
@@ -50,5 +51,5 @@ def _exit_without_output(error: OSError) -> None:
 
 
 def _exit_with(error: ActorJobsError, status: int) -> None:
-    sys.stderr.write(f"actorjobs: {' '.join(str(error).split())}\n")
+    sys.stderr.write(f"actorjobs: {one_line(str(error))}\n")
     sys.exit(status)

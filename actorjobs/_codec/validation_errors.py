@@ -9,6 +9,7 @@ from pydantic import ValidationError
 from pydantic_core import core_schema
 
 from actorjobs._codec.invalid_values import path_of
+from actorjobs._support.text import one_line
 
 _SHOWN_PROBLEMS: Final = 5
 _PIECE_LENGTH: Final = 6
@@ -35,7 +36,7 @@ def explain(failure: ValidationError, what: str) -> str:
 
 def _reason(problem: Any) -> str:
     """The validator's message, unless it contains a part of the input: messages end up in logs."""
-    message = " ".join(str(problem["msg"]).split())[:_LONGEST_REASON]
+    message = one_line(str(problem["msg"]))[:_LONGEST_REASON]
     if problem["type"] in _SAFE_TYPES or not _repeats_any(message, problem["input"]):
         return message
     return f"refused by its validator ({problem['type']}; the message is hidden because it shows the value)"

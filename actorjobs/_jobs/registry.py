@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import importlib
 import pkgutil
 from collections.abc import Callable, Iterable, Mapping
@@ -17,6 +16,7 @@ from actorjobs._jobs.options.limits import names_in
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import check_queue_name
 from actorjobs._jobs.partitions import Lanes
+from actorjobs._support.text import did_you_mean
 from actorjobs.errors import DuplicateJob, InvalidOption, RegistrationClosed, UnknownJob, UnknownQueue
 
 
@@ -24,7 +24,7 @@ class _Jobs(dict[str, Definition]):
     """The error for an unknown job suggests the nearest one."""
 
     def __missing__(self, job: str) -> Definition:
-        raise UnknownJob(f"no job {job!r} is registered{nearest(job, self)}")
+        raise UnknownJob(f"no job {job!r} is registered{did_you_mean(job, self)}")
 
 
 class Registry:
@@ -123,15 +123,9 @@ class Registry:
         """`UnknownQueue` unless the queue was declared."""
         if queue not in self.queue_names:
             raise UnknownQueue(
-                f"there is no queue {queue!r}{nearest(queue, self.queues)}; "
+                f"there is no queue {queue!r}{did_you_mean(queue, self.queues)}; "
                 "declare it with queues={...} on the runtime"
             )
-
-
-def nearest(name: str, known: Iterable[str]) -> str:
-    """The end of a message about an unknown name: the most similar known one, or nothing."""
-    close = difflib.get_close_matches(name, list(known), 1)
-    return f": did you mean {close[0]!r}?" if close else ""
 
 
 def _queue(name: str, value: int | Queue) -> Queue:

@@ -11,6 +11,7 @@ from typing import Any, Final, TextIO
 from opentelemetry import trace
 
 from actorjobs._jobs import running_context
+from actorjobs._support.text import escape_unprintable
 
 FORMATS: Final = ("text", "json")
 
@@ -50,11 +51,16 @@ class TextFormatter(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         kept = ((name, getattr(record, name, None)) for name in FIELDS)
-        return " ".join([_one_line(super().formatMessage(record)), *(f"{n}={_one_line(str(v))}" for n, v in kept if v)])
+        return " ".join(
+            [
+                escape_unprintable(super().formatMessage(record)),
+                *(f"{n}={escape_unprintable(str(v))}" for n, v in kept if v),
+            ]
+        )
 
     def format(self, record: logging.LogRecord) -> str:
         text = super().format(record)
-        return text if self._is_for_terminal else _one_line(text)
+        return text if self._is_for_terminal else escape_unprintable(text)
 
 
 class JsonFormatter(logging.Formatter):
@@ -111,10 +117,3 @@ def _shown(value: object) -> str:
         return repr(value)
     except Exception:
         return f"<{type(value).__name__}>"
-
-
-def _one_line(text: str) -> str:
-    """The text with control characters and line breaks escaped."""
-    if text.isprintable():
-        return text
-    return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from difflib import get_close_matches
 from typing import Any, Final
 
 from actorjobs._admin.filters import parse_time
@@ -13,6 +12,7 @@ from actorjobs._model.run import is_run_id
 from actorjobs._store.records import ErrorGroup
 from actorjobs._store.search.error_groups import MOST_GROUPS
 from actorjobs._store.search.terms import Term, check_length, terms_of
+from actorjobs._support.text import closest_match
 from actorjobs.errors import InvalidOption
 
 WORDS: Final = {
@@ -84,8 +84,8 @@ def _note(term: Term) -> str:
             f"no filter is called {term.name}, so {term.text} was looked for as text. A field within others is written "
             f"payload.{term.text}"
         )
-    similar = get_close_matches(term.name, WORDS, n=1)
-    hint = f". Did you mean {similar[0]}:{term.value}?" if similar else ""
+    similar = closest_match(term.name, WORDS)
+    hint = f". Did you mean {similar}:{term.value}?" if similar else ""
     return f"no filter is called {term.name}, so it was looked for as a field of payloads{hint}"
 
 

@@ -14,6 +14,7 @@ from actorjobs._model.run import BatchState, Run, RunFilter, RunState, StepRecor
 from actorjobs._store import Store
 from actorjobs._store.records import LimitUse, QueueInfo, Wait, WorkerInfo, serving
 from actorjobs._store.search.statistics import MINUTE, quantile
+from actorjobs._support.text import plural
 from actorjobs._worker.lease import DEAD_AFTER_SECONDS, has_died
 
 MOST_AHEAD: Final = 1000
@@ -189,7 +190,7 @@ def _told(run: Run, known: Facts) -> Iterator[tuple[str, str]]:
 
 def _end(run: Run) -> str:
     at = "at an unknown time" if run.finished_at is None else f"at {_clock(run.finished_at)}"
-    when = f"{at}, after {_number(run.attempt, 'attempt')}"
+    when = f"{at}, after {plural(run.attempt, 'attempt')}"
     match run.state:
         case RunState.SUCCEEDED:
             return f"It succeeded {when}."
@@ -213,7 +214,7 @@ def _why_dead(run: Run) -> str:
     failed = sum(error.name != "WorkerLost" for error in run.errors)
     since = " since its last step" if failed > run.failures else ""
     words = {
-        "exhausted": f"it has failed {_number(run.max_attempts, 'time')}{since}",
+        "exhausted": f"it has failed {plural(run.max_attempts, 'time')}{since}",
         "permanent": "the error is one that is not retried",
         "poison": "its worker died again and again while performing it",
     }
@@ -228,7 +229,7 @@ def _running(run: Run, known: Facts) -> Iterator[tuple[str, str]]:
         yield "lost", f"It ran{since}, in attempt {run.attempt}, on worker {run.claimed_by}, which {died}."
         rescue = "No worker is running that could take it back: start one, or run `actorjobs doctor --repair`."
         if known.living:
-            workers = _number(len(known.living), "living worker")
+            workers = plural(len(known.living), "living worker")
             rescue = f"{workers} will take it back within seconds; then it waits for its next attempt."
         yield "lost", rescue
         return
@@ -276,7 +277,7 @@ def _timing(run: Run, known: Facts) -> Iterator[tuple[str, str]]:
     elif run.available_at > known.now and known.sleeps:
         yield from (("not due", _sleeps(one, known.stopped)) for one in known.sleeps)
     elif run.available_at > known.now:
-        why = f" after {_number(run.failures, 'failure')}" if run.state is RunState.RETRYING else ""
+        why = f" after {plural(run.failures, 'failure')}" if run.state is RunState.RETRYING else ""
         yield "not due", f"It is due in {span(run.available_at - known.now)}{why}, at {_clock(run.available_at)}."
 
 
@@ -306,7 +307,7 @@ def why_untaken(run: Run, known: Facts) -> Iterator[tuple[str, str]]:
     """Why no worker would take the run if it was due, as verdicts and sentences."""
     fleet = serving(known.workers, run.queue)
     if not fleet:
-        count = _number(len(known.living), "worker")
+        count = plural(len(known.living), "worker")
         yield "no worker", f"No living worker serves queue {run.queue}; {count} live in all."
         return
     able = [serves for serves in fleet if run.version <= serves.jobs.get(run.job, 0)]
@@ -367,7 +368,7 @@ def _line(run: Run, known: Facts) -> Iterator[tuple[str, str]]:
         words = f"Its worker was lost {run.losses} times in a row while performing it: a process performs one such run "
         yield "poison candidate", words + "at a time, and each loss makes it wait longer."
     place, taken = ("busy", f"All {slots}") if running >= slots else ("in line", f"{running} of {slots}")
-    workers = _number(len(fleet), "living worker")
+    workers = plural(len(fleet), "living worker")
     yield place, f"{taken} slots of queue {run.queue} on {workers} are taken."
     if place == "busy" and (longest := known.longest) is not None and longest.claimed_at is not None:
         age = span(known.now - longest.claimed_at)
@@ -375,10 +376,6 @@ def _line(run: Run, known: Facts) -> Iterator[tuple[str, str]]:
     if known.ahead:
         count = f"At least {MOST_AHEAD}" if known.ahead >= MOST_AHEAD else f"{known.ahead}"
         yield place, f"{count} due runs of its queue go first: of higher priority, or due for longer."
-
-
-def _number(count: int, noun: str) -> str:
-    return f"{count} {noun}" + ("" if count == 1 else "s")
 
 
 def span(duration: timedelta | float | None) -> str:

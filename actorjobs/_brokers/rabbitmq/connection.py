@@ -24,6 +24,7 @@ from aiormq.exceptions import (
 
 from actorjobs._brokers.rabbitmq.address import Address
 from actorjobs._support.clock import Clock
+from actorjobs._support.text import one_line
 from actorjobs._tasks import Background, start_task
 from actorjobs.errors import ActorJobsError, BrokerUnavailable, TopologyMismatch
 
@@ -242,7 +243,7 @@ def _said(error: BaseException) -> str:
         return "the broker has missed its heartbeats"
     if isinstance(error, TimeoutError):
         return f"no answer within {TIMEOUT_SECONDS:g} s"
-    words = " ".join(str(error).split())
+    words = one_line(str(error))
     return f"{type(error).__name__}: {words}" if words else type(error).__name__
 
 

@@ -18,6 +18,7 @@ from aiormq.exceptions import (
 
 from actorjobs._brokers.rabbitmq.connection import Link, close_channel, guarded
 from actorjobs._brokers.rabbitmq.topology import Binding, BrokerQueue, Exchange, Part, Topology
+from actorjobs._support.text import one_line
 from actorjobs.errors import BrokerUnavailable, TopologyMismatch
 
 logger = logging.getLogger("actorjobs.broker")
@@ -165,7 +166,7 @@ async def _declare(channel: AbstractChannel, part: Part, *, is_passive: bool) ->
 
 
 def _difference(part: Part, error: Exception) -> Difference:
-    said = " ".join(str(error).split())
+    said = one_line(str(error))
     if isinstance(error, ChannelNotFoundEntity):
         return Difference(part=str(part), problem="missing", detail=said)
     if not isinstance(error, ChannelPreconditionFailed):

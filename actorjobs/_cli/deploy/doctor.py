@@ -13,6 +13,7 @@ from actorjobs._cli.output import cell, console, print_json
 from actorjobs._cli.schema_check import ADVICE, outdated
 from actorjobs._model.principal import acting_as
 from actorjobs._runtime import Finding, Runtime
+from actorjobs._support.text import one_line
 from actorjobs.errors import ActorJobsError, BrokerUnavailable, InvalidOption, TopologyMismatch
 
 MARKS = {"ok": "ok     ", "warning": "warning", "error": "error  "}
@@ -54,7 +55,7 @@ async def _examined(runtime: Runtime, *, is_repairing: bool) -> list[Finding]:
 
 
 def _failed(check: str, error: ActorJobsError, advice: str) -> Finding:
-    return Finding(check=check, level="error", found=" ".join(str(error).split()), advice=advice)
+    return Finding(check=check, level="error", found=one_line(str(error)), advice=advice)
 
 
 def _print(finding: Finding) -> None:

@@ -15,6 +15,7 @@ from actorjobs._cli.scaffold.paths import Places, find_places
 from actorjobs._cli.scaffold.templates import module_text, schedule_text, test_text
 from actorjobs._jobs.options.spec import DEFAULT_QUEUE, check_queue_name
 from actorjobs._model.cron import Cron
+from actorjobs._support.text import one_line
 from actorjobs.errors import InvalidOption
 
 app = typer.Typer(help="Write the source files of a new job.", no_args_is_help=True)
@@ -47,7 +48,7 @@ def schedule(
     as_json: JsonOption = False,
 ) -> None:
     """Write a job with its test and its schedule, and show how to register them."""
-    _make(read_names(name), queue, folder, Cron(" ".join(cron.split()), tz), as_json)
+    _make(read_names(name), queue, folder, Cron(one_line(cron), tz), as_json)
 
 
 def _make(names: JobNames, queue: str, folder: str | None, cron: Cron | None, as_json: bool) -> None:

@@ -6,7 +6,6 @@ An option that is None counts as left out: then the value of the job applies, or
 
 from __future__ import annotations
 
-import difflib
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
@@ -23,6 +22,7 @@ from actorjobs._model.run import After, is_run_id
 from actorjobs._model.tracestate import Relation
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Duration, seconds
+from actorjobs._support.text import did_you_mean
 from actorjobs._support.validation import check_choice, check_integer
 from actorjobs.errors import InvalidOption, describe
 
@@ -323,9 +323,8 @@ def check_options(
 
 
 def _unknown(name: str, checks: Checks) -> str:
-    near = difflib.get_close_matches(name, checks, n=1)
-    hint = f"did you mean {near[0]!r}?" if near else f"known are {', '.join(sorted(checks))}"
-    return f"there is no option {name[:40]!a}: {hint}"
+    hint = did_you_mean(name, checks) or f": known are {', '.join(sorted(checks))}"
+    return f"there is no option {name[:40]!a}{hint}"
 
 
 def envelope_fields(options: Mapping[str, Any]) -> dict[str, Any]:

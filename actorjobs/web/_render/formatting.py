@@ -13,6 +13,7 @@ from markupsafe import Markup, escape
 
 from actorjobs._admin.diagnostics.explain import span
 from actorjobs._model.cron import load_zone
+from actorjobs._support import text as support
 from actorjobs.errors import InvalidOption
 
 LONGEST_LINE: Final = 300
@@ -124,8 +125,5 @@ def spelled(number: int) -> str:
 
 
 def plural(number: int, thing: str) -> str:
-    """`1 run`, `2 runs`."""
-    if number == 1:
-        return f"1 {thing}"
-    many = f"{thing[:-1]}ies" if thing.endswith("y") and thing[-2:-1] not in "aeiou" else f"{thing}s"
-    return f"{count(number)} {many}"
+    """Return `1 run` or `2 runs`, with the number formatted by `count`."""
+    return support.plural(number, thing, count)

@@ -8,6 +8,7 @@ from textwrap import indent
 from typing import Final
 
 from actorjobs._support.frozen import frozen
+from actorjobs._support.text import one_line
 from actorjobs.integrations.celery._migration.schedules import WrittenSchedule
 from actorjobs.integrations.celery._migration.tasks import WrittenJob
 from actorjobs.integrations.celery._migration.text import INDENT, quoted, wrapped
@@ -92,7 +93,7 @@ def _head(parts: Parts, *, has_runtime: bool) -> str:
     imports = [_imports(standard), f"import actorjobs as aj\n{_imports(ours)}", _imports(used - standard - ours)]
     return HEAD.format(
         app=parts.app,
-        todo="".join(f"# - {' '.join(note.split())}\n" for note in parts.notes) or "# - nothing\n",
+        todo="".join(f"# - {one_line(note)}\n" for note in parts.notes) or "# - nothing\n",
         imports="\n".join(filter(None, imports)),
         name=f"{module}.{attribute}",
     )

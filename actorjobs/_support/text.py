@@ -1,0 +1,42 @@
+"""Helpers for formatting messages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from difflib import get_close_matches
+
+
+def plural(number: int, noun: str, format_number: Callable[[int], str] = str) -> str:
+    """Return the number followed by the noun: `1 run`, `2 runs`, `3 retries`."""
+    if number != 1:
+        noun = f"{noun[:-1]}ies" if noun.endswith("y") and noun[-2:-1] not in "aeiou" else f"{noun}s"
+    return f"{format_number(number)} {noun}"
+
+
+def one_line(text: str) -> str:
+    """Collapse all whitespace, including line breaks, into single spaces."""
+    return " ".join(text.split())
+
+
+def blank_unprintable(text: str) -> str:
+    """Replace each control character and line break with a space."""
+    return "".join(char if char.isprintable() else " " for char in text)
+
+
+def escape_unprintable(text: str) -> str:
+    """Replace each control character and line break with its escape sequence."""
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+
+
+def closest_match(name: str, candidates: Iterable[str], cutoff: float = 0.6) -> str | None:
+    """Return the candidate most similar to `name`, or `None` if none reaches `cutoff`."""
+    matches = get_close_matches(name, list(candidates), n=1, cutoff=cutoff)
+    return matches[0] if matches else None
+
+
+def did_you_mean(name: str, candidates: Iterable[str]) -> str:
+    """Return a suggestion to append to an error about an unknown name, or `""`."""
+    match = closest_match(name, candidates)
+    return "" if match is None else f": did you mean {match!r}?"
