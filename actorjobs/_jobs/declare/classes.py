@@ -8,7 +8,7 @@ import logging
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from inspect import Parameter
-from typing import Any, ClassVar, Final, Generic, ParamSpec, cast, dataclass_transform
+from typing import Any, ClassVar, Final, Generic, Literal, ParamSpec, cast, dataclass_transform
 
 from pydantic import BaseModel
 from typing_extensions import TypeVar, Unpack
@@ -22,8 +22,8 @@ from actorjobs._jobs.options.isolation import Isolation
 from actorjobs._jobs.options.limits import Limit
 from actorjobs._jobs.options.spec import (
     DEFAULT_QUEUE,
+    JOB_CHECKS,
     EnvelopeOptions,
-    JobOptions,
     OnLeaseLoss,
     Options,
     check_job_name,
@@ -67,6 +67,7 @@ class Job(Generic[P, R, C]):
     """
 
     name: ClassVar[str]
+    # For editors and type checkers. `JobOptions` defines which options exist.
     queue: ClassVar[str] = DEFAULT_QUEUE
     retry: ClassVar[Retry | None] = None
     retries: ClassVar[int | None] = None
@@ -76,7 +77,7 @@ class Job(Generic[P, R, C]):
     expires_in: ClassVar[Duration | None] = None
     retention: ClassVar[Duration | None] = None
     tags: ClassVar[Sequence[str]] = ()
-    unique: ClassVar[Unique | None] = None
+    unique: ClassVar[Unique | Literal[False] | None] = None
     trace: ClassVar[Relation | None] = None
     aliases: ClassVar[Sequence[str]] = ()
     title: ClassVar[str | None] = None
@@ -171,7 +172,7 @@ class Job(Generic[P, R, C]):
         return RunHandle(run_id, job=definition.name, decode=definition.decode_result)
 
 
-_RESERVED: Final = frozenset(name for name in dir(Job) if not name.startswith("__")) | {"name"}
+_RESERVED: Final = frozenset(name for name in dir(Job) if not name.startswith("__")) | {"name", *JOB_CHECKS}
 
 
 def definition_of_class(cls: type[Job[Any, Any, Any]]) -> Definition:
@@ -260,7 +261,7 @@ def _define_class(cls: type[Job[Any, Any, Any]], names: Mapping[str, Any]) -> No
 
 def _options_of(cls: type[Job[Any, Any, Any]]) -> dict[str, Any]:
     """The options of the class and its bases. `retries` replaces an inherited `retry`, and the other way round."""
-    options = {name: getattr(cls, name) for name in JobOptions.__annotations__}
+    options = {name: getattr(cls, name) for name in JOB_CHECKS if hasattr(cls, name)}
     # These belong to one job: subclasses do not inherit them.
     options |= {"aliases": cls.__dict__.get("aliases", ()), "title": cls.__dict__.get("title")}
     for owner in cls.__mro__[: cls.__mro__.index(Job)]:

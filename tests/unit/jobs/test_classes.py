@@ -7,17 +7,18 @@ import enum
 import logging
 import math
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from datetime import timedelta
 from types import ModuleType
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, Generic, TypeVar, get_args, get_type_hints
 
 import pytest
 from pydantic import BaseModel, RootModel
 from typing_extensions import TypeAliasType
 
-from actorjobs._jobs import Job, JobContext, JobRef, definition_of, definitions_in
+from actorjobs._jobs import Job, JobContext, JobOptions, JobRef, definition_of, definitions_in, job
 from actorjobs._jobs.dispatch.request import Dispatchable
+from actorjobs._jobs.options.spec import JOB_CHECKS
 from actorjobs._model.retry import Fixed, Retry
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 from actorjobs.testing import fake_context
@@ -466,3 +467,35 @@ def test_the_payload_may_be_a_type_alias() -> None:
         async def perform(self, payload: Report, ctx: JobContext) -> None: ...
 
     assert JobRef("test:alias", alias, None).name == Alias.name  # type: ignore[type-var]
+
+
+def test_class_attributes_have_the_types_of_job_options() -> None:
+    attributes = {name: get_args(hint)[0] for name, hint in get_type_hints(Job).items()}
+    del attributes["name"], attributes["definition"]
+    # Narrower, so that code can read these attributes without checking for None.
+    expected = get_type_hints(JobOptions) | {"queue": str, "tags": Sequence[str]}
+    del expected["upcast"]  # a class method
+    assert attributes == expected
+
+
+def test_class_and_function_jobs_have_the_same_defaults() -> None:
+    @job(Plain.name)
+    async def plain(payload: ReportRef) -> None: ...
+
+    shared = JOB_CHECKS.keys() & {field.name for field in dataclasses.fields(plain.definition)}
+    for name in (shared - {"upcast"}) | {"queue"}:
+        assert getattr(Plain.definition, name) == getattr(plain.definition, name), name
+
+
+def test_an_option_works_without_an_attribute_on_the_base_class(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(Job, "priority")
+
+    class Unset(Plain):
+        name = "reports:unset"
+
+    class Urgent(Plain):
+        name = "reports:urgent"
+        priority = 9
+
+    assert Unset.envelope(ReportRef(id=1)).priority == 4
+    assert Urgent.envelope(ReportRef(id=1)).priority == 9
