@@ -5,124 +5,28 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any, Final
-from weakref import ref
 
-import orjson
 from typing_extensions import TypeVar
 
-from actorjobs._codec import LIMITS, TypeCodec, decode, encode
+from actorjobs._codec import TypeCodec, decode, encode
+from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.dispatch.signature import JobSignature, result_codec
 from actorjobs._jobs.options.defaults import JobDefaults
 from actorjobs._jobs.options.isolation import Process
 from actorjobs._jobs.options.limits import Limit
 from actorjobs._jobs.options.spec import (
-    DEFAULT_PRIORITY,
-    DEFAULT_QUEUE,
     JOB_CHECKS,
     EnvelopeOptions,
     OnLeaseLoss,
     Upcast,
     check_options,
-    envelope_fields,
 )
-from actorjobs._jobs.payloads import ModelPayload, ParametersPayload, unprinted_fields
+from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model.retry import Fixed, Retry
-from actorjobs._model.run import Envelope
-from actorjobs._support.validation import set_fields
-from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
+from actorjobs.errors import InvalidOption, PayloadInvalid
 
 DEFAULT_RETRY: Final = Retry()
-
-
-class ValidationCache:
-    """The envelopes that a job has validated, so that dispatching them does not validate them again.
-
-    It holds weak references, each with a copy of the content: an envelope is frozen, its dicts are not.
-    """
-
-    def __init__(self) -> None:
-        self._contents: dict[int, tuple[ref[Envelope], bytes]] = {}
-
-    def add(self, envelope: Envelope) -> Envelope:
-        """Remember a valid envelope, and return it."""
-        key = id(envelope)
-        self._contents[key] = (ref(envelope, partial(self._remove, key)), _content_of(envelope))
-        return envelope
-
-    def __contains__(self, envelope: Envelope) -> bool:
-        """Whether this very envelope, not a copy, was added and has not changed since."""
-        known = self._contents.get(id(envelope))
-        if known is None or known[0]() is not envelope:
-            return False
-        try:
-            return known[1] == _content_of(envelope)
-        except TypeError:  # a value that is not JSON was put into it
-            return False
-
-    def _remove(self, key: int, _reference: Any) -> None:
-        self._contents.pop(key, None)
-
-
-def _content_of(envelope: Envelope) -> bytes:
-    """The parts that can change."""
-    return orjson.dumps((envelope.payload, envelope.constructor_args, envelope.meta, envelope.retry, envelope.unique))
-
-
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class JobSignature:
-    """What is needed to dispatch a job, even one that another service performs.
-
-    `declared` holds the checked options that the job itself sets; `template` the envelope fields that all its runs
-    share.
-    """
-
-    name: str
-    payload: ModelPayload | ParametersPayload = field(repr=False)
-    result: TypeCodec = field(repr=False)
-    declared: Mapping[str, Any] = field(default_factory=dict[str, Any], repr=False)
-    script: str | None = None
-    version: int = 1
-    template: Mapping[str, Any] = field(init=False, repr=False)
-    returns_none: bool = field(init=False, repr=False)
-    validated: ValidationCache = field(init=False, repr=False, default_factory=ValidationCache)
-
-    def __post_init__(self) -> None:
-        template = {"queue": DEFAULT_QUEUE, "priority": DEFAULT_PRIORITY, **envelope_fields(self.declared)}
-        template["job"] = self.name
-        if self.script:
-            template["script"] = self.script
-        if self.version > 1:
-            template["version"] = self.version
-        set_fields(self, template=template, returns_none=_accepts_none(self.result))
-
-    def encode_result(self, value: object) -> str | None:
-        """The JSON text of a result, None for None. `ResultInvalid` if it is not of the declared type."""
-        if value is None and self.returns_none:
-            return None
-        return self.result.encode(self.result.conform(value))[1]
-
-    @property
-    def hidden_fields(self) -> frozenset[str]:
-        """The names of fields that nobody may be shown: secrets, and those marked with `Field(repr=False)`."""
-        unprinted = unprinted_fields(self.payload.codec.annotation) | unprinted_fields(self.result.annotation)
-        return self.payload.codec.secret_names | self.result.secret_names | unprinted
-
-    def decode_result(self, json_value: Any) -> Any:
-        """The typed result of a stored JSON value. `ResultInvalid` if it no longer fits."""
-        return None if json_value is None and self.returns_none else self.result.decode(orjson.dumps(json_value))
-
-
-def result_codec(annotation: object) -> TypeCodec:
-    """Converts results to JSON and back, as the handler's declared return type."""
-    return TypeCodec(annotation, what="result", error=ResultInvalid, limit=LIMITS.result)
-
-
-def _accepts_none(result: TypeCodec) -> bool:
-    try:
-        return result.conform(None) is None
-    except ResultInvalid:
-        return False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -197,7 +101,7 @@ class Definition(JobSignature):
         """The function that does the work."""
         raise NotImplementedError
 
-    def invoke(self, bound: Any, constructor_args_json: str | None, ctx: Any) -> Any:
+    def invoke(self, bound: Any, constructor_args_json: str | None, ctx: JobContext[Any]) -> Any:
         """Call the handler. Returns a coroutine if `is_async`; otherwise call this in a thread."""
         raise NotImplementedError
 
@@ -223,7 +127,7 @@ class FunctionDefinition(Definition):
     def handler(self) -> Callable[..., Any]:
         return self.function
 
-    def invoke(self, bound: Any, constructor_args_json: str | None, ctx: Any) -> Any:
+    def invoke(self, bound: Any, constructor_args_json: str | None, ctx: JobContext[Any]) -> Any:
         context = (ctx,) if self.takes_context else ()
         if isinstance(self.payload, ParametersPayload):
             return self.function(*context, **bound)

@@ -65,7 +65,8 @@ async def check_pending(
 
     @cache
     def types_of(job: str) -> StepTypes:
-        return StepTypes(registry.jobs[job])
+        definition = registry.jobs[job]
+        return StepTypes(definition.handler, definition.messages)
 
     async for run, steps in _pending(store):
         reason = why_not(registry, run)

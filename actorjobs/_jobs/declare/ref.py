@@ -9,8 +9,9 @@ from pydantic import BaseModel
 from typing_extensions import TypeVar
 
 from actorjobs._jobs.declare.signature import is_payload
-from actorjobs._jobs.definition import JobSignature, errors_of, result_codec
+from actorjobs._jobs.definition import errors_of
 from actorjobs._jobs.dispatch.request import Dispatchable
+from actorjobs._jobs.dispatch.signature import JobSignature, result_codec
 from actorjobs._jobs.options.spec import DEFAULT_QUEUE, check_job_name, check_options
 from actorjobs._jobs.payloads import ModelPayload
 from actorjobs.errors import InvalidOption

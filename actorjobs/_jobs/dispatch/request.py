@@ -12,9 +12,9 @@ from typing_extensions import TypeVar, Unpack
 
 from actorjobs._codec import decode
 from actorjobs._codec.encryption import key_missing
-from actorjobs._jobs.definition import JobSignature
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.dispatch.routing import Dispatcher, RunReader, find_dispatcher, inherited
+from actorjobs._jobs.dispatch.signature import JobSignature
 from actorjobs._jobs.options.spec import EnvelopeOptions, Options, check_options, check_tenant, envelope_fields
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from glob import escape
@@ -13,7 +13,6 @@ from textwrap import dedent
 from typing import Any
 
 from actorjobs._codec import TypeCodec
-from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.steps.names import wait_key
 from actorjobs._jobs.steps.values import returned_by, type_codec
 from actorjobs._model.run import StepRecord
@@ -24,13 +23,13 @@ class StepTypes:
     """Knows the declared messages of a job, and calls like `ctx.step("name", function)` and `ctx.wait_for("name",
     Type)` in its handler and in the functions of its package that this names."""
 
-    def __init__(self, definition: Definition) -> None:
+    def __init__(self, handler: Callable[..., Any], messages: Mapping[str, TypeCodec]) -> None:
         self._types = defaultdict[str, list[TypeCodec]](list)
         """By a pattern for the name of the record."""
         self._seen = set[object]()
-        self._package = _package_of(definition.handler)
-        self._read(definition.handler)
-        self._types |= {escape(wait_key(name)): [one] for name, one in definition.messages.items()}
+        self._package = _package_of(handler)
+        self._read(handler)
+        self._types |= {escape(wait_key(name)): [one] for name, one in messages.items()}
 
     def of(self, step: StepRecord) -> Sequence[TypeCodec]:
         """The types that the code may read this record with; empty if the code does not say."""

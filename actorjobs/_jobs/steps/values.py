@@ -14,7 +14,7 @@ from pydantic import ValidationError
 from pydantic_core import InitErrorDetails, PydanticCustomError
 
 from actorjobs import _codec as codec
-from actorjobs._jobs.definition import result_codec
+from actorjobs._jobs.dispatch.signature import result_codec
 from actorjobs._jobs.steps.names import GIVEN_UP
 from actorjobs._model.run import StepRecord
 from actorjobs.errors import ActorJobsError, ResultInvalid, StepFailed
