@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from importlib import import_module
+from operator import attrgetter
 from typing import Any, Final
 
 from typing_extensions import TypeVar
@@ -50,6 +52,9 @@ class Definition(JobSignature):
     limits: tuple[Limit, ...] = ()
     is_async: bool
     constructor: ParametersPayload | None = field(default=None, repr=False)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _import_definition, (self.script,)
 
     @property
     def queue(self) -> str:
@@ -132,6 +137,29 @@ class FunctionDefinition(Definition):
         if isinstance(self.payload, ParametersPayload):
             return self.function(*context, **bound)
         return self.function(bound, *context)
+
+
+foreign: dict[type, Callable[[Any], Definition]] = {}
+"""What returns the definition of jobs that another framework has made, such as Django's tasks, by their type."""
+
+
+def _import_definition(script: str) -> Definition:
+    """Import the job at `module:qualname` and return its definition."""
+    module, _, path = script.partition(":")
+    job = attrgetter(path)(import_module(module))
+    convert = foreign.get(job.__class__)
+    definition = convert(job) if convert else getattr(job, "definition", None)
+    if not isinstance(definition, Definition):
+        raise not_a_job(job)
+    return definition
+
+
+def not_a_job(value: object) -> InvalidOption:
+    """Return the error for a value that was passed in place of a job."""
+    hint = ": decorate it with @job(...)" if callable(value) else ""
+    if type(value) in (list, tuple):
+        hint = ": pass the jobs one by one, as in (*jobs)"
+    return InvalidOption(f"not a job: a value of type {type(value).__name__}{hint}")
 
 
 DefinitionT = TypeVar("DefinitionT", bound=Definition)

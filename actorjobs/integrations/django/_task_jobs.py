@@ -20,7 +20,7 @@ from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from actorjobs._jobs import Definition, JobOptions, Queue, check_job_name, current_context, job
-from actorjobs._jobs.declare.discovery import foreign
+from actorjobs._jobs.definition import foreign
 from actorjobs._jobs.options.limits import check_limits
 from actorjobs._model.retry import Retry, sole_error
 from actorjobs._model.run import CancelReason
@@ -49,7 +49,10 @@ _definitions: dict[str, Definition] = {}
 
 
 class OwnBackend(BaseTaskBackend):
-    """Marks the task backends that this package serves."""
+    """The base of `TaskBackend`, by which the runtime recognizes it in `settings.TASKS`.
+
+    The backend imports the runtime, so the runtime cannot import the backend.
+    """
 
 
 def jobs_of_tasks(modules: Sequence[ModuleType]) -> list[Definition]:
