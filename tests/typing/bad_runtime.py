@@ -20,7 +20,7 @@ async def dispatching(runtime: Runtime) -> None:
     await runtime.dispatch(send_welcome, WELCOME, dely=3)  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType, reportCallIssue]  # E
     await runtime.dispatch(send_welcome, WELCOME, delay="3")  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType, reportCallIssue]  # E
     await runtime.dispatch(send_welcome, WELCOME, tx="nonsense")  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType, reportCallIssue]  # E
-    await runtime.dispatch(BuildReport, RECEIPT)  # type: ignore[misc]  # pyright: ignore[reportArgumentType, reportCallIssue]  # E
+    await runtime.dispatch(BuildReport, RECEIPT)  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType, reportCallIssue]  # E
     await runtime.dispatch(BuildReport.build(locale="de"), RECEIPT)  # type: ignore[misc]  # pyright: ignore[reportArgumentType, reportCallIssue]  # E
     await runtime.dispatch(reference, RECEIPT)  # type: ignore[misc]  # pyright: ignore[reportArgumentType, reportCallIssue]  # E
     await runtime.dispatch(export, "x")  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType, reportCallIssue]  # E
