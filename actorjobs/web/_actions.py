@@ -14,7 +14,7 @@ from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import Run, RunState
 from actorjobs._runtime import BulkResult, Runs
 from actorjobs.errors import ActorJobsError, InvalidOption
-from actorjobs.web._auth.permissions import Right, User
+from actorjobs.web._auth.permissions import Right, User, require
 from actorjobs.web._request import Visit
 
 LIVE: Final = frozenset(RunState) - TERMINAL
@@ -48,13 +48,13 @@ def need_verb(visit: Visit, verb: str) -> None:
     """`InvalidOption` unless there is such a change, `PolicyDenied` unless the user may make it."""
     if verb not in VERBS:
         raise InvalidOption(f"there is nothing called {verb!r}: {', '.join(VERBS)}")
-    visit.need(RIGHTS[verb])
+    require(visit.user, RIGHTS[verb])
 
 
 def need_editing(visit: Visit) -> None:
     """`PolicyDenied` unless the user may replay with another payload, which is as much as a dispatch."""
     for right in ("retry", "payloads", "dispatch"):
-        visit.need(right)
+        require(visit.user, right)
 
 
 def change_of(runs: Runs, verb: str, *, by: str, reason: str | None, run_at: datetime | None) -> Change:
@@ -74,8 +74,8 @@ def change_of(runs: Runs, verb: str, *, by: str, reason: str | None, run_at: dat
 
 async def send(visit: Visit, name: str, value: Any, *, key: str | None = None) -> Run:
     """Send a message to the run that this request is about."""
-    visit.need("dispatch")
-    run = await visit.run(visit.request.path_params["id"])
+    require(visit.user, "dispatch")
+    run = await visit.data.run(visit.request.path_params["id"])
     await visit.runtime.runs.send(run.id, name, value, key=key)
     return run
 
@@ -109,7 +109,7 @@ async def start(
     """Do it in the background to the runs with these ids, or to all that match the criteria. Returns the id of the
     operation."""
     for run_id in () if visit.user.scope.is_whole else ids:
-        await visit.run(run_id)
+        await visit.data.run(run_id)
     target = ", ".join(f"run {one}" for one in ids) if criteria is None else described(chosen(None, criteria))
     runs, by = visit.runtime.runs, visit.user.name
     change = change_of(runs, verb, by=by, reason=reason, run_at=run_at)

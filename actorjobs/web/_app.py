@@ -30,17 +30,27 @@ from actorjobs._support.clock import Duration, seconds
 from actorjobs.errors import ActorJobsError, InvalidOption
 from actorjobs.web._api import endpoints as api
 from actorjobs.web._api import openapi
-from actorjobs.web._auth.permissions import SAME_SITE, Authorize, Tokens, bearer_of, is_same_origin, user_of
+from actorjobs.web._auth.permissions import (
+    SAME_SITE,
+    Authorize,
+    Tokens,
+    bearer_of,
+    is_same_origin,
+    require,
+    require_path,
+    user_of,
+)
 from actorjobs.web._auth.sessions import COOKIE, Sessions, WrongTokens, is_https
 from actorjobs.web._bulk_operations import Operations
 from actorjobs.web._cache import Shared
+from actorjobs.web._http import TooLarge, first, form_of, own_address, status_of
 from actorjobs.web._live_updates import Pulse
 from actorjobs.web._pages import batches, fleet, limits, overview, runs
 from actorjobs.web._pages import errors as causes
-from actorjobs.web._pages.navigation import menu
 from actorjobs.web._render import formatting as text
-from actorjobs.web._request import Site, TooLarge, Visit, first, form_of, own_address, status_of
+from actorjobs.web._request import Visit
 from actorjobs.web._search import term
+from actorjobs.web._site import Site
 
 logger = logging.getLogger("actorjobs.dashboard")
 
@@ -165,7 +175,6 @@ class Dashboard:
             shared = Shared()
             self._site = Site(
                 shared=shared,
-                menu=menu,
                 runtime=self._runtime,
                 templates=_templates(),
                 masks=Masks(self._runtime),
@@ -201,12 +210,12 @@ class Dashboard:
                 return self._refused(request)
             shared, is_change = visit.site.shared, request.method not in SAFE
             try:
-                visit.need("look")
-                visit.need_open(path)
+                require(visit.user, "look")
+                require_path(visit.user, path)
                 if "hx-request" in request.headers and not is_change:
                     # An open page follows what happens. Others may be at the same place.
                     theme = request.cookies.get("actorjobs_theme")
-                    name = f"{visit.user} {visit.has_session} {request.url} {theme} {visit.zone}"
+                    name = f"{visit.user} {visit.has_session} {request.url} {theme} {visit.render.zone}"
                     return await shared.fresh(name, partial(handler, visit))
                 with acting_as(visit.user.name, via="dashboard"):
                     found = await handler(visit)
@@ -214,7 +223,7 @@ class Dashboard:
                     shared.forget()
                 return found
             except ActorJobsError as error:
-                return await visit.page("problem.html", status=status_of(error), problem=str(error))
+                return await visit.render.page("problem.html", status=status_of(error), problem=str(error))
 
         return answer
 
@@ -229,8 +238,8 @@ class Dashboard:
                 return api.problem(401, "who are you? Send the header Authorization: Bearer TOKEN")
             try:
                 if request.method in SAFE:
-                    visit.need("look")
-                visit.need_open(path)
+                    require(visit.user, "look")
+                require_path(visit.user, path)
                 with acting_as(visit.user.name, via="api"):
                     return api.answer(await handler(visit))
             except ActorJobsError as error:

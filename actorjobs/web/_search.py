@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final
 
-from actorjobs._admin.filters import parse_time
+from actorjobs._admin.filters import chosen, has_criteria, parse_time
 from actorjobs._model.run import is_run_id
-from actorjobs._store.records import ErrorGroup
+from actorjobs._store.records import ErrorGroup, RunCounts
 from actorjobs._store.search.error_groups import MOST_GROUPS
-from actorjobs._store.search.terms import Term, check_length, terms_of
+from actorjobs._store.search.terms import Term, check_length, terms_of, words_of
 from actorjobs._support.text import closest_match
 from actorjobs.errors import InvalidOption
+from actorjobs.web._auth.permissions import User, require
+from actorjobs.web._data import Queries
+from actorjobs.web._render.redaction import Redactor, places_of
+from actorjobs.web._site import Site
 
+FIRST_SEARCH_SECONDS: Final = 0.1
+"""The first page of a search comes at once, and says how far it came. Who goes on from there can wait longer."""
 WORDS: Final = {
     "state": "state",
     "job": "job",
@@ -39,6 +45,77 @@ _QUOTES: Final = str.maketrans(dict.fromkeys("\u201c\u201d\u201e", '"'))
 """Phones write these instead of the plain ones."""
 _NUMBER_SIGN = re.compile(r"^#(?=\d)")
 _GROUP = re.compile(r"[0-9a-f]{16}")
+
+
+class RunSearch:
+    """The searches of one user, restricted so that their results cannot leak secrets."""
+
+    def __init__(self, site: Site, data: Queries, redactor: Redactor, user: User) -> None:
+        self._runtime = site.runtime
+        self._masks = site.masks
+        self._data = data
+        self._redactor = redactor
+        self._user = user
+
+    async def criteria(self, text: str) -> dict[str, Any]:
+        """What a search asks for, within what the user may see. `InvalidOption` for a search that cannot be meant."""
+        criteria = await criteria_of(text, self._data.errors)
+        if "payload" in criteria or "search" in criteria:
+            require(self._user, "payloads")
+        await self._check_searchable(criteria.get("payload", ()))
+        return self._user.scope.narrowed(**criteria)
+
+    async def counts(self, text: str) -> RunCounts:
+        """How many of the newest runs that a search finds have each state, queue, job and tenant, for menus. Its words
+        and fields of payloads are left out: the numbers would tell whether a secret matches."""
+        criteria = await self.criteria(text)
+        told = {name: value for name, value in criteria.items() if name not in ("search", "payload")}
+        return await self._runtime.runs.counts(**told, search_seconds=FIRST_SEARCH_SECONDS)
+
+    async def criteria_for_change(self, text: str, *, everything: bool) -> dict[str, Any]:
+        """Which runs a search chooses to be changed. `InvalidOption` for one that chooses all of them, unless that is
+        said with `everything`, and for one that looks for words anywhere: how many runs match would tell of secrets."""
+        criteria = await self.criteria(text)
+        if "search" in criteria:
+            criteria = await self._placed(criteria)
+        if any(value[:1] in ("{", "[") for value in criteria.get("payload", {}).values()):  # a secret may be in there
+            raise InvalidOption("single values choose the runs to change, not objects and lists: payload.order.id:1042")
+        if "payload" in criteria:
+            criteria["jobs"] = self._masks.shown_jobs  # as in the list of what the search finds
+            criteria = self._user.scope.narrowed(**criteria)
+        # The user's scope is no choice: an empty search means all runs in it.
+        if not everything and not has_criteria(chosen(None, parse_search(text))):
+            raise InvalidOption(
+                "the search is empty, so this would be done to every run: search for some, like job:mail, or say that "
+                "you mean all of them with everything=true"
+            )
+        return criteria
+
+    async def _placed(self, criteria: dict[str, Any]) -> dict[str, Any]:
+        """The criteria with the place of each field that was looked for anywhere in payloads. It is where this user
+        sees the field in the newest runs: elsewhere there may be a secret."""
+        fields = words_of(criteria["search"])
+        if any(not field.is_field for field in fields):
+            raise InvalidOption("words alone cannot choose the runs to change: name a field, like order_id:1042")
+        runs = await self._redactor.shown(await self._runtime.runs.list(**criteria), found_by=criteria)
+        payload = dict(criteria.get("payload", {}))
+        for field in fields:
+            places = {place for run in runs for place in places_of(field, run.payload)}
+            if runs and not places:
+                raise InvalidOption(
+                    f"words alone cannot choose the runs to change, and {field.text} is no field of their payloads. If "
+                    f"it is a job, write job:{field.text}"
+                )
+            if len(places) > 1:
+                some = " or ".join(f"payload.{place}:{field.value}" for place in sorted(places)[:3])
+                raise InvalidOption(f"{field.name} is at several places in payloads: say which one, like {some}")
+            payload[places.pop() if places else field.name] = field.value
+        await self._check_searchable(payload)
+        return {name: value for name, value in criteria.items() if name != "search"} | {"payload": payload}
+
+    async def _check_searchable(self, paths: Iterable[str]) -> None:
+        for path in paths:
+            (await self._redactor.learn()).check_searchable(path)
 
 
 def parse_search(text: str) -> dict[str, Any]:

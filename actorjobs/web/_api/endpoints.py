@@ -19,13 +19,15 @@ from actorjobs.errors import InvalidOption
 from actorjobs.web import _actions as changes
 from actorjobs.web._actions import time_in
 from actorjobs.web._api.openapi import Body, Endpoint, openapi
+from actorjobs.web._auth.permissions import require
+from actorjobs.web._http import body_of, whole
 from actorjobs.web._pages.errors import causes_of
 from actorjobs.web._pages.fleet import need_queue
 from actorjobs.web._pages.forms import typed
 from actorjobs.web._pages.limits import change_limit
 from actorjobs.web._pages.runs import found
 from actorjobs.web._render.redaction import restored
-from actorjobs.web._request import Visit, body_of, whole
+from actorjobs.web._request import Visit
 from actorjobs.web._search import notes
 
 PREFIX: Final = "/api/v1"
@@ -174,20 +176,20 @@ async def runs(visit: Visit) -> Any:
 async def counts(visit: Visit) -> Any:
     """How many of the newest runs that match have each state, queue, job and tenant. Words and fields of payloads are
     left out of the search."""
-    return await visit.counts(visit.query("q"))
+    return await visit.search.counts(visit.query("q"))
 
 
 async def run(visit: Visit) -> Any:
     """One run."""
-    [shown] = await visit.shown([await visit.run(visit.request.path_params["id"])])
+    [shown] = await visit.redactor.shown([await visit.data.run(visit.request.path_params["id"])])
     return shown
 
 
 async def history(visit: Visit) -> Any:
     """Everything that happened to a run."""
-    visit.need("payloads")
-    run = await visit.run(visit.request.path_params["id"])
-    mask = await visit.mask(run)
+    require(visit.user, "payloads")
+    run = await visit.data.run(visit.request.path_params["id"])
+    mask = await visit.redactor.mask(run)
     return [
         replace(entry, detail={key: mask.text(str(value)) for key, value in entry.detail.items()})
         for entry in await visit.runtime.runs.history(run.id)
@@ -196,8 +198,8 @@ async def history(visit: Visit) -> Any:
 
 async def explain(visit: Visit) -> Any:
     """Why a run is not running. The reasons are only for those who may read payloads."""
-    run = await visit.run(visit.request.path_params["id"])
-    mask, scope = await visit.mask(run), visit.user.scope
+    run = await visit.data.run(visit.request.path_params["id"])
+    mask, scope = await visit.redactor.mask(run), visit.user.scope
     explained = await visit.runtime.runs.explain(run.id, only=None if scope.is_whole else scope.has)
     reasons = explained.reasons if "payloads" in visit.user.may else ()
     return {"verdict": explained.verdict, "reasons": [mask.text(reason) for reason in reasons]}
@@ -205,7 +207,7 @@ async def explain(visit: Visit) -> Any:
 
 async def dispatch(visit: Visit) -> Any:
     """Dispatch a run."""
-    visit.need("dispatch")
+    require(visit.user, "dispatch")
     asked, scope = await _body(visit, Dispatch), visit.user.scope
     asked.tenant = asked.tenant or scope.tenant
     if scope.jobs is not None and asked.job not in scope.jobs:  # before errors tell which jobs there are
@@ -223,19 +225,19 @@ async def change(visit: Visit) -> Any:
     """Cancel, retry, reschedule or delete a run."""
     verb = visit.request.path_params["verb"]
     changes.need_verb(visit, verb)
-    run, asked = await visit.run(visit.request.path_params["id"]), await _body(visit, RunChange)
+    run, asked = await visit.data.run(visit.request.path_params["id"]), await _body(visit, RunChange)
     await changes.change_one(visit, verb, run, reason=asked.reason, at=asked.at)
-    return None if verb == "delete" else (await visit.shown([await visit.run(run.id)]))[0]
+    return None if verb == "delete" else (await visit.redactor.shown([await visit.data.run(run.id)]))[0]
 
 
 async def replay(visit: Visit) -> Any:
     """Do the same again as a new run."""
-    visit.need("retry")
-    run, asked = await visit.run(visit.request.path_params["id"]), await _body(visit, Replay)
+    require(visit.user, "retry")
+    run, asked = await visit.data.run(visit.request.path_params["id"]), await _body(visit, Replay)
     payload = None
     if asked.payload is not None:
         changes.need_editing(visit)
-        [shown] = await visit.shown([run])
+        [shown] = await visit.redactor.shown([run])
         payload = typed(visit.runtime.definition(run.job), restored(asked.payload, shown.payload, run.payload))
     new = await visit.runtime.runs.replay_run(run.id, payload=payload, reason=asked.reason)
     return {"id": new, "existing": False}
@@ -243,7 +245,7 @@ async def replay(visit: Visit) -> Any:
 
 async def reveal(visit: Visit) -> Any:
     """The run with its secrets. This is put on record."""
-    return await visit.revealed(visit.request.path_params["id"], (await _body(visit, Reveal)).reason)
+    return await visit.redactor.revealed(visit.request.path_params["id"], (await _body(visit, Reveal)).reason)
 
 
 async def send(visit: Visit) -> Any:
@@ -257,7 +259,7 @@ async def bulk(visit: Visit) -> Any:
     """Change all runs that match."""
     asked = await _body(visit, BulkChange)
     changes.need_verb(visit, asked.verb)
-    criteria = await visit.criteria_for_change(asked.q, everything=asked.everything)
+    criteria = await visit.search.criteria_for_change(asked.q, everything=asked.everything)
     if asked.dry_run:
         return {"matched": await changes.count(visit, asked.verb, criteria)}
     operation_id = await changes.start(
@@ -273,7 +275,7 @@ async def bulk(visit: Visit) -> Any:
 
 async def operation(visit: Visit) -> Any:
     """The progress of a change of many runs."""
-    known = await visit.operation()
+    known = await visit.data.operation(whole(visit.request.path_params["id"]))
     return {name: getattr(known, name) for name in Progress.model_fields}
 
 
@@ -313,7 +315,7 @@ async def errors(visit: Visit) -> Any:
 
 async def document(visit: Visit) -> Any:
     """This document."""
-    return openapi(visit.url(PREFIX), ENDPOINTS)
+    return openapi(visit.render.url(PREFIX), ENDPOINTS)
 
 
 _ID: Final = "/runs/{id}"

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from starlette.requests import Request
 
-from actorjobs.errors import InvalidOption
+from actorjobs.errors import InvalidOption, PolicyDenied
 from actorjobs.web._auth.scope import KINDS, Scope
 
 logger = logging.getLogger("actorjobs.dashboard")
@@ -202,3 +202,15 @@ def _proof(key: bytes, session_id: str) -> str:
 
 def _digest(token: str) -> bytes:
     return sha256(token.encode(errors="replace")).digest()
+
+
+def require(user: User, right: Right) -> None:
+    """Raise `PolicyDenied` unless the user has this permission."""
+    if right not in user.may:
+        raise PolicyDenied(f"{user.name} may not do this: it needs the right {right!r}")
+
+
+def require_path(user: User, path: str) -> None:
+    """Raise `PolicyDenied` unless the route at `path` is limited to the user's scope."""
+    if not user.scope.opens(path):
+        raise user.scope.refusal()

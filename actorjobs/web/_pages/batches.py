@@ -16,10 +16,11 @@ from actorjobs._model.run import BatchInfo, BatchState, Run, RunState
 from actorjobs._store.workflows.batches import callbacks_of
 from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.web._actions import need_verb
+from actorjobs.web._http import first
 from actorjobs.web._pages.run_table import rows_of
 from actorjobs.web._render import charts
 from actorjobs.web._render.formatting import count
-from actorjobs.web._request import Visit, first
+from actorjobs.web._request import Visit
 
 MOST_CELLS: Final = 600
 MOST_JOBS: Final = 4
@@ -47,14 +48,14 @@ class Node:
 
 async def batches(visit: Visit) -> Response:
     """`/batches`"""
-    return await visit.page("batches.html", batches=await visit.batches())
+    return await visit.render.page("batches.html", batches=await visit.data.batches())
 
 
 async def batch(visit: Visit) -> Response:
     """`/batches/{id}`"""
     found = await visit.runtime.batches.get(visit.request.path_params["id"])
     flow = await visit.runtime.store.batches.flow(found.id, MOST_CELLS)
-    runs, now = visit.runtime.runs, await visit.now()
+    runs, now = visit.runtime.runs, await visit.data.now()
     counts = Counter({str(state): number for state, number in (await runs.count_by_state(batch=found.id)).items()})
     ill = [
         run for state in ILL if counts[state] for run in await runs.list(batch=found.id, state=state, limit=MOST_ILL)
@@ -68,7 +69,7 @@ async def batch(visit: Visit) -> Response:
     lately = now - (found.sealed_at or found.created_at)
     done = found.done + found.failed
     rest = lately.total_seconds() / done * (found.total - done) if done and found.ended_at is None else None
-    return await visit.page(
+    return await visit.render.page(
         "batch.html",
         batch=found,
         around=await _around(visit, found),
@@ -98,7 +99,7 @@ async def _before(visit: Visit, found: BatchInfo, members: Sequence[tuple[str, s
 def _node(run: Run, visit: Visit, note: str = "") -> Node:
     ended = run.finished_at
     took = f", {span(ended - run.attempted_at)}" if ended and run.attempted_at and run.state in TERMINAL else ""
-    when = f"{visit.clock(ended)}{took}" if ended else ""
+    when = f"{visit.render.clock(ended)}{took}" if ended else ""
     return Node(job=run.job, state=run.state, run_id=run.id, note=", ".join(part for part in (note, when) if part))
 
 
@@ -160,4 +161,4 @@ async def batch_changed(visit: Visit) -> Response:
     need_verb(visit, verb)
     reason = first(await visit.form(), "reason")
     found = await change(visit.request.path_params["id"], reason=reason, by=visit.user.name)
-    return visit.to(f"/batches/{found.id}")
+    return visit.render.to(f"/batches/{found.id}")

@@ -27,10 +27,10 @@ MOST_RUNS: Final = 20
 async def causes_of(visit: Visit) -> list[ErrorGroup]:
     """The errors by cause, with messages as this user may see them."""
     shared, runtime = visit.site.shared, visit.runtime
-    groups = await visit.errors()
+    groups = await visit.data.errors()
     ask = partial(runtime.store.runs.get_each, [one.example for one in groups])
     examples = await shared.fresh(f"examples {visit.user.scope}", ask)
-    shown = {run.id: run for run in await visit.shown(run for run in examples if isinstance(run, Run))}
+    shown = {run.id: run for run in await visit.redactor.shown(run for run in examples if isinstance(run, Run))}
     return [
         replace(group, error=run.errors[-1])
         for group in groups
@@ -40,16 +40,17 @@ async def causes_of(visit: Visit) -> list[ErrorGroup]:
 
 async def causes(visit: Visit) -> Response:
     """`/errors`"""
-    groups, now = await causes_of(visit), await visit.now()
+    groups, now = await causes_of(visit), await visit.data.now()
     scope = visit.user.scope
     lately = await visit.site.shared.recent(f"lately {scope}", partial(visit.runtime.errors.lately, **scope.narrowed()))
     times = moments(now, HALF_AN_HOUR, HALF_HOURS)
     counts = {group.id: [lately.get(group.id, {}).get(at, 0) for at in times] for group in groups}
     whole = [sum(at) for at in zip(*counts.values(), strict=True)] or [0] * HALF_HOURS
     ticks = [
-        (100 * at / HALF_HOURS, visit.clock(times[at], is_short=True)) for at in range(0, HALF_HOURS, HALF_HOURS // 6)
+        (100 * at / HALF_HOURS, visit.render.clock(times[at], is_short=True))
+        for at in range(0, HALF_HOURS, HALF_HOURS // 6)
     ]
-    return await visit.page(
+    return await visit.render.page(
         "errors.html",
         groups=groups,
         new={group.id for group in groups if now - group.first_at < NEW},
@@ -67,9 +68,9 @@ async def cause(visit: Visit) -> Response:
     """`/errors/{id}`"""
     inside = visit.user.scope.narrowed()
     group = await visit.runtime.errors.get(visit.request.path_params["id"], **inside)
-    example = await visit.run(group.example)
-    [told] = await visit.shown([example])
-    return await visit.page(
+    example = await visit.data.run(group.example)
+    [told] = await visit.redactor.shown([example])
+    return await visit.render.page(
         "error.html",
         group=group,
         error=told.errors[-1] if told.errors else group.error,

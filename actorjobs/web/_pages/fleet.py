@@ -15,21 +15,23 @@ from actorjobs._store.records import Counted
 from actorjobs._store.schema.tables import STEPS
 from actorjobs._store.search.statistics import quantile
 from actorjobs.errors import InvalidOption, PayloadInvalid, UnknownSchedule
+from actorjobs.web._auth.permissions import require
+from actorjobs.web._http import first, whole
 from actorjobs.web._pages.forms import fields_of, payload_in, schema_of, typed
 from actorjobs.web._pages.overview import queue_rows
-from actorjobs.web._request import Visit, first, whole
+from actorjobs.web._request import Visit
 
 MOST_ACTS: Final = 200
 
 
 async def queues(visit: Visit) -> Response:
     """`/queues`"""
-    return await visit.page("queues.html", queues=await queue_rows(visit))
+    return await visit.render.page("queues.html", queues=await queue_rows(visit))
 
 
 def need_queue(visit: Visit) -> str:
     """The queue that the address names. `PolicyDenied` unless the user may change it."""
-    visit.need("queues")
+    require(visit.user, "queues")
     name: str = visit.request.path_params["name"]
     if not visit.user.scope.has_queue(name):
         raise visit.user.scope.refusal()
@@ -49,7 +51,7 @@ async def queue_changed(visit: Visit) -> Response:
         await queues.scale(name, None if wanted is None else whole(wanted))
     else:
         raise InvalidOption(f"a queue cannot {verb!r}: pause, resume or scale it")
-    return visit.back(form, "/queues")
+    return visit.render.back(form, "/queues")
 
 
 async def workers(visit: Visit) -> Response:
@@ -57,22 +59,22 @@ async def workers(visit: Visit) -> Response:
     running: dict[str | None, list[Run]] = {}
     for run in await visit.runtime.runs.list(state=RunState.RUNNING, limit=MOST_RUNNING):
         running.setdefault(run.claimed_by, []).append(run)
-    known = await workers_in(visit.runtime.store, await visit.now())
+    known = await workers_in(visit.runtime.store, await visit.data.now())
     found = sorted(known, key=lambda one: (one.is_dead, one.host, one.id))
-    return await visit.page("workers.html", workers=found, running=running)
+    return await visit.render.page("workers.html", workers=found, running=running)
 
 
 async def jobs(visit: Visit) -> Response:
     """`/jobs`"""
     store = visit.runtime.store
-    counted = await visit.last_day()
+    counted = await visit.data.last_day()
     served = {job for worker in await store.workers.list() if worker.serves for job in worker.serves.jobs}
     by_job = defaultdict[str, list[Counted]](list)
     for one in counted:
         by_job[one.job].append(one)
     names = sorted({*visit.runtime.job_names, *served, *(one.job for one in counted)})
     rows = [{"name": name, "definition": visit.runtime.find(name), **_figures(by_job[name])} for name in names]
-    return await visit.page("jobs.html", jobs=rows, served=served)
+    return await visit.render.page("jobs.html", jobs=rows, served=served)
 
 
 def _figures(mine: Sequence[Counted]) -> dict[str, Any]:
@@ -101,14 +103,14 @@ async def job(visit: Visit) -> Response:
     definition = visit.runtime.definition(visit.request.path_params["name"])
     form, problem = await visit.form() if visit.request.method == "POST" else None, None
     if form is not None:
-        visit.need("dispatch")
+        require(visit.user, "dispatch")
         try:
             payload = typed(definition, payload_in(form))
             [run] = await dispatch_on_record(visit.runtime, [visit.runtime.envelope(definition.name, payload)])
-            return visit.to(f"/runs/{run.id}")
+            return visit.render.to(f"/runs/{run.id}")
         except PayloadInvalid as invalid:
             problem = str(invalid)
-    return await visit.page(
+    return await visit.render.page(
         "job.html",
         status=422 if problem else 200,
         job=definition,
@@ -120,12 +122,12 @@ async def job(visit: Visit) -> Response:
 
 async def schedules(visit: Visit) -> Response:
     """`/schedules`"""
-    return await visit.page("schedules.html", schedules=await visit.schedules())
+    return await visit.render.page("schedules.html", schedules=await visit.data.schedules())
 
 
 async def schedule_changed(visit: Visit) -> Response:
     """`POST /schedules/{name}/{verb}`"""
-    visit.need("queues")
+    require(visit.user, "queues")
     name, verb, form = visit.request.path_params["name"], visit.request.path_params["verb"], await visit.form()
     reason, schedules = first(form, "reason"), visit.runtime.schedules
     if not any(one.name == name and visit.user.scope.has(one) for one in await schedules.list()):
@@ -136,16 +138,16 @@ async def schedule_changed(visit: Visit) -> Response:
         await schedules.resume(name)
     elif verb == "run":
         run = await schedules.run_now(name)
-        return visit.to(f"/runs/{run.id}")
+        return visit.render.to(f"/runs/{run.id}")
     else:
         raise InvalidOption(f"a schedule cannot {verb!r}: pause, resume or run it")
-    return visit.back(form, "/schedules")
+    return visit.render.back(form, "/schedules")
 
 
 async def acts(visit: Visit) -> Response:
     """`/acts`: who did what."""
-    visit.need("audit")
+    require(visit.user, "audit")
     before = visit.query("before")
     found = await visit.runtime.audit.list(limit=MOST_ACTS, cursor=whole(before) if before else None)
     more = found[-1].id if len(found) == MOST_ACTS else None
-    return await visit.page("acts.html", acts=found, more=more)
+    return await visit.render.page("acts.html", acts=found, more=more)

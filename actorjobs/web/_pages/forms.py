@@ -12,9 +12,9 @@ from actorjobs import _codec as codec
 from actorjobs._jobs import Definition
 from actorjobs._jobs.payloads import ModelPayload
 from actorjobs.errors import PayloadInvalid
+from actorjobs.web._http import first
 from actorjobs.web._render.formatting import json_text
 from actorjobs.web._render.redaction import without_defaults
-from actorjobs.web._request import first
 
 PREFIX: Final = "field."
 WHOLE: Final = "payload"

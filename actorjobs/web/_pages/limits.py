@@ -5,20 +5,22 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from actorjobs._store.records import LimitUse
-from actorjobs.web._request import Visit, first, whole
+from actorjobs.web._auth.permissions import require
+from actorjobs.web._http import first, whole
+from actorjobs.web._request import Visit
 
 
 async def limits(visit: Visit) -> Response:
     """`/limits`"""
     found = await visit.site.shared.fresh("limits", visit.runtime.limits.list)
-    return await visit.page("limits.html", limits=found)
+    return await visit.render.page("limits.html", limits=found)
 
 
 async def change_limit(
     visit: Visit, key: str, *, concurrency: int | None, rate: int | None, per: float | None, reason: str | None
 ) -> LimitUse:
     """Set the limit of a key. Without a number, what the application declares holds again."""
-    visit.need("queues")
+    require(visit.user, "queues")
     limits = visit.runtime.limits
     if concurrency is rate is per is None:
         return await limits.clear(key)
@@ -39,4 +41,4 @@ async def changed(visit: Visit) -> Response:
         per=per,
         reason=first(form, "reason"),
     )
-    return visit.to("/limits")
+    return visit.render.to("/limits")

@@ -72,8 +72,8 @@ class QueueRow:
 async def overview(visit: Visit) -> Response:
     """`/`"""
     if not visit.user.scope.is_whole:
-        return visit.to("/runs")
-    now, rows = await visit.now(), await queue_rows(visit)
+        return visit.render.to("/runs")
+    now, rows = await visit.data.now(), await queue_rows(visit)
     only = next((row.name for row in rows if row.name == visit.query("queue")), None)
     needs = [need async for need in _needs(visit, rows, now)]
     minutes = moments(now, MINUTE, MINUTES)
@@ -82,11 +82,11 @@ async def overview(visit: Visit) -> Response:
     good, bad = _by_minute(mine, "succeeded", minutes), _by_minute(mine, "failed", minutes)
     waiting = await _waiting(visit, rows, only, minutes)
     sums = (sum(good), sum(bad), waiting[-1])
-    words = f"{only or 'All queues'}, minute by minute since {visit.clock(minutes[0], is_short=True)}: "
+    words = f"{only or 'All queues'}, minute by minute since {visit.render.clock(minutes[0], is_short=True)}: "
     words += f"{sums[0]} succeeded, {sums[1]} failed, {sums[2]} wait now."
-    labels = [f"{at.astimezone(visit.zone):%H:%M}" for at in minutes]
+    labels = [f"{at.astimezone(visit.render.zone):%H:%M}" for at in minutes]
     done, failed = sum(one.succeeded for one in counted), sum(one.failed for one in counted)
-    return await visit.page(
+    return await visit.render.page(
         "overview.html",
         needs=needs[:MOST_NEEDS],
         more=needs[MOST_NEEDS:],
@@ -103,9 +103,9 @@ async def overview(visit: Visit) -> Response:
 
 async def queue_rows(visit: Visit) -> list[QueueRow]:
     """Each queue with its numbers and its last hour."""
-    backlog, now = await visit.backlog(), await visit.now()
-    settings = {queue.name: queue for queue in await visit.queues()}
-    workers = await visit.workers()
+    backlog, now = await visit.data.backlog(), await visit.data.now()
+    settings = {queue.name: queue for queue in await visit.data.queues()}
+    workers = await visit.data.workers()
     counted = defaultdict[str, list[Counted]](list)
     for one in await _minutes(visit):
         counted[one.queue].append(one)
@@ -178,7 +178,7 @@ async def _marks(visit: Visit, only: str | None, minutes: Sequence[datetime]) ->
         if act.act in verbs and act.target in ([f"queue {only}"] if only else [act.target])
     ]
     if only is None:
-        large = [one for one in await visit.batches() if one.total >= LARGE_BATCH]
+        large = [one for one in await visit.data.batches() if one.total >= LARGE_BATCH]
         found += [(one.created_at, f"batch {one.name}") for one in large]
     marks = [(int((at - minutes[0]).total_seconds() // MINUTE), what) for at, what in found if at >= minutes[0]]
     return sorted(marks)[-MOST_MARKS:]
@@ -196,7 +196,7 @@ async def _states(visit: Visit, rows: Sequence[QueueRow], now: datetime) -> list
         return sum(getattr(row.counts, name) for row in rows)
 
     oldest = max((row.counts.oldest_age for row in rows if row.counts.ready), default=0.0)
-    day = await visit.last_day()
+    day = await visit.data.last_day()
     causes = len(await causes_of(visit)) if total("dead_lettered") else 0
     return [
         (RunState.QUEUED, total("ready") - total("again"), f"oldest {span(oldest)}" if total("ready") else ""),
@@ -215,18 +215,18 @@ async def _needs(visit: Visit, rows: Sequence[QueueRow], now: datetime) -> Async
     for row in unserved:
         what = f"No worker serves queue {row.name}"
         why = f"{_waits(row)} Start a worker that has this queue."
-        yield Need(kind="bad", icon="workers", what=what, why=why, place=visit.url("/workers"))
+        yield Need(kind="bad", icon="workers", what=what, why=why, place=visit.render.url("/workers"))
     for row in rows:
         if row.is_paused:
             yield _paused_queue(row, acts, visit)
-    for need in _failures(visit, await visit.names(), await causes_of(visit), await _minutes(visit)):
+    for need in _failures(visit, await visit.data.names(), await causes_of(visit), await _minutes(visit)):
         yield need
     for row in rows:
         if row.is_late and not row.is_paused and row.slots:
             pace = f" At this pace it is empty in {span(row.empty_in)}." if row.empty_in else ""
-            what, place = f"Queue {row.name} is late", visit.url("/queues")
+            what, place = f"Queue {row.name} is late", visit.render.url("/queues")
             yield Need(kind="warn", icon="scheduled", what=what, why=_waits(row) + pace, place=place)
-    for one in await visit.schedules():
+    for one in await visit.data.schedules():
         if one.is_paused:
             missed = f"It has missed {plural(one.missed, 'time')}. " if one.missed else ""
             why = missed + _said(acts, f"schedule {one.name}", one.reason, visit)
@@ -235,20 +235,20 @@ async def _needs(visit: Visit, rows: Sequence[QueueRow], now: datetime) -> Async
                 icon="schedules",
                 what=f"Schedule {one.name} is paused",
                 why=why,
-                place=visit.url("/schedules"),
+                place=visit.render.url("/schedules"),
                 button="Resume the schedule",
-                action=visit.url(f"/schedules/{one.name}/resume"),
+                action=visit.render.url(f"/schedules/{one.name}/resume"),
                 question=f"{one.job} runs again from its next time on.",
             )
         elif one.problem:
             what = f"Schedule {one.name} cannot make its run"
-            yield Need(kind="bad", icon="schedules", what=what, why=one.problem, place=visit.url("/schedules"))
+            yield Need(kind="bad", icon="schedules", what=what, why=one.problem, place=visit.render.url("/schedules"))
     for finding in await visit.site.shared.recent("findings", visit.runtime.examine):
         if finding.level != "ok" and not finding.check.startswith(TOLD):
             kind = "bad" if finding.level == "error" else "warn"
             place = next((place for name, place in PLACES.items() if finding.check.startswith(name)), "/workers")
             what = finding.check[:1].upper() + finding.check[1:]
-            yield Need(kind=kind, icon="errors", what=what, why=finding.found, place=visit.url(place))
+            yield Need(kind=kind, icon="errors", what=what, why=finding.found, place=visit.render.url(place))
 
 
 TOLD: Final = ("dead letters", "queue", "schedule")
@@ -264,9 +264,9 @@ def _paused_queue(row: QueueRow, acts: Sequence[Act], visit: Visit) -> Need:
         icon="pause",
         what=f"Queue {row.name} is paused",
         why=waits + _said(acts, f"queue {row.name}", reason, visit),
-        place=visit.url("/runs", q=term("queue", row.name)),
+        place=visit.render.url("/runs", q=term("queue", row.name)),
         button=f"Resume {row.name}",
-        action=visit.url(f"/queues/{row.name}/resume"),
+        action=visit.render.url(f"/queues/{row.name}/resume"),
         question=f"{plural(row.counts.ready, 'run')} can start again.",
     )
 
@@ -276,7 +276,7 @@ def _said(acts: Sequence[Act], target: str, reason: str | None, visit: Visit) ->
     found = next((one for one in acts if (one.act, one.target) == ("pause", target)), None)
     if found is None:
         return f"The reason: {reason}" if reason else "Nobody wrote why."
-    who = f"{found.by} paused it at {visit.clock(found.at, is_short=True)}"
+    who = f"{found.by} paused it at {visit.render.clock(found.at, is_short=True)}"
     return f"{who}: {reason or found.reason}" if reason or found.reason else f"{who}, and did not write why."
 
 
@@ -285,7 +285,7 @@ def _failures(visit: Visit, names: Names, causes: Sequence[ErrorGroup], minutes:
     for one in (one for one in causes if one.dead_lettered):
         title = names.title(one.job)
         what = plural(one.dead_lettered, title) if title else f"{plural(one.dead_lettered, 'run')} of {one.job}"
-        began, ended = (visit.clock(at, is_short=True) for at in (one.first_at, one.last_at))
+        began, ended = (visit.render.clock(at, is_short=True) for at in (one.first_at, one.last_at))
         when = f"at {ended}" if began == ended else f"from {began} to {ended}"
         why = f"{first_line(one.error.message) or one.error.name}, {when}."
         mine = [(each.at, each.succeeded, each.failed) for each in minutes if each.job == one.job and each.at]
@@ -297,10 +297,12 @@ def _failures(visit: Visit, names: Names, causes: Sequence[ErrorGroup], minutes:
             icon="dead_lettered",
             what=f"{what} failed",
             why=why,
-            place=visit.url(f"/errors/{one.id}"),
+            place=visit.render.url(f"/errors/{one.id}"),
             right="retry",
             button=f"{one.remedy.title()} {plural(one.dead_lettered, 'run')}",
-            action=visit.url("/act", verb=one.remedy, scope="all", q=f"{term('error', one.id)} state:dead_lettered"),
+            action=visit.render.url(
+                "/act", verb=one.remedy, scope="all", q=f"{term('error', one.id)} state:dead_lettered"
+            ),
         )
 
 

@@ -40,10 +40,10 @@ class Row:
 async def rows_of(visit: Visit, runs: Iterable[Run], *, is_shown: bool = False) -> list[Row]:
     """The rows of these runs, as this user may see them. `is_shown`: they are as `Visit.shown` returns them."""
     found = [*runs]
-    told = found if is_shown else await visit.shown(found, in_short=True)
+    told = found if is_shown else await visit.redactor.shown(found, in_short=True)
     verdicts = await visit.runtime.runs.verdicts(found)
-    settings = {one.name: one for one in await visit.queues()} if WAITING & {run.state for run in found} else {}
-    now, names = await visit.now(), await visit.names()
+    settings = {one.name: one for one in await visit.data.queues()} if WAITING & {run.state for run in found} else {}
+    now, names = await visit.data.now(), await visit.data.names()
     rows: list[Row] = []
     for run in told:
         queue = settings.get(run.queue)
@@ -88,8 +88,8 @@ def _why(run: Run, verdict: str, reason: str | None, visit: Visit) -> str:
     if verdict not in UNSAID:
         return f"{verdict}: {first_line(reason)}" if reason else verdict
     if run.state is RunState.RETRYING:
-        return f"again at {visit.clock(run.available_at)}" + (f": {failed}" if failed else "")
-    return f"due at {visit.clock(run.available_at)}" if run.state is RunState.SCHEDULED else ""
+        return f"again at {visit.render.clock(run.available_at)}" + (f": {failed}" if failed else "")
+    return f"due at {visit.render.clock(run.available_at)}" if run.state is RunState.SCHEDULED else ""
 
 
 def pairs(payload: Any, wanted: Sequence[str] = ()) -> list[tuple[str, str]]:

@@ -25,13 +25,14 @@ from actorjobs._store.search.terms import words_of
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict
 from actorjobs.web import _actions as changes
 from actorjobs.web._actions import time_in, verbs_for
+from actorjobs.web._http import first, whole
 from actorjobs.web._pages.forms import fields_of, payload_in, typed
 from actorjobs.web._pages.run_table import pairs, rows_of
 from actorjobs.web._render.formatting import localized, plural
 from actorjobs.web._render.redaction import restored
 from actorjobs.web._render.timeline import timeline
-from actorjobs.web._request import FIRST_SEARCH_SECONDS, Visit, first
-from actorjobs.web._search import notes, parse_search, run_id_in, term_in, with_term
+from actorjobs.web._request import Visit
+from actorjobs.web._search import FIRST_SEARCH_SECONDS, notes, parse_search, run_id_in, term_in, with_term
 
 PER_PAGE: Final = 50
 MOST_VALUES: Final = 12
@@ -58,7 +59,7 @@ async def listed(visit: Visit) -> Response:
     """`/runs`"""
     text, problem = visit.query("q"), None
     if (run_id := run_id_in(text)) is not None:
-        return visit.to(f"/runs/{run_id}")
+        return visit.render.to(f"/runs/{run_id}")
     runs: list[Run] = []
     cursor = visit.query("cursor") or None
     after: str | None = None
@@ -73,7 +74,7 @@ async def listed(visit: Visit) -> Response:
     is_all = cursor is after is None
     if counts is None and is_all and runs and not term_in(text, "state"):
         counts = _counted(runs)
-    return await visit.page(
+    return await visit.render.page(
         "runs.html",
         status=422 if problem else 200,
         title=_title([word.text for word in words], len(runs) if is_all else None),
@@ -105,10 +106,12 @@ def _title(words: Sequence[str], number: int | None) -> str:
 
 async def _counts(visit: Visit, text: str) -> RunCounts | None:
     """How many runs match, in any state. None for a search in payloads: that number would tell what is secret."""
-    whole = with_term(text, "state", None)
-    if not {"search", "payload"}.isdisjoint(parse_search(whole)):
+    all_states = with_term(text, "state", None)
+    if not {"search", "payload"}.isdisjoint(parse_search(all_states)):
         return None
-    return await visit.site.shared.fresh(f"counts {visit.user.scope} {whole}", partial(visit.counts, whole))
+    return await visit.site.shared.fresh(
+        f"counts {visit.user.scope} {all_states}", partial(visit.search.counts, all_states)
+    )
 
 
 def _counted(runs: Sequence[Run]) -> RunCounts:
@@ -159,7 +162,7 @@ async def found(
     visit: Visit, text: str, limit: int, cursor: str | None, *, in_short: bool = False
 ) -> tuple[list[Run], str | None]:
     """A page of a search as this user may see it, and the next cursor."""
-    criteria = await visit.criteria(text)
+    criteria = await visit.search.criteria(text)
     told = {name: value for name, value in criteria.items() if name in ("search", "payload")}
     seconds = FIRST_SEARCH_SECONDS if cursor is None else None
 
@@ -168,18 +171,18 @@ async def found(
         return await visit.runtime.runs.list(**criteria, limit=number, cursor=after, search_seconds=seconds)
 
     async def keep(runs: Sequence[Run]) -> Sequence[Run]:
-        return await visit.shown(runs, in_short=in_short, found_by=told)
+        return await visit.redactor.shown(runs, in_short=in_short, found_by=told)
 
     if told:
         page = await filtered(load, keep, limit, cursor)
         return [*page.runs], page.cursor
     page = await visit.runtime.runs.list(**criteria, limit=limit, cursor=cursor, search_seconds=seconds)
-    return await visit.shown(page, in_short=in_short), page.cursor
+    return await visit.redactor.shown(page, in_short=in_short), page.cursor
 
 
 async def shown(visit: Visit) -> Response:
     """`/runs/{id}`"""
-    run = await visit.run(visit.request.path_params["id"])
+    run = await visit.data.run(visit.request.path_params["id"])
     runs, scope = visit.runtime.runs, visit.user.scope
     attempts, steps, history, explained, children = await asyncio.gather(
         runs.attempts(run.id),
@@ -188,23 +191,23 @@ async def shown(visit: Visit) -> Response:
         runs.explain(run.id, only=None if scope.is_whole else scope.has),
         runs.list(**scope.narrowed(parent=run.id, since=run.inserted_at), limit=MOST_CHILDREN),
     )
-    now, mask, may_read = await visit.now(), await visit.mask(run), "payloads" in visit.user.may
-    [told] = await visit.shown([run])
+    now, mask, may_read = await visit.data.now(), await visit.redactor.mask(run), "payloads" in visit.user.may
+    [told] = await visit.redactor.shown([run])
     attempts = [replace(one, error=error) for one, error in zip(attempts, _errors(attempts, told), strict=True)]
     # Some reasons name commands, and the last error has a place of its own.
     reasons = [mask.text(one) for one in explained.reasons if may_read and not one.startswith(("`", LAST_ERROR))]
-    return await visit.page(
+    return await visit.render.page(
         "run.html",
         run=told,
-        pairs=pairs(told.payload, (await visit.names()).shows(run.job)) if may_read else [],
+        pairs=pairs(told.payload, (await visit.data.names()).shows(run.job)) if may_read else [],
         attempts=attempts,
         error=told.errors[-1] if told.errors and run.state is not RunState.SUCCEEDED else None,
         messages=awaited_messages(steps) if run.state not in TERMINAL and "dispatch" in visit.user.may else [],
         history=[(entry, _details(entry, mask) if may_read else "") for entry in history],
         verdict=explained.verdict,
         over_at=_over_at(told),
-        reasons=[localized(reason, now, visit.zone) for reason in reasons],
-        timeline=timeline(told, attempts, steps, children.runs, history, now, visit.clock),
+        reasons=[localized(reason, now, visit.render.zone) for reason in reasons],
+        timeline=timeline(told, attempts, steps, children.runs, history, now, visit.render.clock),
         children=await rows_of(visit, children),
         has_more_children=len(children) == MOST_CHILDREN,
         worked=sum(((one.ended_at or now) - one.started_at for one in attempts if one.started_at), timedelta()),
@@ -239,17 +242,17 @@ async def changed(visit: Visit) -> Response:
     """`POST /runs/{id}/{verb}`"""
     verb = visit.request.path_params["verb"]
     changes.need_verb(visit, verb)
-    run, form = await visit.run(visit.request.path_params["id"]), await visit.form()
+    run, form = await visit.data.run(visit.request.path_params["id"]), await visit.form()
     if verb == "replay":
         check_unreplayed(run, form)
     new = await changes.change_one(visit, verb, run, reason=first(form, "reason"), at=first(form, "at"))
-    return visit.to("/runs" if verb == "delete" else f"/runs/{new if verb == 'replay' else run.id}")
+    return visit.render.to("/runs" if verb == "delete" else f"/runs/{new if verb == 'replay' else run.id}")
 
 
 async def revealed(visit: Visit) -> Response:
     """`POST /runs/{id}/reveal`"""
-    run = await visit.revealed(visit.request.path_params["id"], first(await visit.form(), "reason"))
-    return await visit.page("secrets.html", run=run, contents=_contents(run))
+    run = await visit.redactor.revealed(visit.request.path_params["id"], first(await visit.form(), "reason"))
+    return await visit.render.page("secrets.html", run=run, contents=_contents(run))
 
 
 def _contents(run: Run) -> dict[str, object]:
@@ -268,15 +271,15 @@ async def answered(visit: Visit) -> Response:
     except orjson.JSONDecodeError:
         value = text
     run = await changes.send(visit, first(form, "name") or "", value)
-    return visit.to(f"/runs/{run.id}")
+    return visit.render.to(f"/runs/{run.id}")
 
 
 async def replayed(visit: Visit) -> Response:
     """`/runs/{id}/edit`: replay with another payload."""
     changes.need_editing(visit)
-    run = await visit.run(visit.request.path_params["id"])
+    run = await visit.data.run(visit.request.path_params["id"])
     definition = visit.runtime.definition(run.job)
-    [told] = await visit.shown([run])
+    [told] = await visit.redactor.shown([run])
     form = await visit.form() if visit.request.method == "POST" else None
     problem, reason = None, first(form or {}, "reason")
     if form is not None:
@@ -284,10 +287,10 @@ async def replayed(visit: Visit) -> Response:
         try:
             payload = typed(definition, restored(payload_in(form), told.payload, run.payload))
             new = await visit.runtime.runs.replay_run(run.id, payload=payload, reason=reason)
-            return visit.to(f"/runs/{new}")
+            return visit.render.to(f"/runs/{new}")
         except PayloadInvalid as error:
-            problem = (await visit.mask(run)).text(str(error))
-    return await visit.page(
+            problem = (await visit.redactor.mask(run)).text(str(error))
+    return await visit.render.page(
         "edit.html",
         status=422 if problem else 200,
         run=run,
@@ -315,7 +318,7 @@ async def asked(visit: Visit) -> Response:
         raise InvalidOption("no run was selected: select some, or choose all that match")
     # The page that asks says what it is about. The form that it sends has to say it, too.
     everything = visit.request.method != "POST" or first(form, "everything") is not None
-    criteria = await visit.criteria_for_change(text, everything=everything) if is_for_all else None
+    criteria = await visit.search.criteria_for_change(text, everything=everything) if is_for_all else None
     if visit.request.method == "POST":
         operation_id = await changes.start(
             visit,
@@ -326,26 +329,26 @@ async def asked(visit: Visit) -> Response:
             run_at=time_in(first(form, "at")),
             rate=parse_rate(first(form, "rate")),
         )
-        return visit.to(f"/operations/{operation_id}")
+        return visit.render.to(f"/operations/{operation_id}")
     number = len(ids) if criteria is None else await changes.count(visit, verb, criteria)
-    return await visit.page(
+    return await visit.render.page(
         "act.html", verb=verb, q=text, ids=ids, is_for_all=is_for_all, number=number, at=first(form, "at") or ""
     )
 
 
 async def operation(visit: Visit) -> Response:
     """`/operations/{id}`"""
-    found = await visit.operation()
-    return await visit.page("operation.html", operation=found, may_stop=found.act in verbs_for(visit.user))
+    found = await visit.data.operation(whole(visit.request.path_params["id"]))
+    return await visit.render.page("operation.html", operation=found, may_stop=found.act in verbs_for(visit.user))
 
 
 async def stopped(visit: Visit) -> Response:
     """`POST /operations/{id}/stop`"""
-    found = await visit.operation()
+    found = await visit.data.operation(whole(visit.request.path_params["id"]))
     changes.need_verb(visit, found.act)
     await visit.runtime.store.operations.stop(found.id, visit.user.name)
     await visit.runtime.audit.done("stop", f"{found.act} of {found.target}")
-    return visit.to(f"/operations/{found.id}")
+    return visit.render.to(f"/operations/{found.id}")
 
 
 def _query(visit: Visit) -> dict[str, list[str]]:

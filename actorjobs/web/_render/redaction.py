@@ -2,19 +2,73 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, cast
 
 import orjson
 
-from actorjobs._codec.redaction import MASK, NOT_KNOWN, OBJECTS, is_telling
+from actorjobs._codec.redaction import MASK, NOT_KNOWN, OBJECTS, Mask, is_telling
 from actorjobs._model.run import Run
+from actorjobs._runtime.redaction import Masks
 from actorjobs._store.search.terms import Term, has_words, words_of
+from actorjobs.web._auth.permissions import User, require
+from actorjobs.web._data import Queries
 from actorjobs.web._render.formatting import beginning
+from actorjobs.web._site import Site
 
 SHOWN_IN_TABLES: Final = 1000
 """Characters."""
+
+
+class Redactor:
+    """The rules for which parts of a run one user may see."""
+
+    def __init__(self, site: Site, data: Queries, user: User) -> None:
+        self._runtime = site.runtime
+        self._masks = site.masks
+        self._data = data
+        self._user = user
+
+    async def learn(self) -> Masks:
+        """Ask the workers what is secret."""
+        self._masks.learn(await self._data.workers())
+        return self._masks
+
+    async def mask(self, run: Run) -> Mask:
+        """What hides the secrets of this run."""
+        mask = (await self.learn()).of(run)
+        await asyncio.to_thread(mask.text, run.id)  # its first text makes it find the secrets of the payload
+        return mask
+
+    async def shown(
+        self, runs: Iterable[Run], *, in_short: bool = False, found_by: Mapping[str, Any] | None = None
+    ) -> list[Run]:
+        """The runs as this user may see them. Nothing else of a run goes to the browser.
+
+        `in_short` is for tables, which show only the beginning of payloads and errors. Runs are left out that a
+        search for the criteria `found_by` finds by a secret only."""
+        masks, may_read = await self.learn(), "payloads" in self._user.may
+        if not may_read:
+            return [without_contents(run) for run in runs]
+
+        def work() -> list[Run]:
+            found = [(masks.of(run), run) for run in runs]
+            if found_by:
+                found = [(mask, run) for mask, run in found if shows(mask.run(run), run, found_by)]
+            return [mask.run(beginning_of(run) if in_short else run) for mask, run in found]
+
+        # Payloads may be large, and the event loop belongs to the application, too.
+        return await asyncio.to_thread(work)
+
+    async def revealed(self, run_id: str, reason: str | None) -> Run:
+        """The run with its secrets. That is on record before anybody sees them."""
+        require(self._user, "payloads")
+        require(self._user, "secrets")
+        run = await self._data.run(run_id)
+        await self._runtime.audit.note("reveal", f"run {run.id} of {run.job}", reason=reason, tenant=run.tenant)
+        return run
 
 
 def without_contents(run: Run) -> Run:

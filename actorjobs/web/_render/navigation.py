@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from actorjobs._model.run import BatchState
 from actorjobs.errors import ActorJobsError
+from actorjobs.web._auth.permissions import User
+from actorjobs.web._data import Queries
 from actorjobs.web._render.formatting import count
-
-if TYPE_CHECKING:
-    from actorjobs.web._request import Visit
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,16 +24,16 @@ class Entry:
     kind: str = ""
 
 
-async def menu(visit: Visit) -> Sequence[Sequence[Entry]]:
+async def menu(user: User, data: Queries) -> Sequence[Sequence[Entry]]:
     """The pages that this user can open, in groups."""
-    scope, runs = visit.user.scope, Entry(place="/runs", label="Runs", icon="runs")
+    scope, runs = user.scope, Entry(place="/runs", label="Runs", icon="runs")
     dead = paused = schedules = batches = 0
     with suppress(ActorJobsError):  # the page itself says what is wrong
         if scope.is_whole:  # these numbers are of all runs
-            dead = sum(one.dead_lettered for one in (await visit.backlog()).queues.values())
-            paused = sum(one.is_paused for one in await visit.queues())
-            schedules = sum(one.is_paused for one in await visit.schedules())
-            batches = sum(one.state in (BatchState.OPEN, BatchState.RUNNING) for one in await visit.batches())
+            dead = sum(one.dead_lettered for one in (await data.backlog()).queues.values())
+            paused = sum(one.is_paused for one in await data.queues())
+            schedules = sum(one.is_paused for one in await data.schedules())
+            batches = sum(one.state in (BatchState.OPEN, BatchState.RUNNING) for one in await data.batches())
     groups = [
         [
             Entry(place="/", label="Overview", icon="overview"),
@@ -56,7 +54,7 @@ async def menu(visit: Visit) -> Sequence[Sequence[Entry]]:
             Entry(place="/acts", label="Log", icon="log"),
         ],
     ]
-    hidden = {"/": not scope.is_whole, "/acts": "audit" not in visit.user.may}
+    hidden = {"/": not scope.is_whole, "/acts": "audit" not in user.may}
     shown = ([one for one in group if scope.opens(one.place) and not hidden.get(one.place)] for group in groups)
     return [group for group in shown if group]
 

@@ -1,0 +1,116 @@
+"""Read the data that pages and API endpoints show."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Final
+
+from actorjobs._admin.diagnostics.explain import workers_in
+from actorjobs._admin.runs import SURE_CHARACTERS
+from actorjobs._model.run import BatchInfo, Run
+from actorjobs._runtime import Runtime
+from actorjobs._runtime.titles import Names
+from actorjobs._store.records import (
+    Backlog,
+    Counted,
+    ErrorGroup,
+    Operation,
+    QueueInfo,
+    ScheduleInfo,
+    WorkerInfo,
+)
+from actorjobs._store.search.statistics import HOUR
+from actorjobs.errors import (
+    ActorJobsError,
+    RunNotFound,
+)
+from actorjobs.web._auth.scope import Scope
+from actorjobs.web._cache import Shared
+
+MOST_BATCHES: Final = 100
+
+
+class Queries:
+    """Store queries on behalf of one user. Most results are cached across requests.
+
+    Runs are returned unredacted: pass them through a `Redactor` before showing them.
+    """
+
+    def __init__(self, runtime: Runtime, cache: Shared, scope: Scope) -> None:
+        self._runtime = runtime
+        self._cache = cache
+        self._scope = scope
+
+    async def now(self) -> datetime:
+        """The time of the store. That of this host while the store does not answer."""
+
+        async def ahead() -> timedelta:
+            return await self._runtime.store.now() - datetime.now(UTC)
+
+        apart = timedelta()
+        with suppress(ActorJobsError):
+            apart = await self._cache.recent("clock", ahead)
+        return datetime.now(UTC) + apart
+
+    async def backlog(self) -> Backlog:
+        """What waits, by queue."""
+        return await self._cache.fresh("backlog", self._runtime.store.queues.backlog)
+
+    async def queues(self) -> Sequence[QueueInfo]:
+        """The queues with what operators have set."""
+        return await self._cache.fresh("queues", self._runtime.queues.list)
+
+    async def schedules(self) -> Sequence[ScheduleInfo]:
+        """The schedules that this user sees."""
+        return [*filter(self._scope.has, await self._cache.fresh("schedules", self._runtime.schedules.list))]
+
+    async def batches(self) -> Sequence[BatchInfo]:
+        """The newest batches."""
+        return await self._cache.fresh("batches", partial(self._runtime.batches.list, limit=MOST_BATCHES))
+
+    async def errors(self) -> Sequence[ErrorGroup]:
+        """The failing runs of this user's scope by cause, with messages that not everybody may see."""
+        scope = self._scope
+        return await self._cache.fresh(f"errors {scope}", partial(self._runtime.errors.list, **scope.narrowed()))
+
+    async def last_day(self) -> Sequence[Counted]:
+        """The attempts of the last day by hour, queue and job."""
+
+        async def ask() -> Sequence[Counted]:
+            store = self._runtime.store
+            return await store.statistics.since(await store.now() - timedelta(days=1), HOUR)
+
+        return await self._cache.recent("day", ask)
+
+    async def workers(self) -> Sequence[WorkerInfo]:
+        """All workers, as they were up to a quarter of a minute ago."""
+
+        async def ask() -> Sequence[WorkerInfo]:
+            return await workers_in(self._runtime.store, await self._runtime.store.now())
+
+        return await self._cache.recent("workers", ask)
+
+    async def names(self) -> Names:
+        """What people call the jobs."""
+        return Names(self._runtime, await self.workers())
+
+    async def run(self, run_id: str) -> Run:
+        """The run with this id, or with these last twelve characters. One outside the user's scope gets the same
+        `RunNotFound` as one that does not exist."""
+        runs = self._runtime.runs
+        with suppress(RunNotFound):
+            run = await runs.get(await runs.find(run_id) if len(run_id) >= SURE_CHARACTERS else run_id)
+            if self._scope.has(run):
+                return run
+        raise RunNotFound(f"there is no run {run_id[:64]!r}")
+
+    async def operation(self, operation_id: int) -> Operation:
+        """Fetch a bulk operation. A scoped user finds only operations of the same scope."""
+        scope = self._scope
+        found = await self._runtime.store.operations.get(operation_id)
+        if found is None or not (scope.is_whole or found.scope == repr(scope)):
+            raise RunNotFound(f"there is no operation {operation_id}")
+        return found

@@ -1,0 +1,96 @@
+"""Parse request bodies and forms, and map errors to HTTP statuses."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+from urllib.parse import parse_qs
+
+from starlette.requests import Request
+
+from actorjobs.errors import (
+    ActorJobsError,
+    DuplicateRun,
+    IdempotencyConflict,
+    InvalidOption,
+    NoRuntime,
+    PolicyDenied,
+    RunNotFound,
+    RunStateConflict,
+    StoreUnavailable,
+    UnknownJob,
+    UnknownQueue,
+    UnknownSchedule,
+)
+
+LARGEST_BODY: Final = 2_000_000
+MOST_FIELDS: Final = 2000
+LONGEST_NUMBER: Final = 16
+STATUS: Final[Mapping[type[ActorJobsError], int]] = {
+    RunNotFound: 404,
+    UnknownJob: 404,
+    UnknownQueue: 404,
+    UnknownSchedule: 404,
+    PolicyDenied: 403,
+    RunStateConflict: 409,
+    DuplicateRun: 409,
+    IdempotencyConflict: 409,
+    StoreUnavailable: 503,
+    NoRuntime: 503,
+}
+"""The answers to errors. All others are of the request's making."""
+
+
+class TooLarge(InvalidOption):
+    """The body of a request."""
+
+
+def status_of(error: ActorJobsError) -> int:
+    """The HTTP status for this error."""
+    if isinstance(error, TooLarge):
+        return 413
+    return next((status for kind, status in STATUS.items() if isinstance(error, kind)), 422)
+
+
+def own_address(request: Request, given: str | None) -> str | None:
+    """`given`, if it is an address of this dashboard."""
+    root = request.scope.get("root_path", "")
+    is_own = given is not None and given.startswith(f"{root}/") and not given.startswith("//") and "\\" not in given
+    return given if is_own else None
+
+
+async def body_of(request: Request) -> bytes:
+    """`TooLarge` for more than two megabytes: at once if the request announces them."""
+    too_large = TooLarge(f"a request has at most {LARGEST_BODY:,} bytes")
+    announced = request.headers.get("content-length", "").lstrip("0")
+    if announced.isdecimal() and (len(announced) >= LONGEST_NUMBER or int(announced) > LARGEST_BODY):
+        raise too_large
+    parts: list[bytes] = []
+    size = 0
+    async for part in request.stream():
+        parts.append(part)
+        size += len(part)
+        if size > LARGEST_BODY:
+            raise too_large
+    return b"".join(parts)
+
+
+async def form_of(request: Request) -> Mapping[str, Sequence[str]]:
+    """The fields of a form. `TooLarge` for too many."""
+    text = (await body_of(request)).decode(errors="replace")
+    try:
+        return parse_qs(text, keep_blank_values=True, max_num_fields=MOST_FIELDS)
+    except ValueError:
+        raise TooLarge(f"a form has at most {MOST_FIELDS:,} fields") from None
+
+
+def whole(text: str) -> int:
+    """A whole number from a form or an address. `InvalidOption` for anything else."""
+    if not (text.isascii() and text.isdigit() and len(text) < LONGEST_NUMBER):
+        raise InvalidOption(f"{text[:20]!r} is not a whole number that can be meant here")
+    return int(text)
+
+
+def first(form: Mapping[str, Sequence[str]], name: str) -> str | None:
+    """The first value of a field; None if it is missing or empty."""
+    return next((value for value in form.get(name, ()) if value.strip()), None)
