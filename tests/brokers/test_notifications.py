@@ -14,8 +14,8 @@ from actorjobs._brokers.rabbitmq import Topology, connected, parse_address
 from actorjobs._brokers.rabbitmq.connection import ChannelRefused, guarded
 from actorjobs._brokers.rabbitmq.topology import LEVELS
 from tests.brokers.pools import Gate, notifier_of, quick, wait
-from tests.rabbit.conftest import node, node_of_module
-from tests.rabbit.nodes import Node
+from tests.support.rabbitmq.conftest import node, node_of_module
+from tests.support.rabbitmq.nodes import Node
 from tests.support.waiting import becomes, until
 
 __all__ = ["node", "node_of_module"]

@@ -19,7 +19,7 @@ import actorjobs as aj
 from actorjobs._model.run import Outcome, RunState
 from actorjobs.errors import TopologyMismatch
 from tests.brokers.pools import Gate, notifier_of, quick, wait
-from tests.rabbit.nodes import Node, NodeError, has_programs
+from tests.support.rabbitmq.nodes import Node, NodeError, has_programs
 from tests.support.waiting import until
 
 DEPLOY = Path(__file__).parents[2] / "deploy"

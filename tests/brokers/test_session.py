@@ -20,7 +20,7 @@ from actorjobs._brokers.rabbitmq.connection import FIRST_PAUSE_SECONDS, LONGEST_
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import BrokerUnavailable
 from tests.brokers.pools import is_listening, notifier_of, quick
-from tests.rabbit.proxy import Proxy
+from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import PATIENCE_SECONDS, until
 
 NOBODY = "amqp://somebody:s3cr3t-w0rd@127.0.0.1:1/"

@@ -14,8 +14,8 @@ import actorjobs as aj
 from actorjobs._brokers.rabbitmq import connected, parse_address
 from actorjobs.errors import BrokerUnavailable
 from tests.brokers.pools import quick
-from tests.rabbit.certificates import Authority, has_openssl
-from tests.rabbit.nodes import Node, has_programs
+from tests.support.rabbitmq.certificates import Authority, has_openssl
+from tests.support.rabbitmq.nodes import Node, has_programs
 
 pytestmark = [
     pytest.mark.timeout(600),

@@ -22,7 +22,7 @@ import pytest
 from actorjobs import __version__
 from actorjobs._store.schema.tables import HEAD
 from tests.cli.conftest import Here, Shell
-from tests.rabbit.ports import free_port
+from tests.support.ports import free_port
 from tests.support.processes import children_of, is_alive
 
 

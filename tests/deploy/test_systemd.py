@@ -22,7 +22,7 @@ import pytest
 
 import actorjobs as aj
 from tests.deploy.notified_app import block, inherited
-from tests.rabbit.ports import free_port
+from tests.support.ports import free_port
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 UNIT = DEPLOY / "actorjobs-worker.service"

@@ -14,9 +14,9 @@ import pytest
 
 from tests.brokers.topologies import forget
 from tests.faults.bench import Bench
-from tests.rabbit.conftest import cluster, cluster_of_module, node, node_of_module
-from tests.rabbit.nodes import Node
-from tests.rabbit.proxy import Proxy
+from tests.support.rabbitmq.conftest import cluster, cluster_of_module, node, node_of_module
+from tests.support.rabbitmq.nodes import Node
+from tests.support.rabbitmq.proxy import Proxy
 
 __all__ = ["cluster", "cluster_of_module", "node", "node_of_module"]
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.faults.app import Work
 from tests.faults.bench import Bench, canceled
-from tests.rabbit.proxy import Proxy
+from tests.support.rabbitmq.proxy import Proxy
 
 
 async def breaks(proxy: Proxy, how: str) -> None:

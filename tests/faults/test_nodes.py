@@ -13,7 +13,7 @@ import pytest
 from actorjobs._brokers.rabbitmq import connected, parse_address
 from tests.faults.app import Work
 from tests.faults.bench import Bench, canceled
-from tests.rabbit.nodes import Cluster, Node
+from tests.support.rabbitmq.nodes import Cluster, Node
 
 pytestmark = pytest.mark.faults
 

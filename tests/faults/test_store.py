@@ -13,7 +13,7 @@ from sqlalchemy import text
 import actorjobs as aj
 from tests.faults.app import Work
 from tests.faults.bench import Bench, canceled, until
-from tests.rabbit.proxy import Proxy
+from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import becomes
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import httpx
 
-from tests.rabbit.ports import free_port
+from tests.support.ports import free_port
 
 PATIENCE_SECONDS = 300.0
 

@@ -16,7 +16,7 @@ from sqlalchemy.engine import URL, make_url
 
 import actorjobs as aj
 from actorjobs._store.backends.postgres import database as postgres
-from tests.rabbit.ports import free_port
+from tests.support.ports import free_port
 
 
 @aj.job("pgbouncer:double")

@@ -45,7 +45,6 @@ from actorjobs.errors import (
     TransactionRolledBack,
     ValueRefused,
 )
-from tests.rabbit.proxy import Proxy
 from tests.store.conformance.support import (
     EVERYTHING,
     JOB,
@@ -68,6 +67,7 @@ from tests.store.databases import (
     drop_database,
     is_unavailable,
 )
+from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import PATIENCE_SECONDS, answered
 
 

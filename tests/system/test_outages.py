@@ -17,8 +17,8 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 import actorjobs as aj
 from actorjobs._store import open_store
 from actorjobs._support.clock import SystemClock
-from tests.rabbit.proxy import Proxy
 from tests.store.databases import admin_engine
+from tests.support.rabbitmq.proxy import Proxy
 from tests.system.support.postgres import PostgresServer
 
 RECOVERY_SECONDS = 60.0

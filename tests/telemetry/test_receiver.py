@@ -19,7 +19,7 @@ import pytest
 
 from tests.brokers.topologies import forget
 from tests.cli.conftest import Shell
-from tests.rabbit.ports import free_port
+from tests.support.ports import free_port
 from tests.telemetry.support.receiver import Received, Receiver, program, receiving, wait_for_port
 
 pytestmark = [

@@ -17,7 +17,7 @@ from actorjobs.integrations.celery import Celery, CeleryBridge, ModelFields, cal
 from actorjobs.integrations.celery._transport.consumer import Intake
 from tests.integrations.celery.conftest import Shop
 from tests.integrations.celery.jobs import JOBS, Missing
-from tests.rabbit.proxy import Proxy
+from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import PATIENCE_SECONDS, until
 
 UUID_TEXT = "7d6b9a8e-3c2b-4e0e-9b0a-6f7a0f6b7c11"

@@ -17,8 +17,8 @@ import pytest
 
 from actorjobs.integrations.celery._canary_state import PREFIX, STORE, cut_off_tasks, trial_folder
 from tests.integrations.celery.conftest import Shop, kill_all
-from tests.rabbit.proxy import Proxy
 from tests.support.processes import children_of, is_alive
+from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import PATIENCE_SECONDS, becomes, until
 
 pytestmark = pytest.mark.long

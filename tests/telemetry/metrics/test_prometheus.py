@@ -24,7 +24,7 @@ from actorjobs.telemetry._metrics import prometheus as metrics_prometheus
 from actorjobs.telemetry._metrics.catalog import METRICS, RETRIES
 from actorjobs.telemetry._metrics.instruments import meters_of
 from tests.brokers.topologies import forget
-from tests.rabbit.ports import free_port
+from tests.support.ports import free_port
 from tests.telemetry.metrics.test_dashboards import NAMES, RULES, expressions, in_force
 from tests.telemetry.support import promql
 from tests.telemetry.support.prometheus import Programs, Prometheus, fetch, running

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.rabbit.ports import free_port
+from tests.support.ports import free_port
 
 UNPACKED = Path(__file__).parents[3] / ".services" / "prometheus" / "usr" / "bin"
 NO_PROMETHEUS = "no prometheus to test with: run scripts/prometheus, then this again"

@@ -22,8 +22,8 @@ from actorjobs._model.claims import ClaimedBatch, ClaimRequest
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._store.records import Released
 from actorjobs._worker.lease import LockFile, new_owner_id, new_worker
-from tests.model.programs import Numbers, Writer, programs, readable
-from tests.model.reference import CALLBACK_SECONDS, PAUSE_SECONDS, Batch
+from tests.simulation.programs import Numbers, Writer, programs, readable
+from tests.simulation.reference import CALLBACK_SECONDS, PAUSE_SECONDS, Batch
 
 AT_ONCE = 50
 PROGRAMS = int(os.environ.get("ACTORJOBS_PROGRAMS", "300"))

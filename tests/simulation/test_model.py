@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.model import explore as broken
-from tests.model.explore import explore
-from tests.model.protocol import Flaw, World
+from tests.simulation import explore as broken
+from tests.simulation.explore import explore
+from tests.simulation.protocol import Flaw, World
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any, Self
 from urllib.parse import urlsplit
 
-from tests.rabbit.ports import free_port
+from tests.support.ports import free_port
 
 CHUNK = 65536
 RESET = struct.pack("ii", 1, 0)

@@ -15,8 +15,8 @@ import aiormq
 import pytest
 from aio_pika.abc import AbstractChannel, AbstractConnection, AbstractIncomingMessage
 
-from tests.rabbit.nodes import IS_NEWEST, Cluster, Ctl, Node, NodeError, delete_vhost, fresh_vhost
-from tests.rabbit.proxy import Proxy
+from tests.support.rabbitmq.nodes import IS_NEWEST, Cluster, Ctl, Node, NodeError, delete_vhost, fresh_vhost
+from tests.support.rabbitmq.proxy import Proxy
 
 pytestmark = pytest.mark.long
 

@@ -10,7 +10,7 @@ from typing import TypeAlias, TypeVar
 
 from hypothesis import strategies as st
 
-from tests.model.reference import Batch, Calls, Reference, Run
+from tests.simulation.reference import Batch, Calls, Reference, Run
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import pytest
 
-from tests.rabbit.nodes import (
+from tests.support.rabbitmq.nodes import (
     IS_NEWEST,
     Cluster,
     Ctl,
@@ -23,14 +23,14 @@ from tests.rabbit.nodes import (
     has_programs,
     run_ctl,
 )
-from tests.rabbit.proxy import Proxy
+from tests.support.rabbitmq.proxy import Proxy
 
 P = TypeVar("P", bound=Private)
 
 VARIABLE = "ACTORJOBS_TEST_RABBITMQ_URL"
 NO_SERVER = 'no rabbitmq to test with: scripts/services up && eval "$(scripts/services env)", then run this again'
 NO_PROGRAMS = "no rabbitmq-server here to start nodes of: Debian has it in the package of that name"
-SERVICES = Path(__file__).parents[2] / ".services"
+SERVICES = Path(__file__).parents[3] / ".services"
 SERVICE = SERVICES / "newest" / "rabbitmq" if IS_NEWEST else SERVICES / "rabbitmq"
 
 

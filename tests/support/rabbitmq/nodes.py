@@ -21,12 +21,12 @@ from types import TracebackType
 from typing import Self
 from urllib.parse import quote, urlencode, urlsplit
 
-from tests.rabbit.certificates import Pair
-from tests.rabbit.ports import free_port
+from tests.support.ports import free_port
+from tests.support.rabbitmq.certificates import Pair
 
 PROGRAMS = Path("/usr/lib/rabbitmq/bin")
 IS_NEWEST = bool(os.environ.get("ACTORJOBS_NEWEST"))
-NEWEST = Path(__file__).parents[2] / "scripts" / "newest"
+NEWEST = Path(__file__).parents[3] / "scripts" / "newest"
 BEFORE = (str(NEWEST), "rabbitmq") if IS_NEWEST else ()
 """What a command begins with, so that it finds the newest programs in place of those installed."""
 USER = "actorjobs"
