@@ -16,6 +16,8 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 from actorjobs._support.text import closest_match, did_you_mean
 from actorjobs.errors import InvalidOption
 
+__all__ = ["DEFAULT_STORE", "EMBEDDED", "Settings", "load_settings"]
+
 DEFAULT_STORE = "sqlite:///actorjobs.db"
 EMBEDDED = "embedded"
 PREFIX = "ACTORJOBS_"

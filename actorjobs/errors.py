@@ -8,6 +8,49 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
+__all__ = [
+    "ActorJobsError",
+    "AmbiguousRuntime",
+    "AttemptCanceled",
+    "AttemptTimedOut",
+    "BrokerUnavailable",
+    "Cancel",
+    "CanceledItself",
+    "ContextMissing",
+    "DuplicateJob",
+    "DuplicateRun",
+    "EncryptionKeyMissing",
+    "Fail",
+    "FlowControl",
+    "IdempotencyConflict",
+    "IgnoredCancellation",
+    "InvalidOption",
+    "LeaseLost",
+    "NoRuntime",
+    "PayloadInvalid",
+    "PolicyDenied",
+    "ProcessDied",
+    "RegistrationClosed",
+    "RestartActor",
+    "ResultInvalid",
+    "ResultTimeout",
+    "RetryLater",
+    "RunFailed",
+    "RunNotFound",
+    "RunStateConflict",
+    "SchemaOutdated",
+    "Snooze",
+    "StepFailed",
+    "StoreRefused",
+    "StoreUnavailable",
+    "TopologyMismatch",
+    "TransactionRolledBack",
+    "UnknownJob",
+    "UnknownQueue",
+    "UnknownSchedule",
+    "ValueRefused",
+]
+
 
 class _Picklable(BaseException):
     """Can be pickled and copied whatever arguments its constructor takes, for example out of a process pool."""

@@ -309,7 +309,7 @@ class Envelope(BaseModel):
     meta: dict[str, Any] = Field(default_factory=dict)
     script: str | None = None
     lane: str = ""
-    """Set when it is accepted: see `actorjobs._jobs.partitions`."""
+    """Derived from the job's limits when the run is accepted."""
 
     @property
     def trace_id(self) -> str | None:

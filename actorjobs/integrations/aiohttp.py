@@ -22,7 +22,7 @@ from actorjobs.errors import InvalidOption
 from actorjobs.integrations._tenants import Resolve, tenant_of
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
-__all__ = ["cleanup_ctx", "tenant_middleware", "trace_middleware"]
+__all__ = ["Resolve", "cleanup_ctx", "tenant_middleware", "trace_middleware"]
 
 
 def cleanup_ctx(runtime: Runtime, *, embed: bool = False) -> Callable[[web.Application], AsyncIterator[None]]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+__all__ = ["include_name"]
+
 
 def include_name(name: str | None, type_: str, parent_names: Mapping[str, Any]) -> bool:
     """False for the tables of actorjobs. Pass it to `context.configure(include_name=...)` in Alembic's `env.py`: then

@@ -26,7 +26,7 @@ from actorjobs.errors import InvalidOption
 from actorjobs.integrations._tenants import Resolve, tenant_of
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
-__all__ = ["TenantMiddleware", "TraceMiddleware", "lifespan"]
+__all__ = ["Opened", "Resolve", "TenantMiddleware", "TraceMiddleware", "lifespan"]
 
 A = TypeVar("A")
 Opened: TypeAlias = Callable[[A], AbstractAsyncContextManager[Mapping[str, Any]]]

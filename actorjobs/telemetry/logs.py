@@ -13,6 +13,8 @@ from opentelemetry import trace
 from actorjobs._jobs import running_context
 from actorjobs._support.text import escape_unprintable
 
+__all__ = ["AttemptFilter", "JsonFormatter", "TextFormatter"]
+
 FORMATS: Final = ("text", "json")
 
 FIELDS: Final = ("run_id", "job", "attempt", "tenant", "trace_id", "span_id")

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.metrics.export import MetricReader
     from opentelemetry.sdk.resources import Resource
 
+__all__ = ["Telemetry", "configure"]
+
 logger = logging.getLogger("actorjobs.telemetry")
 
 FLUSH_SECONDS: Final = 5.0

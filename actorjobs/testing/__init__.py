@@ -1,6 +1,14 @@
 """Test doubles for applications. The pytest fixtures are in `actorjobs.testing.plugin`."""
 
 from actorjobs.testing._context import FakeContext, FakeFields, fake_context
-from actorjobs.testing._dispatchers import Dispatched, InlineDispatcher, RecordingDispatcher
+from actorjobs.testing._dispatchers import Dispatched, InlineDispatcher, OnError, RecordingDispatcher
 
-__all__ = ["Dispatched", "FakeContext", "FakeFields", "InlineDispatcher", "RecordingDispatcher", "fake_context"]
+__all__ = [
+    "Dispatched",
+    "FakeContext",
+    "FakeFields",
+    "InlineDispatcher",
+    "OnError",
+    "RecordingDispatcher",
+    "fake_context",
+]

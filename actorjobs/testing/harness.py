@@ -9,6 +9,8 @@ from actorjobs._runtime import Runtime
 from actorjobs._support.clock import VirtualClock
 from actorjobs.config import EMBEDDED
 
+__all__ = ["JobHarness"]
+
 
 class JobHarness:
     """A runtime on a virtual clock that performs the given jobs: `async with`."""

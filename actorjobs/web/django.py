@@ -15,6 +15,8 @@ from starlette.requests import Request
 
 from actorjobs.web._auth.permissions import ROLES, Right, User
 
+__all__ = ["signed_in", "staff"]
+
 
 async def staff(request: Request) -> User | None:
     """An `authorize` function. Superusers are admins. Other staff have the roles of their groups "actorjobs-support",

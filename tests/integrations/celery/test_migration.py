@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from actorjobs import RunState
+from actorjobs.integrations.celery._migration.types import TypeWriter
 from tests.integrations.celery.conftest import PROJECT
 from tests.support.waiting import PATIENCE_SECONDS
 
@@ -186,3 +188,10 @@ def test_a_django_project_gets_a_module_of_its_own_kind(run: Run, tmp_path: Path
     [done] = json.loads(run("python", "manage.py", "actorjobs", "runs", "list", "--json"))["runs"]
     assert done["result"] == "orders.Order 7"
     assert "orders.tasks.export" in run("python", "manage.py", "actorjobs", "schedules", "list")
+
+
+def test_types_of_actorjobs_are_written_with_public_names() -> None:
+    writer = TypeWriter()
+    assert writer.name(list[RunState]) == "list[actorjobs.RunState]"
+    assert writer.value(RunState.QUEUED) == "actorjobs.RunState.QUEUED"
+    assert writer.modules == {"typing", "actorjobs", "actorjobs.integrations.celery"}

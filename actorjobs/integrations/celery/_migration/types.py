@@ -21,6 +21,7 @@ HERE = "actorjobs.integrations.celery"
 """The module of what written jobs need."""
 
 _MODULE = re.compile(r"(?<![\w.])([A-Za-z_][\w.]*)\.\w+")
+_PRIVATE_MODULE = re.compile(r"(?<![\w.])actorjobs\._[a-z_]+(\.[a-z_]+)*")
 
 
 class TypeWriter:
@@ -72,6 +73,9 @@ class TypeWriter:
 
     def _checked(self, text: str, modules: set[str], value: Any) -> str | None:
         """The text, if it gives this value after an import of these modules."""
+        # Generated code refers to this package's own types by their public names.
+        text = _PRIVATE_MODULE.sub("actorjobs", text)
+        modules = {_PRIVATE_MODULE.sub("actorjobs", module) for module in modules}
         known = {name.partition(".")[0]: sys.modules.get(name.partition(".")[0]) for name in modules}
         try:
             is_right = modules <= sys.modules.keys() and eval(text, known) == value

@@ -1,0 +1,64 @@
+"""Types that appear in public signatures, for use in annotations."""
+
+from actorjobs._jobs.context import JobLogger
+from actorjobs._jobs.declare.function import ArgsJob, JobDecorator, PayloadJob
+from actorjobs._jobs.declare.schedule import DjangoTask
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.dispatch.batch import Callbacks
+from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable, JobClass, Step
+from actorjobs._jobs.middleware import DispatchMiddleware, Middleware, Observer
+from actorjobs._jobs.options.isolation import Isolation
+from actorjobs._jobs.options.limits import By, Limit
+from actorjobs._jobs.options.spec import EnvelopeOptions, FailedKey, HasId, OnLeaseLoss, Upcast
+from actorjobs._jobs.options.unique import OnConflict, While
+from actorjobs._jobs.policy import Action
+from actorjobs._jobs.steps.runner import StepName
+from actorjobs._model.principal import Via
+from actorjobs._model.retry import Backoff, ErrorTypes
+from actorjobs._model.run import After, Frame
+from actorjobs._model.timing import Misfire, Overlap
+from actorjobs._model.tracestate import Relation
+from actorjobs._model.transaction import Transaction
+from actorjobs._runtime.app_context import AppFactory
+from actorjobs._support.clock import Duration, Timer
+
+__all__ = [
+    "Action",
+    "After",
+    "AppFactory",
+    "ArgsDispatchable",
+    "ArgsJob",
+    "Backoff",
+    "By",
+    "Callbacks",
+    "Definition",
+    "DispatchMiddleware",
+    "Dispatchable",
+    "DjangoTask",
+    "Duration",
+    "EnvelopeOptions",
+    "ErrorTypes",
+    "FailedKey",
+    "Frame",
+    "HasId",
+    "Isolation",
+    "JobClass",
+    "JobDecorator",
+    "JobLogger",
+    "Limit",
+    "Middleware",
+    "Misfire",
+    "Observer",
+    "OnConflict",
+    "OnLeaseLoss",
+    "Overlap",
+    "PayloadJob",
+    "Relation",
+    "Step",
+    "StepName",
+    "Timer",
+    "Transaction",
+    "Upcast",
+    "Via",
+    "While",
+]
