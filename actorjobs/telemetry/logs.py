@@ -53,12 +53,8 @@ class TextFormatter(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         kept = ((name, getattr(record, name, None)) for name in FIELDS)
-        return " ".join(
-            [
-                escape_unprintable(super().formatMessage(record)),
-                *(f"{n}={escape_unprintable(str(v))}" for n, v in kept if v),
-            ]
-        )
+        fields = (f"{name}={value!s}" for name, value in kept if value)
+        return escape_unprintable(" ".join([super().formatMessage(record), *fields]))
 
     def format(self, record: logging.LogRecord) -> str:
         text = super().format(record)

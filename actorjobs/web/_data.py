@@ -45,7 +45,7 @@ class Queries:
         self._scope = scope
 
     async def now(self) -> datetime:
-        """The time of the store. That of this host while the store does not answer."""
+        """Return the store's time, or the host's time if the store is unavailable."""
 
         async def ahead() -> timedelta:
             return await self._runtime.store.now() - datetime.now(UTC)
@@ -56,28 +56,28 @@ class Queries:
         return datetime.now(UTC) + apart
 
     async def backlog(self) -> Backlog:
-        """What waits, by queue."""
+        """Return the backlog of each queue."""
         return await self._cache.fresh("backlog", self._runtime.store.queues.backlog)
 
     async def queues(self) -> Sequence[QueueInfo]:
-        """The queues with what operators have set."""
+        """Return the queues with their operator settings."""
         return await self._cache.fresh("queues", self._runtime.queues.list)
 
     async def schedules(self) -> Sequence[ScheduleInfo]:
-        """The schedules that this user sees."""
+        """Return the schedules in the user's scope."""
         return [*filter(self._scope.has, await self._cache.fresh("schedules", self._runtime.schedules.list))]
 
     async def batches(self) -> Sequence[BatchInfo]:
-        """The newest batches."""
+        """Return the newest batches."""
         return await self._cache.fresh("batches", partial(self._runtime.batches.list, limit=MOST_BATCHES))
 
     async def errors(self) -> Sequence[ErrorGroup]:
-        """The failing runs of this user's scope by cause, with messages that not everybody may see."""
+        """Return the error groups in the user's scope, with unredacted messages."""
         scope = self._scope
         return await self._cache.fresh(f"errors {scope}", partial(self._runtime.errors.list, **scope.narrowed()))
 
     async def last_day(self) -> Sequence[Counted]:
-        """The attempts of the last day by hour, queue and job."""
+        """Return the last day's attempt counts by hour, queue and job."""
 
         async def ask() -> Sequence[Counted]:
             store = self._runtime.store
@@ -86,7 +86,7 @@ class Queries:
         return await self._cache.recent("day", ask)
 
     async def workers(self) -> Sequence[WorkerInfo]:
-        """All workers, as they were up to a quarter of a minute ago."""
+        """Return all workers. The result may be up to 15 seconds old."""
 
         async def ask() -> Sequence[WorkerInfo]:
             return await workers_in(self._runtime.store, await self._runtime.store.now())
@@ -94,12 +94,16 @@ class Queries:
         return await self._cache.recent("workers", ask)
 
     async def names(self) -> Names:
-        """What people call the jobs."""
+        """Return the titles and display fields of the jobs."""
         return Names(self._runtime, await self.workers())
 
     async def run(self, run_id: str) -> Run:
-        """The run with this id, or with these last twelve characters. One outside the user's scope gets the same
-        `RunNotFound` as one that does not exist."""
+        """Fetch a run by its ID, or by the last twelve characters of its ID.
+
+        Raises:
+            RunNotFound: The run does not exist or is outside the user's scope. The
+                two cases are deliberately indistinguishable.
+        """
         runs = self._runtime.runs
         with suppress(RunNotFound):
             run = await runs.get(await runs.find(run_id) if len(run_id) >= SURE_CHARACTERS else run_id)

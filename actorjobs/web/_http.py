@@ -42,25 +42,29 @@ STATUS: Final[Mapping[type[ActorJobsError], int]] = {
 
 
 class TooLarge(InvalidOption):
-    """The body of a request."""
+    """The request body exceeds a size limit."""
 
 
 def status_of(error: ActorJobsError) -> int:
-    """The HTTP status for this error."""
+    """Return the HTTP status for an error."""
     if isinstance(error, TooLarge):
         return 413
     return next((status for kind, status in STATUS.items() if isinstance(error, kind)), 422)
 
 
 def own_address(request: Request, given: str | None) -> str | None:
-    """`given`, if it is an address of this dashboard."""
+    """Return `given` if it is a path within this dashboard, otherwise `None`."""
     root = request.scope.get("root_path", "")
     is_own = given is not None and given.startswith(f"{root}/") and not given.startswith("//") and "\\" not in given
     return given if is_own else None
 
 
 async def body_of(request: Request) -> bytes:
-    """`TooLarge` for more than two megabytes: at once if the request announces them."""
+    """Read the request body.
+
+    Raises:
+        TooLarge: The declared or actual size exceeds `LARGEST_BODY`.
+    """
     too_large = TooLarge(f"a request has at most {LARGEST_BODY:,} bytes")
     announced = request.headers.get("content-length", "").lstrip("0")
     if announced.isdecimal() and (len(announced) >= LONGEST_NUMBER or int(announced) > LARGEST_BODY):
@@ -76,7 +80,11 @@ async def body_of(request: Request) -> bytes:
 
 
 async def form_of(request: Request) -> Mapping[str, Sequence[str]]:
-    """The fields of a form. `TooLarge` for too many."""
+    """Parse a URL-encoded form.
+
+    Raises:
+        TooLarge: The form is too large or has too many fields.
+    """
     text = (await body_of(request)).decode(errors="replace")
     try:
         return parse_qs(text, keep_blank_values=True, max_num_fields=MOST_FIELDS)
@@ -85,12 +93,16 @@ async def form_of(request: Request) -> Mapping[str, Sequence[str]]:
 
 
 def whole(text: str) -> int:
-    """A whole number from a form or an address. `InvalidOption` for anything else."""
+    """Parse a non-negative integer from a form or a URL.
+
+    Raises:
+        InvalidOption: The text is not such an integer, or is too long.
+    """
     if not (text.isascii() and text.isdigit() and len(text) < LONGEST_NUMBER):
         raise InvalidOption(f"{text[:20]!r} is not a whole number that can be meant here")
     return int(text)
 
 
 def first(form: Mapping[str, Sequence[str]], name: str) -> str | None:
-    """The first value of a field; None if it is missing or empty."""
+    """Return the first non-blank value of a field, or `None`."""
     return next((value for value in form.get(name, ()) if value.strip()), None)

@@ -33,9 +33,9 @@ class Visit:
         self.render = Renderer(site, request, self.data, user, has_session=has_session)
 
     def query(self, name: str, default: str = "") -> str:
-        """A parameter of the address."""
+        """Return a query parameter."""
         return self.request.query_params.get(name, default)
 
     async def form(self) -> Mapping[str, Sequence[str]]:
-        """The fields of a form."""
+        """Parse the form in the request body."""
         return await form_of(self.request)

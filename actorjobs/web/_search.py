@@ -20,7 +20,7 @@ from actorjobs.web._render.redaction import Redactor, places_of
 from actorjobs.web._site import Site
 
 FIRST_SEARCH_SECONDS: Final = 0.1
-"""The first page of a search comes at once, and says how far it came. Who goes on from there can wait longer."""
+"""The time limit for the first page of a search. Later pages may take longer."""
 WORDS: Final = {
     "state": "state",
     "job": "job",
@@ -58,7 +58,12 @@ class RunSearch:
         self._user = user
 
     async def criteria(self, text: str) -> dict[str, Any]:
-        """What a search asks for, within what the user may see. `InvalidOption` for a search that cannot be meant."""
+        """Parse a search into criteria within the user's scope.
+
+        Raises:
+            InvalidOption: The search is invalid.
+            PolicyDenied: The search reads payloads, which the user may not see.
+        """
         criteria = await criteria_of(text, self._data.errors)
         if "payload" in criteria or "search" in criteria:
             require(self._user, "payloads")
@@ -66,15 +71,22 @@ class RunSearch:
         return self._user.scope.narrowed(**criteria)
 
     async def counts(self, text: str) -> RunCounts:
-        """How many of the newest runs that a search finds have each state, queue, job and tenant, for menus. Its words
-        and fields of payloads are left out: the numbers would tell whether a secret matches."""
+        """Count the newest matching runs by state, queue, job and tenant.
+
+        Text and payload terms are ignored, since the counts would reveal whether a
+        secret matches.
+        """
         criteria = await self.criteria(text)
         told = {name: value for name, value in criteria.items() if name not in ("search", "payload")}
         return await self._runtime.runs.counts(**told, search_seconds=FIRST_SEARCH_SECONDS)
 
     async def criteria_for_change(self, text: str, *, everything: bool) -> dict[str, Any]:
-        """Which runs a search chooses to be changed. `InvalidOption` for one that chooses all of them, unless that is
-        said with `everything`, and for one that looks for words anywhere: how many runs match would tell of secrets."""
+        """Parse a search into the criteria of a bulk operation.
+
+        Raises:
+            InvalidOption: The search is empty and `everything` is false, or it has
+                free-text terms, whose match count could leak secrets.
+        """
         criteria = await self.criteria(text)
         if "search" in criteria:
             criteria = await self._placed(criteria)
@@ -83,7 +95,7 @@ class RunSearch:
         if "payload" in criteria:
             criteria["jobs"] = self._masks.shown_jobs  # as in the list of what the search finds
             criteria = self._user.scope.narrowed(**criteria)
-        # The user's scope is no choice: an empty search means all runs in it.
+        # The scope does not count as a criterion: an empty search selects every run in it.
         if not everything and not has_criteria(chosen(None, parse_search(text))):
             raise InvalidOption(
                 "the search is empty, so this would be done to every run: search for some, like job:mail, or say that "
@@ -92,8 +104,11 @@ class RunSearch:
         return criteria
 
     async def _placed(self, criteria: dict[str, Any]) -> dict[str, Any]:
-        """The criteria with the place of each field that was looked for anywhere in payloads. It is where this user
-        sees the field in the newest runs: elsewhere there may be a secret."""
+        """Replace each field term with the field's exact payload path.
+
+        The path is taken from the newest redacted runs, since a field of the same
+        name elsewhere may be secret.
+        """
         fields = words_of(criteria["search"])
         if any(not field.is_field for field in fields):
             raise InvalidOption("words alone cannot choose the runs to change: name a field, like order_id:1042")

@@ -15,7 +15,7 @@ from actorjobs.web._live_updates import Pulse
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
-    """What all requests to one dashboard share."""
+    """The services and settings of one dashboard."""
 
     runtime: Runtime
     templates: Environment

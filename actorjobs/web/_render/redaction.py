@@ -32,12 +32,12 @@ class Redactor:
         self._user = user
 
     async def learn(self) -> Masks:
-        """Ask the workers what is secret."""
+        """Update the masks with the secret fields that workers report."""
         self._masks.learn(await self._data.workers())
         return self._masks
 
     async def mask(self, run: Run) -> Mask:
-        """What hides the secrets of this run."""
+        """Return the mask that redacts the secrets of a run."""
         mask = (await self.learn()).of(run)
         await asyncio.to_thread(mask.text, run.id)  # its first text makes it find the secrets of the payload
         return mask
@@ -45,10 +45,11 @@ class Redactor:
     async def shown(
         self, runs: Iterable[Run], *, in_short: bool = False, found_by: Mapping[str, Any] | None = None
     ) -> list[Run]:
-        """The runs as this user may see them. Nothing else of a run goes to the browser.
+        """Redact runs for this user. Only redacted runs may be sent to the browser.
 
-        `in_short` is for tables, which show only the beginning of payloads and errors. Runs are left out that a
-        search for the criteria `found_by` finds by a secret only."""
+        `in_short` truncates payloads and errors for tables. Runs that match the
+        criteria in `found_by` only through a secret are dropped.
+        """
         masks, may_read = await self.learn(), "payloads" in self._user.may
         if not may_read:
             return [without_contents(run) for run in runs]
@@ -63,7 +64,7 @@ class Redactor:
         return await asyncio.to_thread(work)
 
     async def revealed(self, run_id: str, reason: str | None) -> Run:
-        """The run with its secrets. That is on record before anybody sees them."""
+        """Write an audit entry, then return the run with its secrets."""
         require(self._user, "payloads")
         require(self._user, "secrets")
         run = await self._data.run(run_id)

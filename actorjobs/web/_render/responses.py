@@ -18,7 +18,7 @@ from actorjobs.web._render.navigation import menu
 from actorjobs.web._site import Site
 
 FORMS: Final = frozenset({"edit.html", "act.html", "job.html", "secrets.html"})
-"""Pages that stay as they are while somebody fills them in."""
+"""Pages with forms, which live updates must not replace."""
 
 
 class Renderer:
@@ -33,29 +33,29 @@ class Renderer:
 
     @property
     def zone(self) -> tzinfo:
-        """The time zone of the browser, which keeps it in a cookie."""
+        """The browser's time zone, from its cookie."""
         return zone_of(unquote(self._request.cookies.get("actorjobs_zone", "")))
 
     def clock(self, at: datetime, *, is_short: bool = False) -> str:
-        """A time as people read it where this browser is. Without seconds if it `is_short`."""
+        """Format a time in the browser's time zone, without seconds if `is_short`."""
         return clock(at, datetime.now(UTC), self.zone, is_short=is_short)
 
     def url(self, path: str, **query: str | None) -> str:
-        """An address of the dashboard, wherever it is mounted."""
+        """Return the URL of a path, including the dashboard's mount prefix."""
         given = {name: value for name, value in query.items() if value is not None}
         root: str = self._request.scope.get("root_path", "")
         return root + path + (f"?{urlencode(given)}" if given else "")
 
     def to(self, path: str, **query: str | None) -> Response:
-        """Send the browser to another page, after a change."""
+        """Redirect to a page after a change."""
         return RedirectResponse(self.url(path, **query), 303)
 
     def back(self, form: Mapping[str, Sequence[str]], path: str) -> Response:
-        """Send the browser to the page that it came from, which the form names, or to this one."""
+        """Redirect to the page in the form's `back` field, or else to `path`."""
         return RedirectResponse(own_address(self._request, first(form, "back")) or self.url(path), 303)
 
     async def page(self, template: str, *, status: int = 200, **context: Any) -> Response:
-        """A page."""
+        """Render a template with the variables that all pages share."""
         path = self._request.url.path.removeprefix(self._request.scope.get("root_path", ""))
         theme = self._request.cookies.get("actorjobs_theme")
         known: dict[str, Any] = {
