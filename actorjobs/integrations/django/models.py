@@ -1,1 +1,1 @@
-"""There are none: `schema.py` makes the tables. But Django tells only applications with models that it has migrated."""
+"""Django sends `post_migrate` only to apps with a models module. `_schema.py` creates the tables."""
