@@ -224,7 +224,7 @@ async def count(runtime: aj.Runtime) -> None:
     assert opened is not None
     while True:
         await clock.sleep(10)
-        await opened.core.events.counts.write()
+        await opened.counts.write()
         backlog = await runtime.store.queues.backlog()
         await runtime.store.statistics.note_waiting({name: one.ready for name, one in backlog.queues.items()})
 

@@ -13,12 +13,12 @@ from actorjobs._admin.audit import Audit, covered
 from actorjobs._admin.filters import check_words
 from actorjobs._admin.runs import LIST_LIMIT, Runs
 from actorjobs._codec import decode, encode
+from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.dispatch import Acceptance
-from actorjobs._engine.executor import slot_loan
 from actorjobs._engine.services import Core
 from actorjobs._jobs import Batch, JobContext, Unique, check_text, request_for, unique_digest
-from actorjobs._jobs.context import current_context, running_context
-from actorjobs._jobs.dispatch.batch import PAGE_RUNS, Callback, Callbacks, tenants_of
+from actorjobs._jobs.context import ContextInternals, current_context, running_context
+from actorjobs._jobs.dispatch.batch import PAGE_RUNS, BatchDispatcher, Callback, Callbacks, tenants_of
 from actorjobs._jobs.dispatch.routing import AcceptMany, Dispatcher, current_tenant, step_at_work
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
@@ -26,6 +26,7 @@ from actorjobs._model.run import Accepted, BatchInfo, Envelope, Outcome, Run, Ru
 from actorjobs._store import Store
 from actorjobs._store.sql.new_rows import fingerprint
 from actorjobs._store.workflows.batches import callbacks_of
+from actorjobs._worker.dependencies import Releases
 from actorjobs.errors import DuplicateRun, InvalidOption, PayloadInvalid, PolicyDenied, RunNotFound, RunStateConflict
 
 EVENT_POLL_SECONDS: Final = 0.2
@@ -34,12 +35,21 @@ EVENT_POLL_SECONDS: Final = 0.2
 class Batches:
     """The batches of this namespace. `RunNotFound` for one that does not exist."""
 
-    def __init__(self, core: Core, audit: Audit, *, runs: Runs, acceptance: Acceptance) -> None:
+    def __init__(
+        self,
+        core: Core,
+        audit: Audit,
+        *,
+        runs: Runs,
+        acceptance: Acceptance,
+        dispatcher: BatchDispatcher,
+        releases: Releases,
+    ) -> None:
         self._audit = audit
         self._store = core.store
         self._guard = core.guard
-        self._dispatcher = core.dispatcher
-        self._releases = core.events.releases
+        self._dispatcher = dispatcher
+        self._releases = releases
         self._acceptance = acceptance
         self._runs = runs
 
@@ -84,7 +94,7 @@ class Batches:
                 await self._store.batches.fill_again(known)
                 return known
 
-            batch_id = await (make(None, key) if handler is None else handler.make_batch(alike, make))
+            batch_id = await (make(None, key) if handler is None else ContextInternals(handler).make_batch(alike, make))
             if callbacks:
                 await self._note(batch_id, callbacks, tenants)
             return batch_id, handler is not None and batch_id != own_id and not has_steps

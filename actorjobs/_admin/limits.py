@@ -94,7 +94,9 @@ class Limits:
         settings = {one.key: one.rule for one in await self._store.limits.settings()}
         self._store.limits.lanes.settings = settings  # at once here, and within a second elsewhere
         self._core.notifier.wake()
-        self._core.events.limit_changed(key, str(settings.get(key, "as declared")), reason)
+        self._core.events.setting_changed(
+            "limit_changed", key=key, rule=str(settings.get(key, "as declared")), reason=reason
+        )
         [use] = await self._store.limits.use([key]) or [
             LimitUse(key=key, rule=Rule(), is_full=False, opens_at=None, running=0, waiting=0, is_set=False)
         ]

@@ -22,6 +22,7 @@ from actorjobs._model.run import Run, RunState
 from actorjobs._store.admin.data_subject import Person
 from actorjobs._store.admin.privacy import PAGE, Kind, Place, Search
 from actorjobs._support.validation import check_number
+from actorjobs._worker.results import Results
 from actorjobs.errors import ContextMissing, InvalidOption, RunNotFound
 
 WAIT_SECONDS: Final = 30.0
@@ -59,7 +60,8 @@ class Privacy:
     `EncryptionKeyMissing` if something cannot be searched. The run whose handler makes the call is left out.
     """
 
-    def __init__(self, core: Core, audit: Audit) -> None:
+    def __init__(self, core: Core, audit: Audit, *, results: Results) -> None:
+        self._results = results
         self._audit = audit
         self._store = core.store
         self._guard = core.guard
@@ -109,7 +111,7 @@ class Privacy:
         for rounds_left in reversed(range(MOST_ROUNDS)):
             running = await self._erase(search)
             began = time.monotonic()
-            have_ended = all(await asyncio.gather(*(self._events.results.until_over(one, wait) for one in running)))
+            have_ended = all(await asyncio.gather(*(self._results.until_over(one, wait) for one in running)))
             wait = max(wait - (time.monotonic() - began), 0.0)
             if not running and not any(map(_makes_more, search.places.values())):
                 break

@@ -43,7 +43,7 @@ class Queues:
         check_words(reason=reason)
         await self._check(name)
         await self._store.queues.set(name, is_paused=True, reason=reason)
-        self._core.events.queue_changed("queue_paused", name, reason=reason)
+        self._core.events.setting_changed("queue_paused", name, reason=reason)
         await self._audit.done("pause", f"queue {name}", reason=reason)
         return await self._counted(name)
 
@@ -51,7 +51,7 @@ class Queues:
         """Start runs of this queue again."""
         await self._check(name)
         await self._store.queues.set(name, is_paused=False)
-        self._core.events.queue_changed("queue_resumed", name)
+        self._core.events.setting_changed("queue_resumed", name)
         await self._audit.done("resume", f"queue {name}")
         return await self._counted(name)
 
@@ -61,7 +61,7 @@ class Queues:
         if concurrency is not None:
             check_concurrency(concurrency)
         await self._store.queues.set(name, concurrency=concurrency or 0)
-        self._core.events.queue_changed("queue_scaled", name, concurrency=concurrency)
+        self._core.events.setting_changed("queue_scaled", name, concurrency=concurrency)
         await self._audit.done("scale", f"queue {name} to {concurrency or 'what is declared'}")
         return await self._counted(name)
 

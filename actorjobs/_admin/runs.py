@@ -20,8 +20,8 @@ from actorjobs._admin.export import exported
 from actorjobs._admin.filters import Criteria, States, check_words, chosen, listable, moment, run_filter
 from actorjobs._admin.tail import Change, Reported, Tail, new_entries
 from actorjobs._codec import LIMITS, TypeCodec, clip
+from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.events import Events
-from actorjobs._engine.executor import slot_loan
 from actorjobs._engine.group_commit import Batcher
 from actorjobs._engine.services import Core
 from actorjobs._jobs import RunHandle
@@ -53,6 +53,8 @@ from actorjobs._store.workflows.steps import Message
 from actorjobs._support.clock import seconds
 from actorjobs._support.validation import check_integer, check_number
 from actorjobs._tasks import answering_loop, run_on_loop
+from actorjobs._worker.dependencies import Releases
+from actorjobs._worker.results import Results
 from actorjobs.errors import (
     ActorJobsError,
     InvalidOption,
@@ -99,6 +101,8 @@ class Runs:
         *,
         accept: Callable[[Envelope], Awaitable[Accepted]],
         send: Callable[[Message], Awaitable[str | None]],
+        results: Results,
+        releases: Releases,
     ) -> None:
         self._core = core
         self._store = core.store
@@ -116,6 +120,8 @@ class Runs:
         self._reads = Batcher[str, Run]("reads of runs", partial(core.store.runs.get_each, for_all=True))
         """One query for all who ask at the same time. Thousands of waiters would otherwise take all connections."""
         self._send = send
+        self._results = results
+        self._releases = releases
 
     async def get(self, run_id: str) -> Run:
         """The run in its present state."""
@@ -382,7 +388,7 @@ class Runs:
         finally:
             self._held.discard(batch_id)
             await self._store.batches.hold(batch_id, 0)
-            self._events.releases.look_after(batch_ids=[batch_id])
+            self._releases.look_after(batch_ids=[batch_id])
 
     async def retry(
         self, run_id: str, *, reason: str | None = None, by: str | None = None, from_step: str | None = None
@@ -534,7 +540,7 @@ class Runs:
                 hint = " A virtual clock stands still until you call `advance()`." if self._clock.is_virtual else ""
                 raise ResultTimeout(f"run {run_id} was not over after {timeout:g} s; the run continues. {why}{hint}")
             with slot_loan.get():
-                is_over = await self._events.results.until_over(run_id, timeout)
+                is_over = await self._results.until_over(run_id, timeout)
             run = await self._reads.put(str(run_id))  # it may have ended at the last moment
             if run.state in TERMINAL:
                 break
@@ -579,7 +585,7 @@ class Runs:
                     )
                 if run.state in TERMINAL:
                     return
-                await self._events.results.until_over(run_id, EVENT_POLL_SECONDS)
+                await self._results.until_over(run_id, EVENT_POLL_SECONDS)
 
     def export(self, **criteria: Unpack[Criteria]) -> AsyncIterator[dict[str, Any]]:
         """Each run that matches, with its attempts, steps and history, the oldest first."""

@@ -8,13 +8,14 @@ from contextlib import nullcontext
 from functools import partial
 
 from actorjobs._engine.envelope_validation import check_made_by_hand
+from actorjobs._engine.extensions import Authorizer
 from actorjobs._engine.group_commit import BatchWriter
 from actorjobs._engine.services import Core
 from actorjobs._jobs.dispatch.envelopes import Envelopes, changed, outline
 from actorjobs._jobs.dispatch.routing import inherited
 from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
 from actorjobs._jobs.registry import Registry
-from actorjobs._model.run import Accepted, Envelope, Run, batch_id_of, in_trace, new_traceparent
+from actorjobs._model.run import Accepted, Envelope, in_trace, new_traceparent
 from actorjobs._model.transaction import Transaction
 from actorjobs._tasks import start_task
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
@@ -27,7 +28,10 @@ class Acceptance:
     """What every dispatch goes through. It is answered when its run is committed, or, with `tx`, when its run is part
     of the caller's transaction."""
 
-    def __init__(self, core: Core, *, writer: BatchWriter, metrics: RunMetrics | None) -> None:
+    def __init__(
+        self, core: Core, *, writer: BatchWriter, metrics: RunMetrics | None, authorize: Authorizer | None
+    ) -> None:
+        self._authorize = authorize
         self._core = core
         self._middleware = core.hooks.dispatch_middleware
         self._writer = writer
@@ -49,8 +53,8 @@ class Acceptance:
             return await _around(accept, self._middleware)(envelope)
         envelope = completed(envelope, core.registry)
         with core.tracer.sending([envelope]) if self._is_tracing else nullcontext([envelope]) as traced:
-            if core.guard.is_on and not is_replay:
-                await self._check_allowed(traced[0])
+            if self._authorize and not is_replay:
+                await self._authorize(traced[0])
             [accepted] = await self._commit(traced, tx)
             if accepted.existing:
                 core.tracer.found_existing(accepted)
@@ -69,7 +73,7 @@ class Acceptance:
         another way."""
         core = self._core
         # Does anything here treat a run by its payload, or give each run a span?
-        looks_at_each = self._middleware or core.guard.is_on or core.registry.lanes.has_any or self._is_tracing
+        looks_at_each = self._middleware or self._authorize or core.registry.reads_payloads or self._is_tracing
         if isinstance(envelopes, Envelopes) and not looks_at_each:
             return await self._commit(changed(envelopes, partial(completed, registry=core.registry)), tx)
         envelopes = list(envelopes)
@@ -83,29 +87,14 @@ class Acceptance:
         for index, envelope in enumerate(envelopes):
             try:
                 ready.append(prepared(envelope, self._core.registry))
-                await self._check_allowed(ready[-1])
+                if self._authorize:
+                    await self._authorize(ready[-1])
             except ActorJobsError as error:
                 raise type(error)(f"envelope {index}: {error}") from None
         if not ready:
             return []
         with self._core.tracer.sending(ready, is_batch=True) as traced:
             return await commit(traced)
-
-    async def _check_allowed(self, envelope: Envelope) -> None:
-        """`PolicyDenied` unless it may be dispatched, and the caller may read what it waits for, and its batch."""
-        guard, runs = self._core.guard, self._core.store.runs
-        if not guard.is_on:
-            return
-        await guard.enqueue(envelope)
-        named = [after.id for after in envelope.after]
-        for run in await runs.get_each(named) if named else ():
-            if isinstance(run, Run):
-                await guard.run("read", run)
-        named += [] if envelope.batch is None else [batch_id_of(envelope.batch)]
-        for tenant in (await self._core.store.batches.tenants(named)).values() if named else ():
-            await guard.runs(tenant=tenant)
-        if envelope.replay_of is not None:  # made by hand: the old run will be marked as replayed
-            await guard.run("replay", await runs.get(envelope.replay_of), envelope)
 
     async def _commit(self, envelopes: Sequence[Envelope], tx: Transaction | None = None) -> Sequence[Accepted]:
         """Store all or none. A single one shares its commit with others that are dispatched at the same time."""
@@ -127,7 +116,7 @@ class Acceptance:
     def accept_in(self, envelopes: Sequence[Envelope], tx: Transaction) -> Sequence[Accepted]:
         """Accept all or none in the caller's synchronous transaction and in the caller's thread."""
         core = self._core
-        if core.guard.is_on or self._middleware:
+        if self._authorize or self._middleware:
             raise InvalidOption("a policy and dispatch middleware run on the loop: use `await dispatch(..., tx=...)`")
         with core.tracer.sending([completed(one, core.registry) for one in envelopes], is_batch=True) as traced:
             with self._metrics.sending(traced) if self._metrics else nullcontext(list[Accepted]()) as answers:
@@ -158,9 +147,7 @@ def completed(envelope: Envelope, registry: Registry) -> Envelope:
         registry.check_queue(envelope.queue)
     if envelope.traceparent is None:  # it was made by hand
         envelope = in_trace(envelope, inherited().get("traceparent") or new_traceparent())
-    if registry.defaults is not None:
-        envelope = registry.defaults.complete(envelope)
-    return registry.lanes.placed(envelope) if registry.lanes.has_any or envelope.lane else envelope
+    return registry.complete(envelope)
 
 
 def telling(error: StoreUnavailable) -> StoreUnavailable:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
 
 from actorjobs import _codec as codec
-from actorjobs._jobs import Definition, Schedule, unique_digest
+from actorjobs._jobs import Definition, unique_digest
 from actorjobs._jobs.options.spec import EnvelopeOptions, check_options, check_version
 from actorjobs._model.retry import MOST_ATTEMPTS, Retry
 from actorjobs._model.run import Envelope
@@ -39,39 +38,3 @@ def check_made_by_hand(envelope: object, definition: Definition | None) -> Envel
         constructor_args = codec.encode(envelope.constructor_args, what="constructor_args")
         definition.decode_payload(codec.encode(envelope.payload), constructor_args, version=envelope.version)
     return envelope
-
-
-def check_are_several(envelopes: object) -> None:
-    """`InvalidOption` for one envelope instead of a list."""
-    if isinstance(envelopes, Envelope):
-        raise InvalidOption("dispatch_many takes a list of envelopes, as in [envelope]")
-
-
-def check_is_list(name: str, value: object) -> None:
-    """`InvalidOption` unless it is a list or a tuple."""
-    if not isinstance(value, list | tuple):
-        raise InvalidOption(f"{name}= takes a list, as in {name}=[...], not a value of type {type(value).__name__}")
-
-
-def check_is_names(name: str, value: Collection[object]) -> None:
-    """`InvalidOption` unless it holds names. A single string would be read as its letters."""
-    if isinstance(value, str) or not all(isinstance(one, str) for one in value):
-        raise InvalidOption(f"{name}= takes names, as in {name}={{'acme'}}")
-
-
-def check_is_mapping(name: str, value: object) -> None:
-    """`InvalidOption` unless it is a mapping."""
-    if not isinstance(value, Mapping):
-        raise InvalidOption(f"{name}= takes a dict, as in {name}={{'emails': 10}}, not a {type(value).__name__}")
-
-
-def check_schedules(schedules: Sequence[object]) -> None:
-    """`InvalidOption` unless it is a list of schedules with different names."""
-    check_is_list("schedules", schedules)
-    names = set[str]()
-    for one in schedules:
-        if not isinstance(one, Schedule):
-            raise InvalidOption(f"schedules= takes Schedule(...), not a value of type {type(one).__name__}")
-        if one.name in names:
-            raise InvalidOption(f"two schedules are called {one.name!r}: rename one of them")
-        names.add(one.name)

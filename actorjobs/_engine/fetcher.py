@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
+from actorjobs._engine.extensions import ClaimStrategy
 from actorjobs._engine.services import Core
 from actorjobs._model.claims import Claim, ClaimedBatch, ClaimRequest
 from actorjobs._tasks import Background, ProblemLog
@@ -21,11 +22,7 @@ QUICK_SECONDS = 0.05
 """If runs take less than this on average, the pool claims twice as many as it has actors. Otherwise each actor would
 wait for a commit after every run."""
 VERY_QUICK_SECONDS = 0.005
-"""If runs with limits take less than this, it claims seven times as many, because such a claim takes longer."""
-
-LOOK_SECONDS = 1.0
-"""A queue without limits may still get runs with limits, for example by `dispatch_to`. Its workers look for such runs
-this often, and again at once after they found some."""
+"""If runs take less than this and claims are expensive, the pool claims seven times as many."""
 
 SLOW_SECONDS = 1.0
 """The expected duration before any run has ended."""
@@ -42,8 +39,8 @@ class Load:
         self.lent = 0
         """Further slots, for runs that handlers wait for."""
         self.is_paused = False
-        self.has_limits = False
-        """Whether the queue has limits or fair shares."""
+        self.has_expensive_claims = False
+        """See `ClaimStrategy.is_expensive`."""
         self.ready = 0
         """Actors that can perform runs."""
         self.busy = 0
@@ -67,7 +64,7 @@ class Load:
         while True:
             actors = min(self.concurrency + self.lent, self.ready)
             ahead = actors if self.average_seconds < QUICK_SECONDS else 0
-            if self.has_limits and self.average_seconds < VERY_QUICK_SECONDS:
+            if self.has_expensive_claims and self.average_seconds < VERY_QUICK_SECONDS:
                 ahead = 6 * actors
             free = actors + ahead - self.busy - max(self.settling - self.concurrency, 0)
             if free > 0 and not self.is_paused:
@@ -116,16 +113,14 @@ class Fetcher:
         jobs: Mapping[str, int],
         load: Load,
         start_runs: Callable[[Sequence[Claim]], None],
+        strategy: ClaimStrategy,
         claim_due: ClaimDue,
         candidates: PoisonCandidates,
         owner: Callable[[], str | None],
     ) -> None:
         """`jobs` maps each known job to its newest version. `owner()` is None while this worker has no valid lease."""
         self._core = core
-        self._lanes = core.registry.lanes
-        self._plain_jobs = {job: version for job, version in jobs.items() if not self._lanes.is_limited(job)}
-        self._look_at = 0.0
-        """When to look for runs with limits, if the queue itself has none."""
+        self._strategy = strategy
         self._queue = queue
         self._jobs = jobs
         self._load = load
@@ -161,42 +156,34 @@ class Fetcher:
         notifier, named = self._core.notifier, 0
         while True:
             slots = await self._background.idle(self._load.free_slots)
-            batch = await self._claim(slots)
-            self._start_runs(batch.claims)
+            result = await self._claim(slots)
+            self._start_runs(result.claims)
             left, named = named - slots, 0
-            if len(batch.claims) < slots:
-                wait = partial(notifier.wait, self._queue, self._load.concurrency, batch.next_due)
+            if len(result.claims) < slots:
+                wait = partial(notifier.wait, self._queue, self._load.concurrency, result.next_due)
                 named = await self._background.idle(wait)
             elif left > 0:
                 notifier.notify(self._queue, left)  # other workers may have free slots
 
     async def _claim(self, slots: int) -> ClaimedBatch:
-        """Claim up to so many runs. If that is not possible now, it says when to try again."""
-        owner, notifier = self._owner(), self._core.notifier
+        """Claim up to `slots` runs. On failure, return no claims and a delay before the retry."""
+        owner = self._owner()
         if owner is None:
             return ClaimedBatch(claims=(), next_due=NO_LEASE_SECONDS)
-        has_limits = self._load.has_limits = self._lanes.has_any and self._lanes.governs(self._queue)
-        may_have_limited = self._core.clock.monotonic() >= self._look_at and notifier.may_have_limited(self._queue)
-        batch, asks_next = ClaimedBatch(claims=()), not notifier.tells(self._queue)
+        asks_next = not self._core.notifier.tells(self._queue)
+        request = ClaimRequest(queue=self._queue, jobs=self._jobs, limit=slots, asks_next=asks_next)
         try:
-            for in_lanes in (True, False) if has_limits or may_have_limited else (False,):
-                request = ClaimRequest(
-                    queue=self._queue,
-                    jobs=self._jobs if in_lanes else self._plain_jobs,
-                    limit=slots,
-                    in_lanes=in_lanes,
-                    asks_next=asks_next,
-                )
-                batch = await self._claim_due((request, owner))
-                if batch.has_poison_candidates and not batch.claims:
-                    batch = await self._candidates.claim(request, owner) or batch
-                if has_limits or batch.claims or batch.next_due == 0:  # there may be more
-                    break
-                if in_lanes:
-                    self._look_at = self._core.clock.monotonic() + LOOK_SECONDS
-        except Exception as error:  # any error: try again until claiming works
+            result = await self._strategy.claim(request, partial(self._send, owner))
+        except Exception as error:  # whatever the error, the pool must keep trying
             self._log.note(error)
             return ClaimedBatch(claims=(), next_due=STORE_DOWN_SECONDS)
+        self._load.has_expensive_claims = self._strategy.is_expensive
         if self._log.problem is not None:
             self._log.over()
-        return batch
+        return result
+
+    async def _send(self, owner: str, request: ClaimRequest) -> ClaimedBatch:
+        result = await self._claim_due((request, owner))
+        if result.has_poison_candidates and not result.claims:
+            return await self._candidates.claim(request, owner) or result
+        return result

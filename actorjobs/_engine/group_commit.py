@@ -1,11 +1,12 @@
-"""Writes dispatches, claims and results in batches, one commit for many runs.
+"""Group commit: write many dispatches, claims or settlements in one transaction.
 
-While one batch is being committed, the next one gathers. There is no timer: a single item goes at once. Each kind has
-its own batches, so that a dispatch that waits for another transaction with the same key does not delay results. A
-result is written again until that works. Only a value that the database can never keep is left out.
+The next group collects while the current one commits. There is no timer, so a lone item
+is written immediately. Each kind of write has its own groups, so that a dispatch that
+waits for a lock does not delay settlements. A settlement is retried until it succeeds,
+without any value that the database can never store.
 
-No write waits in the database for a run that another transaction has locked, such as one of the application that sends
-a message. It is tried again with each of the next batches, and after a growing pause if none comes.
+No write blocks on a run that another transaction has locked. It is retried with each
+following group, or after a growing pause if there is none.
 """
 
 from __future__ import annotations
@@ -15,20 +16,18 @@ import logging
 import math
 import time
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import replace
 from typing import Any, Generic, TypeAlias, TypeVar
-from weakref import WeakValueDictionary
 
 from actorjobs._engine.services import Core
 from actorjobs._model.claims import ClaimedBatch, ClaimRequest, Fence, Settlement
 from actorjobs._model.lifecycle import RESULT_REFUSED
-from actorjobs._model.run import Accepted, Envelope, ErrorInfo, RunState, StepRecord
+from actorjobs._model.run import Accepted, Envelope, ErrorInfo, RunState
 from actorjobs._store.engine.attempts import Note
 from actorjobs._store.sql.database import LockHeld, RowLocked
-from actorjobs._store.workflows.steps import Message
 from actorjobs._tasks import ProblemLog, start_task
 from actorjobs.errors import NoRuntime, StoreUnavailable, ValueRefused
 
@@ -40,10 +39,10 @@ O = TypeVar("O")  # noqa: E741
 _Entry: TypeAlias = tuple[I, asyncio.Future[O], float]
 """An item, its answer, and when it was put, in monotonic seconds."""
 
-LARGEST_BATCH = 500
+MAX_GROUP_SIZE = 500
 AGAIN_SECONDS = 0.5
 LOCKED_SECONDS = 30.0
-"""How long a message or a checkpoint is tried while its run is locked. The lock may be the caller's own."""
+"""How long a handler's write is retried while its run is locked. The handler itself may hold the lock."""
 LAST_CHANCE_SECONDS = 5.0
 LATE_ANSWER_SECONDS = 5.0
 """A claim that was answered later than this is checked again before its runs start."""
@@ -54,11 +53,11 @@ class TryAgain(Exception):
 
 
 class TryApart(Exception):
-    """Raised by a commit that fails because of some items: each half of the batch is then tried alone."""
+    """Raised by a commit that fails because of some items: each half of the group is then tried alone."""
 
 
 class Batcher(Generic[I, O]):
-    """Commits one batch at a time."""
+    """Commits one group at a time."""
 
     def __init__(
         self, name: str, commit: Callable[[Sequence[I]], Awaitable[Sequence[O | Exception]]], patience: float = math.inf
@@ -69,7 +68,7 @@ class Batcher(Generic[I, O]):
         """For how many seconds an item is tried again while `commit` answers it with `RowLocked`."""
         self._waiting: deque[_Entry[I, O]] = deque()
         self._locked: list[_Entry[I, O]] = []
-        """They go first in the next batch, so the items of a run stay in order."""
+        """They go first in the next group, so the items of a run stay in order."""
         self._in_flight = self._resting = 0
         self._task: asyncio.Task[None] | None = None
         self._pause: asyncio.TimerHandle | None = None
@@ -79,7 +78,7 @@ class Batcher(Generic[I, O]):
         return len(self._waiting) + len(self._locked) + self._in_flight + self._resting
 
     def put(self, item: I) -> asyncio.Future[O]:
-        """Send `item` with the next batch. The future holds its answer."""
+        """Send `item` with the next group. The future holds its answer."""
         answer: asyncio.Future[O] = asyncio.get_running_loop().create_future()
         self._waiting.append((item, answer, time.monotonic()))
         if self._task is None:
@@ -99,18 +98,18 @@ class Batcher(Generic[I, O]):
         while self._waiting:
             if self._pause is not None:
                 self._pause.cancel()
-            batch = self._locked + [self._waiting.popleft() for _ in range(min(LARGEST_BATCH, len(self._waiting)))]
-            self._locked, self._in_flight = [], len(batch)
-            items = [item for item, _, _ in batch]
+            group = self._locked + [self._waiting.popleft() for _ in range(min(MAX_GROUP_SIZE, len(self._waiting)))]
+            self._locked, self._in_flight = [], len(group)
+            items = [item for item, _, _ in group]
             try:
                 try:
                     answers = await self._commit(items)
                 except Exception as error:
                     answers = await self._commit_apart(items, error)
             except BaseException:
-                self._waiting.extendleft(reversed(batch))
+                self._waiting.extendleft(reversed(group))
                 raise
-            for entry, answer in zip(batch, answers, strict=True):
+            for entry, answer in zip(group, answers, strict=True):
                 _, future, put_at = entry
                 if isinstance(answer, TryAgain):
                     self._resting += 1
@@ -149,7 +148,7 @@ class Batcher(Generic[I, O]):
             self._start()
 
     def _end_pause(self) -> None:
-        self._waiting.appendleft(self._locked.pop())  # it begins a batch, which takes the others along
+        self._waiting.appendleft(self._locked.pop())  # it begins a group, which takes the others along
         if self._task is None:
             self._start()
 
@@ -163,13 +162,15 @@ class Batcher(Generic[I, O]):
 
 
 class BatchWriter:
-    """Batched writes of one process."""
+    """The group commits of one process."""
 
     def __init__(self, core: Core) -> None:
         self._store = core.store
         self._clock = core.clock
         self._events = core.events
-        self._is_stopping = self._gives_up = False
+        self._is_stopping = False
+        self.has_given_up = False
+        """Whether shutdown has stopped waiting for the store. Failed writes are no longer retried."""
         self._kept: set[Fence] = set()
         """Results that could not be written yet."""
         self._log = ProblemLog(
@@ -187,15 +188,9 @@ class BatchWriter:
         self.settlements = Batcher[Settlement, RunState | None]("settlements", self._settle)
         """Records the ends of attempts. The answer is the run's new state, or None if another worker owns the run by
         then."""
-        self.steps = Batcher[tuple[Fence, StepRecord], bool]("steps", self._save_steps)
-        """Records steps of running attempts. See `store.steps.save`."""
         self.notes = Batcher[Note, bool]("checkpoints", self._store.attempts.save_notes, LOCKED_SECONDS)
         """Saves the progress and the checkpoints of running attempts."""
-        self.step_loads = Batcher[str, Mapping[str, StepRecord]]("loads of steps", self._store.steps.of)
-        """Reads the steps of runs that go on."""
-        self.messages = Batcher[Message, str | None]("messages", self._send, LOCKED_SECONDS)
-        """Sends messages to runs. See `store.steps.send`."""
-        self._next_messages = WeakValueDictionary[str, asyncio.Future[None]]()
+        self._registered: list[Batcher[Any, Any]] = []
 
     @property
     def problem(self) -> str | None:
@@ -209,27 +204,31 @@ class BatchWriter:
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_CHANCE_SECONDS):
                 await self.drained()
-        self._gives_up = True
-        for batcher in self._batchers:
-            batcher.patience = 0
+        self.has_given_up = True
+        for group in self._groups:
+            group.patience = 0
         await self.drained()
 
     async def drained(self) -> None:
         """Return when all that was given so far is written."""
-        for batcher in self._batchers:
-            await batcher.drained()
+        for group in self._groups:
+            await group.drained()
 
     @property
     def is_idle(self) -> bool:
-        return not any(map(len, self._batchers))
+        return not any(map(len, self._groups))
 
     @property
-    def _batchers(self) -> Sequence[Batcher[Any, Any]]:
-        ends = self.steps, self.step_loads, self.notes, self.settlements
-        return self._claims, *self._lane_claims.values(), *ends, self.messages, self._keyed, self._dispatches
+    def _groups(self) -> Sequence[Batcher[Any, Any]]:
+        claims = (self._claims, *self._lane_claims.values())
+        return *claims, *self._registered, self.notes, self.settlements, self._keyed, self._dispatches
+
+    def register(self, *groups: Batcher[Any, Any]) -> None:
+        """Drain and stop a feature's group commits together with the engine's."""
+        self._registered += groups
 
     def claim(self, asked: tuple[ClaimRequest, str]) -> asyncio.Future[ClaimedBatch]:
-        """Claim due runs for an owner. Limits make some claims take longer: these do not hold up the others."""
+        """Claim due runs for an owner. Claims that take locks do not delay the others."""
         return (self._lane_claims[asked[0].queue] if asked[0].in_lanes else self._claims).put(asked)
 
     def accept(self, envelope: Envelope) -> asyncio.Future[Accepted]:
@@ -238,17 +237,6 @@ class BatchWriter:
             raise NoRuntime("this runtime is being closed: it takes no more dispatches")
         may_conflict = envelope.idempotency_key is not None or envelope.unique is not None
         return (self._keyed if may_conflict else self._dispatches).put(envelope)
-
-    def next_message(self, run_id: str) -> asyncio.Future[None]:
-        """Done when this process has sent the run its next message."""
-        return self._next_messages.setdefault(run_id, asyncio.get_running_loop().create_future())
-
-    async def _send(self, messages: Sequence[Message]) -> Sequence[str | Exception | None]:
-        answers = await self._store.steps.send(messages)
-        for message, answer in zip(messages, answers, strict=True):
-            if answer is None and (awaited := self._next_messages.pop(message.run_id, None)):
-                awaited.set_result(None)
-        return answers
 
     async def _accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted | Exception]:
         try:
@@ -263,7 +251,7 @@ class BatchWriter:
         self, envelopes: Sequence[Envelope], first: StoreUnavailable
     ) -> Sequence[Accepted | Exception]:
         """Try once more: only one connection may have died. If the first commit succeeded after all, the second finds
-        the ids of this batch, which are ours."""
+        the ids of this group, which are ours."""
         try:
             answers = await self._store.dispatches.insert(envelopes)
         except StoreUnavailable as error:
@@ -284,18 +272,12 @@ class BatchWriter:
 
     async def _claim(self, asked: Sequence[tuple[ClaimRequest, str]]) -> Sequence[ClaimedBatch]:
         owner, sent_at = asked[-1][1], self._clock.monotonic()  # a new lease replaces the one before
-        batches = await self._store.attempts.claim_due([request for request, _ in asked], owner)
+        results = await self._store.attempts.claim_due([request for request, _ in asked], owner)
         if self._clock.monotonic() - sent_at <= LATE_ANSWER_SECONDS:
-            return batches
+            return results
         # After such a late answer, others may have taken the runs.
         ours = {claim.fence for claim in await self._store.attempts.running(owner)}
-        return [replace(one, claims=[claim for claim in one.claims if claim.fence in ours]) for one in batches]
-
-    async def _save_steps(self, items: Sequence[tuple[Fence, StepRecord]]) -> Sequence[bool | Exception]:
-        try:
-            return await self._store.steps.save(items)
-        except StoreUnavailable as error:  # the work is done: without its record, it would be done again
-            return [error if self._gives_up else TryAgain()] * len(items)
+        return [replace(one, claims=[claim for claim in one.claims if claim.fence in ours]) for one in results]
 
     async def _settle(self, settlements: Sequence[Settlement]) -> Sequence[RunState | Exception | None]:
         try:
@@ -335,7 +317,7 @@ class BatchWriter:
 
     def _not_recorded(self, settlements: Sequence[Settlement], error: Exception) -> list[Exception]:
         """Keep the results to write them later. If the runtime closes first, other workers rescue the runs."""
-        if self._gives_up:
+        if self.has_given_up:
             return [error] * len(settlements)
         self._log.note(error)
         self._kept.update(settlement.fence for settlement in settlements)

@@ -9,9 +9,12 @@ import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from actorjobs._codec import clip
-from actorjobs._engine.executor import Executor, Slot, SlotLoan
+from actorjobs._engine.attempt import Slot, SlotLoan
+from actorjobs._engine.executor import Executor
+from actorjobs._engine.extensions import ClaimStrategy
 from actorjobs._engine.fetcher import SLOW_SECONDS, ClaimDue, Fetcher, Load, PoisonCandidates
 from actorjobs._engine.framework_hooks import surrounded
 from actorjobs._engine.services import Core
@@ -206,15 +209,16 @@ class Pool:
         options: Queue,
         jobs: Mapping[str, int],
         executor: Executor,
+        app: Any,
+        strategy: ClaimStrategy,
         claim_due: ClaimDue,
         candidates: PoisonCandidates,
         owner: Callable[[], str | None],
     ) -> None:
         """`name` is that of the queue."""
         self.queue = name
-        self._core = core
-        self._with_limits = sorted({name, *core.registry.lanes.governed})
-        """The queues in which runs may wait for the end of one in this queue."""
+        self._app = app
+        self._strategy = strategy
         self.load = Load(options.concurrency)
         self._default_concurrency = options.concurrency
         self._executor = executor
@@ -227,6 +231,7 @@ class Pool:
             jobs=jobs,
             load=self.load,
             start_runs=self._start_runs,
+            strategy=strategy,
             claim_due=claim_due,
             candidates=candidates,
             owner=owner,
@@ -257,7 +262,7 @@ class Pool:
     def _new_own(self, kind: type[Actor]) -> Actor:
         """An instance of the application's own actor."""
         own = kind()
-        own.app = self._executor.app
+        own.app = self._app
         return own
 
     @property
@@ -379,9 +384,7 @@ class Pool:
             logger.warning("run %s has ended, but the store does not answer: the run will be rescued", claim.run_id)
         if claim.losses:
             self._candidates.ended(claim)
-        if claim.lane:  # others may have waited for its end
-            for one in self._with_limits:
-                self._core.notifier.wake(one)
+        self._strategy.settled(claim)
         self.load.settling -= 1
         self.load.settled += 1
         self.load.changed.set()

@@ -7,7 +7,7 @@ from random import Random
 
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.events import Events
-from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._jobs.dispatch.routing import Dispatcher
 from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.policy import Guard
 from actorjobs._jobs.registry import Registry
@@ -29,5 +29,5 @@ class Core:
     notifier: Notifier
     events: Events
     tracer: Tracer
-    dispatcher: BatchDispatcher
+    dispatcher: Dispatcher
     """The runtime itself, for handlers that dispatch."""

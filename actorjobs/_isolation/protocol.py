@@ -67,7 +67,9 @@ def message_for(
     }
 
 
-def context_of(message: Message, *, app: Any, link: AttemptLink, dispatcher: BatchDispatcher) -> JobContext[Any]:
+def context_of(
+    message: Message, definition: Definition, *, app: Any, link: AttemptLink, dispatcher: BatchDispatcher
+) -> JobContext[Any]:
     """The handler's context, created in the child."""
     deadline = message["deadline"]
     return JobContext(
@@ -77,6 +79,7 @@ def context_of(message: Message, *, app: Any, link: AttemptLink, dispatcher: Bat
         _link=link,
         _meta=message["meta"],
         _checkpoint=message["checkpoint"],
+        _messages=definition.messages,
         batch=None if message["batch"] is None else Batch(message["batch"], dispatcher),
     )
 

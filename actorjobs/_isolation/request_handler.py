@@ -12,6 +12,7 @@ from pydantic import TypeAdapter
 from actorjobs._isolation.messages import Message
 from actorjobs._isolation.steps import answer as answer_step
 from actorjobs._jobs import JobContext
+from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._model.run import BatchInfo, Envelope, Run, RunState
 from actorjobs.telemetry._tracing.tracer import Tracer
@@ -35,7 +36,7 @@ class RequestHandler:
         self._ctx = ctx
         self._dispatcher = dispatcher
         self._tracer = tracer
-        self._steps = cache(ctx.step_link)
+        self._steps = cache(ContextInternals(ctx).new_step_link)
 
     async def answer(self, ask: Message) -> Any:
         """The answer as a JSON value. Raises what the same call would raise here, and `KeyError` for an unknown

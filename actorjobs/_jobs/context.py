@@ -1,5 +1,8 @@
 """`JobContext`: what a handler knows about its attempt, and what it can do."""
 
+# `ContextInternals` is the one class that uses the private members of `JobContext`.
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 import logging
@@ -24,7 +27,7 @@ from actorjobs._jobs.dispatch.request import (
     RunHandle,
     request_for,
 )
-from actorjobs._jobs.dispatch.routing import AcceptMany, running_handler, step_at_work
+from actorjobs._jobs.dispatch.routing import AcceptMany, RunningHandler, running_handler, step_at_work
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._jobs.options.spec import Options
 from actorjobs._jobs.steps.runner import AttemptSteps, StepLink, StepName
@@ -94,16 +97,15 @@ class JobContext(DispatchMixin, Generic[C]):
     """JSON text of the last one before this attempt."""
     _actor: Actor | None = None
     """The queue's own `Actor` that performs this run."""
-    messages: Collection[str] = ()
-    """The names of those that the job declares."""
+    _messages: Collection[str] = ()
+    """The message names that the job declares."""
     _state: dict[str, Any] | None = None
     _log: JobLogger | None = None
     _batches: Counter[str] | None = None
     """How many batches of each kind the handler has made."""
-    step_state: AttemptSteps | None = None
-    """For the worker. None until the handler uses a step, sleeps, waits or dispatches."""
-    after_checkpoint: Callable[[], Awaitable[None]] | None = None
-    """For a middleware. The handler waits for it at each checkpoint, also in a child process, and gets its errors."""
+    _steps: AttemptSteps | None = None
+    """None until the handler uses a step, sleeps, waits or dispatches."""
+    _after_checkpoint: Callable[[], Awaitable[None]] | None = None
 
     @property
     def idempotency_key(self) -> str:
@@ -159,8 +161,8 @@ class JobContext(DispatchMixin, Generic[C]):
         stored = cast("dict[str, Any]", codec.decode(text))
         await self._link.save_checkpoint(stored)
         self._state = stored
-        if self.after_checkpoint is not None:
-            await self.after_checkpoint()
+        if self._after_checkpoint is not None:
+            await self._after_checkpoint()
 
     @overload
     async def step(
@@ -203,7 +205,7 @@ class JobContext(DispatchMixin, Generic[C]):
                 f"wait_for() takes the name of a message or a run, not {describe(what)}: what follows a batch is its "
                 "then=, or a run with after=batch, for which you can wait"
             )
-        if self.messages and what not in self.messages:
+        if self._messages and what not in self._messages:
             raise InvalidOption(
                 f"{self.job} does not declare the message {what!r}, so nobody can send it: add it to messages="
             )
@@ -211,24 +213,9 @@ class JobContext(DispatchMixin, Generic[C]):
 
     @property
     def _own_steps(self) -> AttemptSteps:
-        if self.step_state is None:
-            self.step_state = AttemptSteps(self, self.step_link())
-        return self.step_state
-
-    def step_link(self) -> StepLink:
-        """Where the steps of this attempt are recorded."""
-        return self._link.steps()
-
-    def without_step_secrets(self, result: AttemptResult) -> AttemptResult:
-        """How the attempt has ended, without the secrets of the results and messages that its error may quote."""
-        if self.step_state is None or result.error is None:
-            return result
-        return replace(result, error=self.step_state.without_secrets(result.error))
-
-    @property
-    def moved_at(self) -> datetime | None:
-        """When the last step was recorded, if the run has any."""
-        return None if self.step_state is None else self.step_state.moved_at
+        if self._steps is None:
+            self._steps = AttemptSteps(self, self._link.steps())
+        return self._steps
 
     async def complete_in(self, tx: Transaction, result: Any = None) -> None:
         """Record the success of this run in your own transaction: both are committed, or neither. So the effect of the
@@ -243,15 +230,15 @@ class JobContext(DispatchMixin, Generic[C]):
 
     def progress_sync(self, fraction: float, message: str | None = None) -> None:
         """`progress` from a `def` handler."""
-        self.on_loop(lambda: self.progress(fraction, message))
+        self._on_loop(lambda: self.progress(fraction, message))
 
     def checkpoint_sync(self, **state: Any) -> None:
         """`checkpoint` from a `def` handler."""
-        self.on_loop(lambda: self.checkpoint(**state))
+        self._on_loop(lambda: self.checkpoint(**state))
 
     def step_sync(self, name: StepName, work: Callable[A, T], /, *args: A.args, **kwargs: A.kwargs) -> T:
         """`step` from a `def` handler, in its own thread."""
-        step = self.on_loop(lambda: self._own_steps.begin(name, work))
+        step = self._on_loop(lambda: self._own_steps.begin(name, work))
         if step.is_known:
             return cast("T", step.answer())
         with step.at_work():
@@ -259,13 +246,13 @@ class JobContext(DispatchMixin, Generic[C]):
                 value = work(*args, **kwargs)
             except BaseException as error:
                 failure = error
-                self.on_loop(lambda: self._own_steps.failed(step, failure))
+                self._on_loop(lambda: self._own_steps.failed(step, failure))
                 raise
-        return cast("T", self.on_loop(lambda: self._own_steps.end(step, value)))
+        return cast("T", self._on_loop(lambda: self._own_steps.end(step, value)))
 
     def sleep_sync(self, delay: Duration, name: str = "") -> None:
         """`sleep` from a `def` handler."""
-        self.on_loop(lambda: self.sleep(delay, name))
+        self._on_loop(lambda: self.sleep(delay, name))
 
     @overload
     def wait_for_sync(self, what: str, kind: type[T], timeout: Duration | None = None) -> T | None: ...
@@ -275,7 +262,7 @@ class JobContext(DispatchMixin, Generic[C]):
 
     def wait_for_sync(self, what: Any, kind: Any = None, timeout: Duration | None = None) -> Any:
         """`wait_for` from a `def` handler."""
-        return self.on_loop(lambda: self.wait_for(what, kind, timeout))
+        return self._on_loop(lambda: self.wait_for(what, kind, timeout))
 
     @overload
     def dispatch_sync(self, job: Dispatchable[P, R], payload: P, /, **options: Unpack[Options]) -> RunHandle[R]: ...
@@ -292,7 +279,7 @@ class JobContext(DispatchMixin, Generic[C]):
     def dispatch_sync(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
         """`dispatch` from a `def` handler."""
         request = self._as_child(request_for(job, *args, **kwargs))
-        return self.on_loop(lambda: self._send(request))
+        return self._on_loop(lambda: self._send(request))
 
     def check_canceled(self) -> None:
         """Raise `AttemptCanceled` if the attempt is being canceled. For `def` handlers: a thread cannot be stopped."""
@@ -304,30 +291,86 @@ class JobContext(DispatchMixin, Generic[C]):
         child = envelope.model_copy(update={"parent": self.run_id, "tenant": envelope.tenant or self.tenant})
         return replace(request, envelope=in_trace(child, self.traceparent or new_traceparent()))
 
-    async def accept_once(
-        self, envelopes: Sequence[Envelope], accept: AcceptMany, tx: Transaction | None
-    ) -> Sequence[Accepted]:
-        """Dispatch with `accept` what this handler has not dispatched yet, if it has steps."""
-        return await self._own_steps.accept(envelopes, accept, tx)
-
-    async def make_batch(self, what: str, make: Callable[[str | None, str], Awaitable[str]]) -> str:
-        """The id of the next batch that the handler makes with this name and these callbacks. `make` gets the id that
-        an earlier attempt has recorded, and the key of the batch, which is the same in each attempt."""
-        if self._batches is None:
-            self._batches = Counter()
-        self._batches[what] += 1
-        kind = f"{self._batches[what]}:{sha256(what.encode()).hexdigest()[:16]}"
-        return await self._own_steps.make_batch(kind, lambda known: make(known, f"{self.run_id}:{kind}"))
-
     async def _send(self, request: DispatchRequest[R]) -> RunHandle[R]:
         return await request.send()
 
-    def on_loop(self, make: Callable[[], Awaitable[T]]) -> T:
+    def _on_loop(self, make: Callable[[], Awaitable[T]]) -> T:
         """From the thread of a `def` handler: await `make()` on the event loop."""
         return cast("T", self._link.run_on_loop(make))
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of run {self.run_id}, attempt {self.attempt} of job {self.job!r}>"
+
+
+class ContextInternals:
+    """The runtime's view of a `JobContext`, with the operations that handlers must not call.
+
+    The view has no state of its own, so create one wherever it is needed.
+    """
+
+    __slots__ = ("context",)
+
+    def __init__(self, context: JobContext[Any]) -> None:
+        self.context = context
+
+    @property
+    def has_pending_work(self) -> bool:
+        """Whether `finish` has to be awaited when the handler ends."""
+        return self.context._steps is not None
+
+    @property
+    def has_busy_threads(self) -> bool:
+        """Whether a step is running in a thread."""
+        steps = self.context._steps
+        return steps is not None and steps.in_threads > 0
+
+    @property
+    def last_progress_at(self) -> datetime | None:
+        """The time of the last recorded step, from which `max_elapsed` counts."""
+        steps = self.context._steps
+        return None if steps is None else steps.moved_at
+
+    async def finish(self, *, failed: bool) -> None:
+        """Wait for the steps that a failed handler left running, and allow no more."""
+        await self.context._own_steps.close(has_failed=failed)
+
+    def redact(self, result: AttemptResult) -> AttemptResult:
+        """Redact the secrets of step results and messages from the attempt's error."""
+        steps = self.context._steps
+        if steps is None or result.error is None:
+            return result
+        return replace(result, error=steps.without_secrets(result.error))
+
+    def new_step_link(self) -> StepLink:
+        """Return an object that records the steps of this attempt."""
+        return self.context._link.steps()
+
+    def after_checkpoint(self, callback: Callable[[], Awaitable[None]]) -> None:
+        """Make every checkpoint await `callback` and raise its errors, even in a child."""
+        self.context._after_checkpoint = callback
+
+    async def accept_once(
+        self, envelopes: Sequence[Envelope], accept: AcceptMany, tx: Transaction | None
+    ) -> Sequence[Accepted]:
+        """Pass `accept` the envelopes that no earlier attempt recorded as dispatched."""
+        return await self.context._own_steps.accept(envelopes, accept, tx)
+
+    async def make_batch(self, identity: str, make: Callable[[str | None, str], Awaitable[str]]) -> str:
+        """Return the ID of the handler's next batch with this name and these callbacks.
+
+        `make` receives the ID that an earlier attempt recorded, if any, and a batch key
+        that is the same in every attempt.
+        """
+        context = self.context
+        if context._batches is None:
+            context._batches = Counter()
+        context._batches[identity] += 1
+        kind = f"{context._batches[identity]}:{sha256(identity.encode()).hexdigest()[:16]}"
+        return await context._own_steps.make_batch(kind, lambda known: make(known, f"{context.run_id}:{kind}"))
+
+    def on_loop(self, make: Callable[[], Awaitable[T]]) -> T:
+        """Await `make()` on the event loop, from the thread of a `def` handler."""
+        return self.context._on_loop(make)
 
 
 class JobLogger(logging.LoggerAdapter[logging.Logger]):
@@ -367,9 +410,13 @@ def current_context() -> JobContext[Any]:
 
 def running_context() -> JobContext[Any] | None:
     """The `JobContext` of the running handler; None outside of a handler."""
-    return cast("JobContext[Any] | None", running_handler.get())
+    return _context_of(running_handler.get())
 
 
 def context_in(variables: Context) -> JobContext[Any] | None:
     """The `JobContext` in these context variables, or None. Can be called from any thread."""
-    return cast("JobContext[Any] | None", variables.get(running_handler))
+    return _context_of(variables.get(running_handler))
+
+
+def _context_of(handler: RunningHandler | None) -> JobContext[Any] | None:
+    return handler.context if isinstance(handler, ContextInternals) else None

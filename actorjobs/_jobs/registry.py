@@ -16,6 +16,7 @@ from actorjobs._jobs.options.limits import names_in
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import check_queue_name
 from actorjobs._jobs.partitions import Lanes
+from actorjobs._model.run import Envelope
 from actorjobs._support.text import did_you_mean
 from actorjobs.errors import DuplicateJob, InvalidOption, RegistrationClosed, UnknownJob, UnknownQueue
 
@@ -58,6 +59,17 @@ class Registry:
                 )
             self.jobs[name] = definition
         self.queue_names = dict.fromkeys([*(known.queue for known in self.jobs.values()), *self._declared])
+
+    @property
+    def reads_payloads(self) -> bool:
+        """Whether `complete` may depend on the payload of an envelope."""
+        return self.lanes.has_any
+
+    def complete(self, envelope: Envelope) -> Envelope:
+        """Apply the runtime's defaults to an envelope and assign its partition."""
+        if self.defaults is not None:
+            envelope = self.defaults.complete(envelope)
+        return self.lanes.placed(envelope) if self.lanes.has_any or envelope.lane else envelope
 
     def check_readable(self) -> None:
         """`InvalidOption` if a job would store a field as plain text without saying so, or a secret: the store has the

@@ -19,7 +19,7 @@ import orjson
 from anyio import CapacityLimiter
 
 from actorjobs import _codec as codec
-from actorjobs._engine.executor import CANCEL_GRACE_SECONDS
+from actorjobs._engine.attempt import CANCEL_GRACE_SECONDS
 from actorjobs._engine.invoke import handle
 from actorjobs._jobs import Definition, JobContext
 from actorjobs._jobs.dispatch.routing import Dispatcher

@@ -30,13 +30,6 @@ from actorjobs._admin.schedules import Schedules
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._codec.encryption import Keys
 from actorjobs._engine.dispatch import checked
-from actorjobs._engine.envelope_validation import (
-    check_are_several,
-    check_is_list,
-    check_is_mapping,
-    check_is_names,
-    check_schedules,
-)
 from actorjobs._isolation.child_guard import refuse_in_child
 from actorjobs._jobs import (
     Batch,
@@ -66,6 +59,13 @@ from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Accepted, Envelope
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.app_context import AppFactory, check_context
+from actorjobs._runtime.arguments import (
+    check_are_several,
+    check_is_list,
+    check_is_mapping,
+    check_is_names,
+    check_schedules,
+)
 from actorjobs._runtime.inline import perform_here
 from actorjobs._runtime.notebook import replaced_by
 from actorjobs._runtime.session import RuntimeSession, SessionOptions
@@ -472,7 +472,7 @@ class Runtime(DispatchMixin, Dispatcher):
         opened = self._open_one
         if self._loop_thread is None:
             return {"runtime": "it is still being opened"}
-        return dict(opened.broker.health) | ({} if opened.worker is None else opened.worker.health)
+        return dict(opened.broker.health) | ({} if opened.worker is None else opened.worker.status.health)
 
     @property
     def is_at_rest(self) -> bool:

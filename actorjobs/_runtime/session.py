@@ -31,6 +31,7 @@ from actorjobs._engine.group_commit import BatchWriter
 from actorjobs._engine.services import Core
 from actorjobs._isolation.bootstrap import setup_for
 from actorjobs._isolation.parent.pool import ProcessPool
+from actorjobs._isolation.parent.runner import ChildProcessRunner
 from actorjobs._jobs import Queue, Schedule
 from actorjobs._jobs.context import context_in
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
@@ -39,16 +40,22 @@ from actorjobs._jobs.policy import Guard
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import CancelReason, Observation, RunState
 from actorjobs._runtime.app_context import AppContext, AppFactory
+from actorjobs._runtime.authorization import new_authorizer
 from actorjobs._runtime.broker import destination_of, open_notifier
 from actorjobs._store import Store, is_in_memory, open_store
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._support.clock import Clock, VirtualClock
 from actorjobs._tasks import answering_loop
+from actorjobs._worker.context import ContextBuilder
+from actorjobs._worker.dependencies import Releases
+from actorjobs._worker.factory import WorkerOptions, build_worker, worker_metadata
 from actorjobs._worker.idle import IdleCheck
+from actorjobs._worker.maintenance.statistics import AttemptCounts
 from actorjobs._worker.metrics import Metering
 from actorjobs._worker.observers import Observers
+from actorjobs._worker.results import Results
 from actorjobs._worker.scheduler import Ticker
-from actorjobs._worker.steps import RecordedSteps
+from actorjobs._worker.steps import StepWriter
 from actorjobs._worker.worker import Worker
 from actorjobs.config import EMBEDDED, Settings
 from actorjobs.errors import ActorJobsError, InvalidOption
@@ -69,9 +76,9 @@ class _NewsForClock(Subscriber):
         self._clock = clock
         self._idle = idle
 
-    def accepted(self, dispatches: Sequence[Dispatched]) -> None:
+    def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool) -> None:
         for envelope, _ in dispatches:
-            if envelope.expires_in is not None:
+            if envelope.expires_in is not None and not in_tx:
                 self._clock.call_later(envelope.expires_in, self._idle.note_news)
 
     def changed(self, change: Observation) -> None:
@@ -129,7 +136,7 @@ def new_core(
         random=options.random,
         store=store,
         notifier=notifier,
-        events=Events(store=store, clock=options.clock, notifier=notifier),
+        events=Events(clock=options.clock, notifier=notifier),
         tracer=open_tracing(options.tracer_provider, destination=destination, definition_of=options.registry.jobs.get),
         dispatcher=dispatcher,
     )
@@ -149,7 +156,6 @@ class RuntimeSession:
         self._closing = AsyncExitStack()
         self.app: Any = None
         """What the application's context manager returned. None without one."""
-        self._executor: Executor | None = None
         self.worker: Worker | None = None
         self.idle: IdleCheck | None = None
         self.hurry = asyncio.Event()
@@ -175,6 +181,10 @@ class RuntimeSession:
         self.core = core = new_core(
             self.settings, options, dispatcher=self._dispatcher, store=store, notifier=self.broker
         )
+        results = Results(store, options.clock)
+        self._releases = releases = Releases(core)
+        self.counts = AttemptCounts(store)
+        core.events.subscribe(results, releases, self.counts)
         self._observers = Observers(options.hooks.observers, options.clock)
         if options.hooks.observers:
             core.events.subscribe(self._observers)
@@ -185,23 +195,43 @@ class RuntimeSession:
             closing.push_async_callback(self._metering.stop)
         closing.push_async_callback(self._observers.close)
         core.events.start()
-        closing.push_async_callback(core.events.results.close)
+        results.start()
+        closing.push_async_callback(results.close)
         await self.broker.open()
         closing.push_async_callback(self.broker.close)
-        closing.push_async_callback(core.events.releases.stop)
+        releases.start()
+        closing.push_async_callback(releases.stop)
         self._writer = BatchWriter(core)
+        self._step_writer = StepWriter(store, self._writer)
         closing.push_async_callback(self._writer.stop)
         metrics = None if self._metering is None else self._metering.runs
-        self.acceptance = Acceptance(core, writer=self._writer, metrics=metrics)
+        self.acceptance = Acceptance(core, writer=self._writer, metrics=metrics, authorize=new_authorizer(core))
+        self._create_admin_api(results)
+
+    def _create_admin_api(self, results: Results) -> None:
+        core = self.core
         self.audit = audit = Audit(core)
         self.queues = Queues(core, audit)
-        accept = partial(self.acceptance.accept, is_replay=True)
-        self.runs = Runs(core, audit, accept=accept, send=self._writer.messages.put)
+        self.runs = Runs(
+            core,
+            audit,
+            accept=partial(self.acceptance.accept, is_replay=True),
+            send=self._step_writer.messages.put,
+            results=results,
+            releases=self._releases,
+        )
         self.limits = Limits(core, audit)
         self.errors = Errors(core)
-        self.privacy = Privacy(core, audit)
+        self.privacy = Privacy(core, audit, results=results)
         self.schedules = Schedules(core, audit, acceptance=self.acceptance, handle=self.runs.handle)
-        self.batches = Batches(core, audit, runs=self.runs, acceptance=self.acceptance)
+        self.batches = Batches(
+            core,
+            audit,
+            runs=self.runs,
+            acceptance=self.acceptance,
+            dispatcher=self._dispatcher,
+            releases=self._releases,
+        )
 
     async def _new_store(self, *, inline: bool = False) -> Store:
         clock, settings = self._options.clock, self.settings
@@ -235,60 +265,66 @@ class RuntimeSession:
         """Enter the application's context and start the pools, without the jobs and schedules that are `unserved`."""
         for part, why in unserved.items():
             logger.error("%s is not served: %s", part, why)
-        core, clock, metering = self.core, self._options.clock, self._metering
-        schedules = [one for one in self._options.schedules if f"schedule {one.name}" not in unserved]
-        process_pool = self._new_process_pool()
+        core = self.core
+        isolated_runner = self._new_isolated_runner()
         if self._options.app is not None:
             context = AppContext(self._options.app)
             await context.start()
             self._closing.push_async_callback(context.stop)
             self.app = context.value
-        settle = self._writer.settlements.put
-        executor = self._executor = Executor(
-            core,
-            settle=settle if metering is None else metering.settling(settle),
-            writer=self._writer,
-            app=self.app,
-            process_pool=process_pool,
-            steps=RecordedSteps,
-        )
+        executor = self._new_executor(isolated_runner)
         core.events.subscribe(_CancelHere(executor))
+        schedules = [schedule for schedule in self._options.schedules if f"schedule {schedule.name}" not in unserved]
         declaration = await self.schedules.declare(schedules)
-        ticker = Ticker(core, declaration=declaration, metering=metering)
-        versions = {name: one for name, one in self._registry.versions.items() if f"job {name}" not in unserved}
+        ticker = Ticker(core, declaration=declaration, metering=self._metering)
+        tasks = [ticker.task, self._releases.sweep_task, self.counts.task]
+        if self._metering is not None:
+            tasks.append(self._metering.task)
         self.store.limits.lanes = self._registry.lanes
-        self.worker = Worker(
-            core,
-            open_store=partial(self._new_store, inline=True),
-            claim_due=self._writer.claim,
-            executor=executor,
+        options = WorkerOptions(
             queues=queues,
-            jobs=versions,
-            count_losses=self.settings.count_losses,
+            metadata=worker_metadata(core, declaration, unserved=unserved, measures=self._metering is not None),
+            app=self.app,
             keep=_keep(self.settings),
+            count_losses=self.settings.count_losses,
+            owns_process=exits_when_stuck,
+            claim_due=self._writer.claim,
+            open_store=partial(self._new_store, inline=True),
+            blame=partial(_blame, executor),
             problems=self._problems,
-            exits_when_stuck=exits_when_stuck,
-            blame=self._blame,
-            tick=ticker.look,
-            schedules=[*declaration.schedules],
-            release=declaration.release,
-            unserved=unserved,
-            sweeps=() if metering is None else metering.sweeps,
         )
-        self.idle = IdleCheck(core, writer=self._writer, worker=self.worker, executor=executor)
+        self.worker = build_worker(core, executor, options, tasks)
+        self.idle = IdleCheck(self.worker, writer=self._writer, releases=self._releases)
+        self._closing.push_async_callback(self.counts.close)
         self._closing.push_async_callback(self.worker.stop, grace=self.settings.grace, hurry=self.hurry)
         await self.worker.start()
-        if isinstance(clock, VirtualClock):
-            core.events.subscribe(_NewsForClock(clock, self.idle))
-            self._closing.callback(clock.settles_by(self.idle.wait))
+        if isinstance(core.clock, VirtualClock):
+            core.events.subscribe(_NewsForClock(core.clock, self.idle))
+            self._closing.callback(core.clock.settles_by(self.idle.wait))
 
-    def _new_process_pool(self) -> ProcessPool | None:
+    def _new_isolated_runner(self) -> ChildProcessRunner | None:
         setup = setup_for(self._registry.definitions, self._options.app, self._registry.names)
         if setup is None:
             return None
-        pool = ProcessPool(self.core, setup=setup)
+        pool = ProcessPool(self.core, setup=setup, dispatcher=self._dispatcher)
         self._closing.push_async_callback(pool.close)
-        return pool
+        return ChildProcessRunner(self.core, pool)
+
+    def _new_executor(self, isolated_runner: ChildProcessRunner | None) -> Executor:
+        settle = self._writer.settlements.put
+        new_context = ContextBuilder(
+            self.core,
+            app=self.app,
+            dispatcher=self._dispatcher,
+            save_note=self._writer.notes.put,
+            step_writer=self._step_writer,
+        )
+        return Executor(
+            self.core,
+            settle=settle if self._metering is None else self._metering.settling(settle),
+            new_context=new_context,
+            isolated_runner=isolated_runner,
+        )
 
     def _problems(self) -> dict[str, str]:
         """What `actorjobs doctor` cannot see from outside. Without the health of RabbitMQ: the doctor asks RabbitMQ
@@ -300,19 +336,22 @@ class RuntimeSession:
 
     async def close(self) -> None:
         """Let running work end, hand back what does not, and disconnect. `PoolsFailing` when a queue was held."""
-        failing = {} if self.worker is None else dict(self.worker.failing)
+        failing = {} if self.worker is None else self.worker.status.failing_queues
         await self._closing.aclose()
         if failing:
             raise PoolsFailing("; ".join(f"queue {queue}: {why}" for queue, why in failing.items()))
 
-    def _blame(self, variables: Context | None, task_name: str | None) -> tuple[str, str] | None:
-        """The run, with its job, that these context variables or the task of this name belong to. Called from the
-        heartbeat's thread."""
-        ctx = None if variables is None else context_in(variables)
-        if ctx is None and self._executor is not None and task_name is not None:
-            attempt = self._executor.running.get(task_name)
-            ctx = None if attempt is None else attempt.ctx
-        return None if ctx is None else (ctx.run_id, ctx.job)
+
+def _blame(executor: Executor, variables: Context | None, task_name: str | None) -> tuple[str, str] | None:
+    """Return the run ID and job that own these context variables or this task.
+
+    The heartbeat calls this from its thread.
+    """
+    ctx = None if variables is None else context_in(variables)
+    if ctx is None and task_name is not None:
+        attempt = executor.running.get(task_name)
+        ctx = None if attempt is None else attempt.ctx
+    return None if ctx is None else (ctx.run_id, ctx.job)
 
 
 def _keep(settings: Settings) -> dict[RunState, float | None]:

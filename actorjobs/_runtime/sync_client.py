@@ -11,6 +11,7 @@ from actorjobs._engine.dispatch import Acceptance, telling
 from actorjobs._engine.group_commit import BatchWriter
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._model.run import Accepted, Attempt, Envelope, Run
+from actorjobs._runtime.authorization import new_authorizer
 from actorjobs._runtime.broker import destination_of
 from actorjobs._runtime.session import SessionOptions, new_cipher, new_core
 from actorjobs._store import Store
@@ -43,6 +44,7 @@ class Guest:
         self._acceptance = Acceptance(
             core,
             writer=BatchWriter(core),
+            authorize=new_authorizer(core),
             metrics=RunMetrics(meters, destination=destination, tenants=options.metric_tenants) if meters else None,
         )
 

@@ -95,6 +95,25 @@ async def _is_alone(store: Store, lease: Lease) -> bool:
     return False
 
 
+class VirtualHeartbeat:
+    """Holds the lease on a virtual clock, where it never expires and needs no renewal."""
+
+    problem = None
+
+    def __init__(self, store: Store, lease: Lease) -> None:
+        self._store = store
+        self._lease = lease
+
+    async def start(self) -> None:
+        await begin_lease(self._store, self._lease)
+
+    async def stop(self) -> None:
+        owner = self._lease.owner
+        if owner is not None:
+            self._lease.end()
+            await self._store.workers.leave(owner)
+
+
 class Heartbeat:
     """The thread. `start` returns when the lease is registered."""
 

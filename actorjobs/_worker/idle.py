@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from actorjobs._engine.executor import Executor
 from actorjobs._engine.group_commit import BatchWriter
-from actorjobs._engine.services import Core
+from actorjobs._jobs.context import ContextInternals
+from actorjobs._worker.dependencies import Releases
 from actorjobs._worker.worker import Worker
 
 STALLED_SECONDS = 0.05
@@ -25,12 +25,11 @@ CALM_TURNS = 8
 class IdleCheck:
     """Looks at what is claimed, performed and written."""
 
-    def __init__(self, core: Core, *, writer: BatchWriter, worker: Worker, executor: Executor) -> None:
-        self._store = core.store
+    def __init__(self, worker: Worker, *, writer: BatchWriter, releases: Releases) -> None:
+        self._store = worker.core.store
         self._writer = writer
-        self._releases = core.events.releases
+        self._releases = releases
         self._worker = worker
-        self._executor = executor
         self._loop = asyncio.get_running_loop()
         self._has_news = False
 
@@ -47,7 +46,9 @@ class IdleCheck:
         """Return once all due work is done, or only handlers that wait are left."""
         if is_after_test or self._has_news:
             self._has_news = False
-            await self._worker.catch_up(self.note_news)
+            await self._worker.maintenance.catch_up(self.note_news)
+            # A claim skips locked runs, and on a virtual clock no later poll would find them.
+            self._worker.core.notifier.wake()
         calm, stalled = 0, 0.0
         while calm < CALM_TURNS:
             await asyncio.sleep(0)
@@ -64,7 +65,7 @@ class IdleCheck:
 
     def _is_moving(self) -> bool:
         worker, is_quiet = self._worker, self._is_quiet() and self._store.is_idle
-        return not is_quiet or worker.is_on_duty or any(pool.is_starting for pool in worker.pools)
+        return not is_quiet or worker.maintenance.is_busy or any(pool.is_starting for pool in worker.pools)
 
     def _is_quiet(self) -> bool:
         return self._writer.is_idle and self._releases.is_idle
@@ -73,6 +74,6 @@ class IdleCheck:
         return any(not pool.is_idle for pool in self._worker.pools)
 
     def _patience(self) -> float:
-        running = self._executor.running.values()
-        in_threads = (not one.is_on_loop or (one.ctx.step_state and one.ctx.step_state.in_threads) for one in running)
+        running = self._worker.executor.running.values()
+        in_threads = (not attempt.is_on_loop or ContextInternals(attempt.ctx).has_busy_threads for attempt in running)
         return BUSY_SECONDS if any(in_threads) else STALLED_SECONDS

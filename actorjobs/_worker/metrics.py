@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from functools import partial
 
 from actorjobs._brokers.notifier import Notifier
@@ -17,7 +17,7 @@ from actorjobs._model.run import Observation, RunState
 from actorjobs._store import Store
 from actorjobs._store.records import Backlog
 from actorjobs._tasks import Background, Periodic
-from actorjobs._worker.maintenance.sweeps import Sweep
+from actorjobs._worker.maintenance.task import MaintenanceTask
 from actorjobs._worker.worker import Worker
 from actorjobs.telemetry._conventions import Destination
 from actorjobs.telemetry._metrics import catalog as metrics
@@ -63,9 +63,8 @@ class Metering(Subscriber):
         self._looking = Background(name="actorjobs-metering", work=self._keep_looking)
 
     @property
-    def sweeps(self) -> Sequence[Sweep]:
-        """What the worker calls again and again."""
-        return (Sweep(name="backlog", seconds=BACKLOG_SECONDS, fn=self._backlog.count),)
+    def task(self) -> MaintenanceTask:
+        return MaintenanceTask(name="backlog", interval=BACKLOG_SECONDS, run=self._backlog.count)
 
     def _owner(self) -> str | None:
         worker = self._worker()
@@ -139,14 +138,14 @@ class Metering(Subscriber):
         self._meters.count(metric, values, count - self._counted.get(key, 0))
         self._counted[key] = count
 
-    def _duties(self) -> Sequence[Periodic]:
+    def _duties(self) -> Collection[Periodic]:
         worker = self._worker()
-        return [] if worker is None else worker.duties
+        return [] if worker is None else worker.maintenance.periodics.values()
 
     def _worker_now(self) -> Reading:
         worker = self._worker()
         pools = [] if worker is None else [pool.statistics() for pool in worker.pools]
-        failing: dict[Values, float] = {} if worker is None else {(part,): 1.0 for part in worker.health}
+        failing: dict[Values, float] = {} if worker is None else {(part,): 1.0 for part in worker.status.health}
         slots: dict[Values, float] = {(pool.queue, "busy"): pool.busy for pool in pools}
         slots |= {(pool.queue, "settling"): pool.settling for pool in pools}
         return {

@@ -49,7 +49,9 @@ class Observers(Subscriber):
         """How many observations did not reach an observer."""
         return sum(listener.dropped for listener in self._listeners)
 
-    def accepted(self, dispatches: Sequence[Dispatched]) -> None:
+    def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool) -> None:
+        if in_tx:
+            return
         for envelope, answer in dispatches:
             event = "replaced" if answer.replaced else "existing" if answer.existing else "accepted"
             self._tell(event, answer.run_id, envelope)

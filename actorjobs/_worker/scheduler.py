@@ -10,10 +10,12 @@ from actorjobs._engine.services import Core
 from actorjobs._model.run import RunState
 from actorjobs._store.records import Ticked
 from actorjobs._store.schedules import Declaration
+from actorjobs._worker.maintenance.task import MaintenanceTask
 from actorjobs._worker.metrics import Metering
 
 logger = logging.getLogger("actorjobs.schedules")
 
+TICK_INTERVAL = 1.0
 TOGETHER = 250
 """Schedules in one transaction."""
 MOST_AT_ONCE = 20 * TOGETHER
@@ -32,6 +34,17 @@ class Ticker:
         self._declaration = declaration
         self._declared_at = core.clock.monotonic()
         self._metering = metering
+
+    @property
+    def task(self) -> MaintenanceTask:
+        return MaintenanceTask(
+            name="schedules",
+            interval=TICK_INTERVAL,
+            run=self.look,
+            on_demand=True,
+            virtual_interval=0,
+            stops_virtual_clock=True,
+        )
 
     async def look(self) -> bool | float | None:
         """Make the runs that are due. True if there may be more, otherwise the seconds until the next tick."""

@@ -1,31 +1,66 @@
-"""The steps of a running attempt, in the record of its run."""
+"""Record the steps of running attempts and deliver messages to runs."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING
+from datetime import datetime
+from weakref import WeakValueDictionary
 
-from actorjobs._engine.group_commit import BatchWriter
+from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.group_commit import LOCKED_SECONDS, Batcher, BatchWriter, TryAgain
 from actorjobs._engine.services import Core
 from actorjobs._jobs.steps.names import RUN_WAIT, run_waited_for
-from actorjobs._model.run import Run, StepRecord
+from actorjobs._model.claims import Fence
+from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.run import CancelReason, Outcome, Run, StepRecord
 from actorjobs._model.transaction import Transaction
+from actorjobs._store import Store
+from actorjobs._store.workflows.steps import Message
+from actorjobs._support.clock import LONGEST_SECONDS
+from actorjobs.errors import StoreUnavailable
 
-if TYPE_CHECKING:
-    from datetime import datetime
 
-    from actorjobs._engine.executor import RunningAttempt
+class StepWriter:
+    """The group commits for the steps and messages of one process."""
+
+    def __init__(self, store: Store, writer: BatchWriter) -> None:
+        self._store = store
+        self._writer = writer
+        self.saves = Batcher[tuple[Fence, StepRecord], bool]("steps", self._save)
+        """See `store.steps.save`."""
+        self.loads = Batcher[str, Mapping[str, StepRecord]]("loads of steps", store.steps.of)
+        """Reads the steps of resumed runs."""
+        self.messages = Batcher[Message, str | None]("messages", self._send, LOCKED_SECONDS)
+        """See `store.steps.send`."""
+        self._next_messages = WeakValueDictionary[str, asyncio.Future[None]]()
+        writer.register(self.saves, self.loads, self.messages)
+
+    def next_message(self, run_id: str) -> asyncio.Future[None]:
+        """Return a future that resolves when this process next sends the run a message."""
+        return self._next_messages.setdefault(run_id, asyncio.get_running_loop().create_future())
+
+    async def _send(self, messages: Sequence[Message]) -> Sequence[str | Exception | None]:
+        results = await self._store.steps.send(messages)
+        for message, result in zip(messages, results, strict=True):
+            if result is None and (awaited := self._next_messages.pop(message.run_id, None)):
+                awaited.set_result(None)
+        return results
+
+    async def _save(self, steps: Sequence[tuple[Fence, StepRecord]]) -> Sequence[bool | Exception]:
+        try:
+            return await self._store.steps.save(steps)
+        except StoreUnavailable as error:
+            # The work is done. Without its record it would be repeated, so keep trying.
+            return [error if self._writer.has_given_up else TryAgain()] * len(steps)
 
 
 class RecordedSteps:
     """Writes steps in groups with those of other runs, fenced by the attempt."""
 
-    def __init__(self, attempt: RunningAttempt, core: Core, writer: BatchWriter, lost: Callable[[], None]) -> None:
-        """`lost` is called when another attempt owns the run."""
+    def __init__(self, attempt: RunningAttempt, core: Core, writer: StepWriter) -> None:
         self._attempt = attempt
-        self.lost = lost
         self._store = core.store
         self._guard = core.guard
         self._clock = core.clock
@@ -43,7 +78,7 @@ class RecordedSteps:
     async def load_steps(self) -> Mapping[str, StepRecord]:
         """All steps of the run by name."""
         self._message = self._writer.next_message(self._fence.run_id)
-        return await self._writer.step_loads.put(self._fence.run_id)
+        return await self._writer.loads.put(self._fence.run_id)
 
     async def save_step(self, step: StepRecord) -> bool:
         """Record it. The attempts of a run count for each step. See `store.steps.save`.
@@ -55,7 +90,7 @@ class RecordedSteps:
                     await self._guard.run("read", run)
         if step.at is None:
             self._attempt.ctx.failures = 0
-        return await self._writer.steps.put((self._fence, step))
+        return await self._writer.saves.put((self._fence, step))
 
     async def save_step_in(self, step: StepRecord, tx: Transaction) -> bool:
         return await self._store.steps.save_in(self._fence, step, tx)
@@ -80,4 +115,10 @@ class RecordedSteps:
         self._message = self._writer.next_message(self._fence.run_id)  # a branch that only sleeps does not load
 
     def fall_asleep(self, delay: float | None, awaits: tuple[str, ...]) -> None:
-        self._attempt.fall_asleep(delay, awaits)
+        """End the attempt. The run resumes after `delay` seconds or on an awaited message."""
+        delay = LONGEST_SECONDS if delay is None else delay
+        self._attempt.suspend(AttemptResult(outcome=Outcome.SNOOZED, delay=delay, awaits=awaits))
+
+    def lost(self) -> None:
+        """Cancel the handler, because another attempt owns the run."""
+        self._attempt.cancel(CancelReason.LOST)

@@ -13,7 +13,7 @@ from actorjobs._model.run import RunState
 from actorjobs._store import Store, open_store
 from actorjobs._store.schema.tables import LISTED_SQL
 from actorjobs._support.clock import SystemClock
-from actorjobs._worker.maintenance.sweeps import PURGE_LIMIT
+from actorjobs._worker.maintenance.retention import PURGE_LIMIT
 from benchmarks.harness.fixtures import CHUNK, add
 from benchmarks.harness.plan import Demand
 from benchmarks.harness.rounds import say

@@ -13,7 +13,6 @@ from pydantic import BaseModel, field_validator
 import actorjobs as aj
 from actorjobs._admin.diagnostics import doctor
 from actorjobs._store.search import pagination as pages
-from actorjobs._worker import worker
 from actorjobs._worker.maintenance import stuck_handlers as slot_watch
 from tests.conftest import MakeRuntime
 from tests.support.waiting import until
@@ -92,7 +91,7 @@ released = asyncio.Event()
 async def test_handlers_that_hold_all_slots_for_long_are_named(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(worker, "SLOTS_SECONDS", 0.05)
+    monkeypatch.setattr(slot_watch, "CHECK_INTERVAL", 0.05)
     monkeypatch.setattr(slot_watch, "LONG_SECONDS", 0.3)
     monkeypatch.setattr(doctor, "LATE_SECONDS", 0.3)
     async with make_runtime(wait, hang, hang_in_thread, queues={"waiting": 2}) as runtime:

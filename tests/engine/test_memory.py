@@ -17,7 +17,6 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from actorjobs._engine import executor
 from tests.conftest import MakeRuntime
 from tests.worker import isolated_jobs
 
@@ -221,7 +220,7 @@ async def test_a_time_out_of_what_is_performed_here(make_runtime: MakeRuntime, j
 async def test_what_was_given_up_and_fails_after_all(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(executor, "CANCEL_GRACE_SECONDS", 0.05)
+    monkeypatch.setattr("actorjobs._engine.attempt.CANCEL_GRACE_SECONDS", 0.05)
     let_go = asyncio.Event()
 
     @aj.job("memory:zombie", timeout=0.05, retry=aj.Retry(attempts=1))

@@ -7,7 +7,6 @@ from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import actorjobs as aj
-from actorjobs._worker import worker
 from tests.conftest import MakeRuntime
 
 
@@ -23,7 +22,7 @@ async def add(payload: Work) -> int:
 
 
 async def test_a_run_follows_those_it_waits_for(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "WAITS_SECONDS", 1000.0)  # no sweep comes to the rescue
+    monkeypatch.setattr("actorjobs._worker.dependencies.SWEEP_INTERVAL", 1000.0)  # no sweep comes to the rescue
     async with make_runtime(add) as runtime:
         first = await add.dispatch(Work(n=1), delay=0.2)
         second = await add.dispatch(Work(n=2), after=first)

@@ -18,7 +18,6 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 
 import actorjobs as aj
-from actorjobs._engine import group_commit as batch_writer
 from actorjobs._jobs.dispatch.routing import find_dispatcher
 from actorjobs.testing.harness import JobHarness
 from tests.support.waiting import PATIENCE_SECONDS, until
@@ -599,7 +598,8 @@ async def test_a_declared_message_reaches_a_run_of_the_same_transaction(every_ur
 async def test_an_open_transaction_with_a_message_holds_up_only_its_run(
     any_url: str, does: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batch_writer, "LOCKED_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr("actorjobs._engine.group_commit.LOCKED_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr("actorjobs._worker.steps.LOCKED_SECONDS", PATIENCE_SECONDS)
     begun, writing = set[str](), set[str]()
     may_go_on = {name: asyncio.Event() for name in ("locked", "other")}
 
@@ -673,7 +673,7 @@ async def sleeps_a_day(ctx: aj.JobContext) -> None:
 
 
 async def test_a_message_gives_up_on_a_run_that_stays_locked(any_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch_writer, "LOCKED_SECONDS", 0.02)
+    monkeypatch.setattr("actorjobs._worker.steps.LOCKED_SECONDS", 0.02)
     job = aj.job("steps:waits")(waits)
     async with aj.Runtime(store=any_url, jobs=[job]).client() as runtime:
         run = await job.dispatch()

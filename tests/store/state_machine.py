@@ -26,7 +26,8 @@ from actorjobs._model.lifecycle import REOPENABLE, TABLE, AttemptResult, Standin
 from actorjobs._model.run import Envelope, Outcome, RunState
 from actorjobs._store import Store, open_store
 from actorjobs._support.clock import VirtualClock
-from actorjobs._worker.maintenance.sweeps import rescue_settlements
+from actorjobs._worker.limits import LimitAwareStrategy
+from actorjobs._worker.maintenance.rescue import rescue_settlements
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, RunStateConflict
 from tests.store.conformance.support import EVERYTHING, JOB, ending, expire, worker
 from tests.store.reference_model import Entry, Ledger
@@ -100,8 +101,10 @@ class Process:
     async def fetching(self, queue: str, limit: int) -> AsyncGenerator[Callable[[], Coroutine[Any, Any, list[Claim]]]]:
         """A fetcher that has looked and, if there was nothing, waits; `arrived()` is what it has got by then."""
         slots = Slots(limit)
+        core = replace(core_on(self.store, self._clock), notifier=self.notifier)
         fetcher = Fetcher(
-            replace(core_on(self.store, self._clock), notifier=self.notifier),
+            core,
+            strategy=LimitAwareStrategy(core, queue=queue, jobs={JOB: 1}),
             queue=queue,
             jobs={JOB: 1},
             load=slots,

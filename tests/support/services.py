@@ -28,7 +28,7 @@ def core_on(store: Store, clock: Clock | None = None) -> Core:
         random=random,
         store=store,
         notifier=notifier,
-        events=Events(store=store, clock=clock, notifier=notifier),
+        events=Events(clock=clock, notifier=notifier),
         tracer=open_carrier(),
         dispatcher=RecordingDispatcher(),
     )

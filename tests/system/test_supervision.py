@@ -115,7 +115,7 @@ async def test_every_duty_returns_on_each_server(any_url: str, monkeypatch: pyte
 
 async def every_duty_returns(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease, "SEARCH_SECONDS", 0)
-    monkeypatch.setattr("actorjobs._worker.worker.ANYWAY_SECONDS", 0)
+    monkeypatch.setattr("actorjobs._worker.maintenance.task.FALLBACK_INTERVAL", 0)
     measured = Measured()
     runtime = aj.Runtime(store=url, jobs=[count], queues={"default": 5}, grace=5, meter_provider=measured.provider)
     async with runtime, under_load(runtime):

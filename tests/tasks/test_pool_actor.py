@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from actorjobs._engine.executor import Slot
+from actorjobs._engine.attempt import Slot
 from actorjobs._engine.fetcher import Load
 from actorjobs._engine.pool import PoolActor, logger
 from actorjobs._support.clock import VirtualClock

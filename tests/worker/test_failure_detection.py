@@ -20,8 +20,7 @@ from actorjobs._support.clock import VirtualClock
 from actorjobs._worker import lease
 from actorjobs._worker.heartbeat import beat_once, begin_lease
 from actorjobs._worker.lease import ABANDON_AFTER_SECONDS, BEAT_SECONDS, CANCEL_AFTER_SECONDS, Lease
-from actorjobs._worker.maintenance.sweeps import rescue
-from actorjobs._worker.worker import RESCUE_SECONDS
+from actorjobs._worker.maintenance.rescue import RESCUE_INTERVAL, rescue
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import taken
 from tests.support.services import core_on
@@ -69,7 +68,7 @@ class Member:
 
     async def look(self) -> None:
         await rescue(core_on(self._store, self.clock), self.lease)
-        self._look_at = self.clock.at + RESCUE_SECONDS
+        self._look_at = self.clock.at + RESCUE_INTERVAL
 
 
 class Fleet:

@@ -25,7 +25,7 @@ from actorjobs._store.queues.state import QueueStore
 from actorjobs._store.records import News
 from actorjobs._store.sql import pooled
 from actorjobs._support.clock import VirtualClock
-from actorjobs._worker import heartbeat, worker
+from actorjobs._worker import heartbeat
 from actorjobs._worker.worker import Worker
 from tests.support.waiting import PATIENCE_SECONDS, becomes, until
 
@@ -56,14 +56,14 @@ def worker_of(runtime: aj.Runtime) -> Worker:
 
 
 def is_resting(runtime: aj.Runtime) -> bool:
-    told = worker_of(runtime)._core.notifier
+    told = worker_of(runtime).core.notifier
     return told._rested_at > told._looked_at
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """All happens ten times as often, but a worker that rests never asks by itself."""
-    monkeypatch.setattr(worker, "CONTROL_SECONDS", 0.09)
+    monkeypatch.setattr("actorjobs._worker.maintenance.poll.POLL_INTERVAL", 0.09)
     monkeypatch.setattr(notifier, "AWAKE_SECONDS", 0.3)
     monkeypatch.setattr(notifier, "REPEAT_SECONDS", 0.15)
     monkeypatch.setattr(queue_store, "LIVELY_SECONDS", 0.2)
@@ -85,7 +85,7 @@ def quiet(monkeypatch: pytest.MonkeyPatch) -> Callable[[aj.Runtime], bool]:
             waiting.discard(told)
 
     monkeypatch.setattr(notifier.Notifier, "wait", noted)
-    return lambda runtime: worker_of(runtime)._core.notifier in waiting
+    return lambda runtime: worker_of(runtime).core.notifier in waiting
 
 
 @asynccontextmanager
@@ -238,7 +238,7 @@ async def test_few_runs_name_few_workers_of_their_queue(postgres_url: str) -> No
 async def test_a_named_worker_without_a_free_slot_tells_all(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     told = list[tuple[object, ...]]()
     async with one(postgres_url) as runtime:
-        listening, owner = worker_of(runtime)._core.notifier, str(worker_of(runtime).lease.owner)
+        listening, owner = worker_of(runtime).core.notifier, str(worker_of(runtime).lease.owner)
         monkeypatch.setattr(Store, "notify", lambda _store, *news: told.append(news))
         listening._heard(News("far", [owner, "spare"]))
         assert told == []

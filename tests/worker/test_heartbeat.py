@@ -26,7 +26,7 @@ from actorjobs._store.records import WorkerInfo
 from actorjobs._worker import heartbeat
 from actorjobs._worker.heartbeat import Heartbeat, OpenStore, beat_once, begin_lease
 from actorjobs._worker.lease import Lease, LockFile, boot_id, has_died, host_name, lock_folder
-from actorjobs._worker.maintenance import sweeps
+from actorjobs._worker.maintenance.rescue import Reconciler, rescue, rescue_settlements
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import claim_of, taken
 from tests.support.services import core_on
@@ -175,7 +175,7 @@ async def test_the_lock_file_of_a_dead_worker_is_deleted_and_no_other(store: Sto
             WorkerInfo(id=path.stem, host=host_name(), boot_id=boot_id(), pid=1, lock_path=str(path)),
         )
     try:
-        await sweeps.rescue(core_on(store), Lease(clock=aj.SystemClock()))
+        await rescue(core_on(store), Lease(clock=aj.SystemClock()))
         assert not left.exists()
         assert elsewhere.exists()
         assert alive.path.exists()
@@ -198,10 +198,10 @@ async def test_a_worker_that_watches_nobody_sees_who_dies_on_its_host(store: Sto
     run_id = (await taken(store, "tests-owner-6")).run_id
     alive = LockFile("tests-owner-7")
     try:
-        assert not await sweeps.rescue(core_on(store), lease)
+        assert not await rescue(core_on(store), lease)
         assert (await store.runs.get(run_id)).state is RunState.RUNNING
         here.touch()
-        await sweeps.rescue(core_on(store), lease)
+        await rescue(core_on(store), lease)
         assert (await store.runs.get(run_id)).state is RunState.RETRYING
         assert not here.exists()
         assert {worker.id: worker.is_dead for worker in await store.workers.list()} == {
@@ -219,7 +219,7 @@ def lost(owner: str, run: str, losses: int, attempt: int = 1) -> Claim:
 def test_of_a_lost_worker_only_the_culprit_is_counted() -> None:
     runs = [lost("w1", "plain", 0), lost("w1", "suspect", 2), lost("w2", "alone", 1), lost("w3", "named", 0)]
     runs += [lost("w3", "neighbour", 4), lost("w4", "poison", LOSSES_UNTIL_POISON - 1)]
-    decided = {s.fence.run_id: s.decision for s in sweeps.rescue_settlements(runs, {"w3": "named"})}
+    decided = {s.fence.run_id: s.decision for s in rescue_settlements(runs, {"w3": "named"})}
     assert {run: decision.losses for run, decision in decided.items()} == {
         "plain": 0,
         "suspect": 3,
@@ -244,7 +244,7 @@ def test_lost_machines_make_no_poison_candidates_and_a_run_that_kills_them_is_fo
     for attempt in range(1, 8):
         together = [run for run, (losses, _) in runs.items() if losses < LOSSES_UNTIL_POISON_CANDIDATE]
         claims = [lost("w", run, runs[run][0], attempt) for run in together or ["7"]]
-        for settlement in sweeps.rescue_settlements(claims, {}):
+        for settlement in rescue_settlements(claims, {}):
             runs[settlement.fence.run_id] = settlement.decision.losses, settlement.decision.state
         if attempt == 2:
             assert {losses for losses, _ in runs.values()} == {0}
@@ -352,7 +352,7 @@ async def test_rows_that_nobody_performs_are_released(make_runtime: MakeRuntime,
         [ClaimRequest(queue="default", jobs={"test:orphan": 1}, limit=1)], lease.owner
     )
     assert len(taken.claims) == 1
-    reconciler = sweeps.Reconciler(core_on(store, clock), lease)
+    reconciler = Reconciler(core_on(store, clock), lease)
     canceled: list[str] = []
     await reconciler.reconcile(lambda: {handle.id: 1, "unknown": 3}, canceled.append)
     assert canceled == ["unknown"]

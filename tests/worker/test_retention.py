@@ -12,7 +12,9 @@ from actorjobs._store import open_store
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker.heartbeat import beat_once, begin_lease
 from actorjobs._worker.lease import Lease
-from actorjobs._worker.maintenance import sweeps
+from actorjobs._worker.maintenance import retention
+from actorjobs._worker.maintenance.statistics import BacklogRecord
+from actorjobs._worker.maintenance.task import Maintenance
 from tests.store.conformance.support import accepted, envelope
 from tests.support.services import core_on
 
@@ -20,7 +22,7 @@ KEEP: dict[RunState, float | None] = dict.fromkeys(TERMINAL, 60.0)
 
 
 async def test_only_the_oldest_living_worker_deletes_old_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sweeps, "PURGE_LIMIT", 2)
+    monkeypatch.setattr(retention, "PURGE_LIMIT", 2)
     clock = VirtualClock()
     store = await open_store(f"sqlite:///{tmp_path}/jobs.db", namespace="default", clock=clock)
     await store.open()
@@ -35,8 +37,11 @@ async def test_only_the_oldest_living_worker_deletes_old_runs(tmp_path: Path, mo
     await clock.advance(61)
 
     async def left_after(lease: Lease) -> int:
-        while await sweeps.purge(core_on(store, clock), lease, KEEP):
-            pass
+        core = core_on(store, clock)
+        maintenance = Maintenance(core, lease)
+        maintenance.add(retention.retention_task(core, KEEP))
+        await clock.advance(retention.RETENTION_INTERVAL)
+        await maintenance.catch_up(lambda: None)
         return (await store.runs.count_by_state(RunFilter()))[RunState.CANCELED]
 
     assert await left_after(leases[1]) == 5
@@ -55,17 +60,22 @@ async def test_what_waits_is_counted_once_a_minute_by_one_worker(tmp_path: Path)
     store = await open_store(f"sqlite:///{tmp_path}/jobs.db", namespace="default", clock=clock)
     await store.open()
     began, leases = await store.now(), [Lease(clock=clock) for _ in range(2)]
-    records = [sweeps.BacklogRecord(core_on(store, clock), lease) for lease in leases]
+    core = core_on(store, clock)
+    record = BacklogRecord(core)
+    follower = Maintenance(core, leases[1])
+    follower.add(BacklogRecord(core).task)
     for lease in leases:
         await begin_lease(store, lease)
         await clock.advance(1)
         await beat_once(store, lease, lambda _: None)
     for minute in range(3):
         await accepted(store, envelope(), envelope(delay=3600))
-        pauses = [await record.write() for record in reversed(records)]
-        assert await records[0].write() == pauses[1]  # too early: nothing is counted
+        await follower.catch_up(lambda: None)
+        assert len(await store.statistics.waiting(began)) == 2 * minute
+        pause = await record.write()
+        assert await record.write() == pause  # too early: nothing is counted
         assert len(await store.statistics.waiting(began)) == 2 * (minute + 1)  # for the queue, and for all
-        await clock.advance(max(pauses))
+        await clock.advance(pause)
     found = [one for one in await store.statistics.waiting(began) if not one.queue]
     assert [one.waiting for one in found] == [1, 2, 3]
     assert [(one.at - found[0].at).total_seconds() for one in found] == [0, 60, 120]

@@ -31,7 +31,8 @@ from actorjobs._model.run import Observation, Run, RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs._store.records import QueueInfo, Serves, WorkerInfo, serving
 from actorjobs._worker.lease import CLAIM_WITHIN_SECONDS, Lease, has_died
-from actorjobs._worker.maintenance.sweeps import expire, rescue
+from actorjobs._worker.maintenance.rescue import rescue
+from actorjobs._worker.maintenance.retention import expire
 from actorjobs.errors import BrokerUnavailable, EncryptionKeyMissing, StoreUnavailable
 
 Level: TypeAlias = Literal["ok", "warning", "error"]

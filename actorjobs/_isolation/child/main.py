@@ -32,6 +32,7 @@ from actorjobs._isolation.messages import Message
 from actorjobs._isolation.protocol import context_of, message_of, retry_of
 from actorjobs._isolation.steps import PipeSteps
 from actorjobs._jobs import Definition, JobContext, definition_of
+from actorjobs._jobs.context import ContextInternals
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._tasks import start_task
 from actorjobs.errors import PayloadInvalid
@@ -143,8 +144,9 @@ class Child:
         dispatcher = PipeDispatcher(requests, self._jobs, tracer)
         claimed_at = datetime.fromisoformat(message["claimed_at"])
         steps = PipeSteps(requests, claimed_at, is_cancelable=definition.is_async, is_replay=message["is_replay"])
-        ctx = context_of(message, app=self._app, link=PipeLink(requests, lambda: steps), dispatcher=dispatcher)
-        ctx.messages = definition.messages
+        ctx = context_of(
+            message, definition, app=self._app, link=PipeLink(requests, lambda: steps), dispatcher=dispatcher
+        )
         steps.ctx = ctx
         if tracer is not None:
             variables.run(tracer.carry_on, message["trace"])
@@ -161,14 +163,16 @@ class Child:
         def own_delay(failures: int, error: BaseException) -> float | None:
             return definition.backoff_override(failures, error, message["constructor_args"])
 
+        internals = ContextInternals(ctx)
+        since = internals.last_progress_at or datetime.fromisoformat(message["inserted_at"])
         budget = RetryBudget(
             retry=retry_of(message, definition),
             own_delay=own_delay,
             random=lambda: float(message["dice"]),
             failures=ctx.failures,
-            elapsed=(steps.now() - (ctx.moved_at or datetime.fromisoformat(message["inserted_at"]))).total_seconds(),
+            elapsed=(steps.now() - since).total_seconds(),
         )
-        return ctx.without_step_secrets(classify(ended, None, budget))
+        return internals.redact(classify(ended, None, budget))
 
     def _tracer_for(self, message: Message) -> Tracer | None:
         """If the worker traces, the handler's spans belong below its attempt."""

@@ -18,6 +18,7 @@ from actorjobs._isolation.parent.process import ChildKind, ChildProcess
 from actorjobs._isolation.protocol import message_for
 from actorjobs._isolation.request_handler import RequestHandler
 from actorjobs._jobs import Definition, JobContext, Process
+from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._model.claims import Claim
 from actorjobs._tasks import start_task
 from actorjobs.errors import ProcessDied
@@ -32,7 +33,8 @@ class ProcessPool:
     A child is reused only for jobs of its kind. Its times are real ones, also under a virtual clock.
     """
 
-    def __init__(self, core: Core, *, setup: ChildSetup) -> None:
+    def __init__(self, core: Core, *, setup: ChildSetup, dispatcher: BatchDispatcher) -> None:
+        self._dispatcher = dispatcher
         self._setup = setup
         self._core = core
         self._tracer = core.tracer if core.tracer.is_on else None
@@ -52,7 +54,7 @@ class ProcessPool:
         try:
             trace = None if self._tracer is None else self._tracer.carried()
             message = message_for(definition, claim, ctx, dice=self._core.random.random(), trace=trace)
-            handler = RequestHandler(ctx, self._core.dispatcher, on_start, self._tracer)
+            handler = RequestHandler(ctx, self._dispatcher, on_start, self._tracer)
             kind = ChildKind(definition.isolation or Process(), definition.is_async)
             return await self._perform(kind, message, handler)
         except ProcessDied as death:

@@ -20,12 +20,19 @@ from actorjobs.errors import AmbiguousRuntime, NoRuntime
 T = TypeVar("T")
 
 
-class RunningHandler(Protocol):
-    """The part of `JobContext` that a dispatch depends on."""
+class ParentRun(Protocol):
+    """The fields that a dispatch inherits from the running handler."""
 
     run_id: str
     tenant: str | None
     traceparent: str | None
+
+
+class RunningHandler(Protocol):
+    """The part of `ContextInternals` that a dispatch depends on."""
+
+    @property
+    def context(self) -> ParentRun: ...
 
     async def accept_once(
         self, envelopes: Sequence[Envelope], accept: AcceptMany, tx: Transaction | None
@@ -100,13 +107,13 @@ def tenant(name: str | None) -> Generator[None]:
         _tenant.reset(token)
 
 
-def bind_handler(context: RunningHandler, dispatcher: Dispatcher, *, is_here: bool = True) -> None:
+def bind_handler(handler: RunningHandler, dispatcher: Dispatcher, *, is_here: bool = True) -> None:
     """Set what the rest of this `contextvars` context dispatches with. Each attempt has its own. `is_here` is False in
     the worker of a handler that runs in a child process."""
-    _tenant.set(context.tenant)
-    running_handler.set(context)
+    _tenant.set(handler.context.tenant)
+    running_handler.set(handler)
     _override.set(dispatcher)
-    _dispatching.set(context if is_here else None)
+    _dispatching.set(handler if is_here else None)
 
 
 AcceptMany: TypeAlias = "Callable[[Sequence[Envelope]], Awaitable[Sequence[Accepted]]]"
@@ -145,9 +152,11 @@ def dispatching_in(trace: Mapping[str, str]) -> Generator[None]:
 def inherited() -> dict[str, str]:
     """The envelope fields that a dispatch takes from here: the tenant, the running handler as its parent, and the trace
     of the handler or of the request. Outside of both, there is no `traceparent`."""
-    context, fields = running_handler.get(), dict(_trace.get() or {})
-    if context is not None:
-        fields = {"traceparent": context.traceparent or new_traceparent(), "parent": context.run_id}
+    handler = running_handler.get()
+    if handler is None:
+        fields = dict(_trace.get() or {})
+    else:
+        fields = {"traceparent": handler.context.traceparent or new_traceparent(), "parent": handler.context.run_id}
     if (tenant := _tenant.get()) is not None:
         fields["tenant"] = tenant
     return fields

@@ -322,7 +322,7 @@ _IS_LEFT = and_(
     batches.c.sealed_at.is_(None),
     exists().where(_filler.c.id == func.substr(batches.c.key, 1, RUN_ID_LENGTH), _filler.c.state.in_(sorted(TERMINAL))),
 )
-"""Whether the handler that filled the batch is over, and has not left its block. See `JobContext.make_batch`."""
+"""Whether the handler that filled the batch is over, and has not left its block. See `ContextInternals.make_batch`."""
 _IS_FULL = or_(batches.c.sealed_at.is_not(None), batches.c.canceled_at.is_not(None), _IS_LEFT)
 _IS_BUSY = or_(
     _has_runs([RunState.QUEUED, RunState.RETRYING, RunState.RUNNING]),
@@ -549,7 +549,7 @@ def purge_batches(core: StoreCore, connection: Connection, until: Mapping[BatchS
     until the handler is over that has filled it. Runs that were added to other batches, too, stay for these."""
     around = batches.alias("around")
     is_inside = exists().where(around.c.id == batches.c.parent)
-    filler = func.substr(batches.c.key, 1, RUN_ID_LENGTH)  # see `JobContext.make_batch`
+    filler = func.substr(batches.c.key, 1, RUN_ID_LENGTH)  # see `ContextInternals.make_batch`
     deleted = 0
     for state, moment in until.items():
         ended = (batches.c.namespace == core.namespace, batches.c.state == state.value, batches.c.ended_at < moment)

@@ -8,13 +8,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
-from actorjobs._engine.executor import RunningAttempt
+from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.invoke import frames_in_thread
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Core
+from actorjobs._worker.maintenance.task import MaintenanceTask
 
 logger = logging.getLogger("actorjobs.worker")
 
+CHECK_INTERVAL = 5.0
 LONG_SECONDS = 60.0
 MOST_NAMED = 5
 STACK_FRAMES = 8
@@ -30,8 +32,11 @@ class SlotWatch:
         self._running = running
         self._named = frozenset[str]()
 
-    async def look(self) -> None:
-        """Call this every few seconds."""
+    @property
+    def task(self) -> MaintenanceTask:
+        return MaintenanceTask(name="slots", interval=CHECK_INTERVAL, run=self._check)
+
+    async def _check(self) -> None:
         held = {pool.queue: holders for pool in self._pools if (holders := self._holders(pool))}
         self._named &= held.keys()
         if held.keys() <= self._named:

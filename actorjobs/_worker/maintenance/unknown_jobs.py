@@ -9,9 +9,11 @@ from collections.abc import Sequence
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Core
 from actorjobs._store.records import serving
+from actorjobs._worker.maintenance.task import MaintenanceTask
 
 logger = logging.getLogger("actorjobs.worker")
 
+CHECK_INTERVAL = 10.0
 SOON_SECONDS = 1.0
 MOST_LOOKED_AT = 20
 
@@ -27,8 +29,11 @@ class UnknownJobs:
         """Including those that were logged."""
         self._is_first = True
 
-    async def look(self) -> float | None:
-        """Call this every few seconds. The seconds until the next look, if that is to be soon."""
+    @property
+    def task(self) -> MaintenanceTask:
+        return MaintenanceTask(name="check for unknown jobs", interval=CHECK_INTERVAL, run=self._check)
+
+    async def _check(self) -> float | None:
         if self._is_first:  # the store does not know yet what this worker serves, and has much to do at the start
             self._is_first = False
             return SOON_SECONDS

@@ -19,6 +19,7 @@ from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 
 from actorjobs._jobs import Definition, JobContext
+from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.declare.discovery import definitions_in
 from actorjobs._jobs.middleware import CallNext
 from actorjobs._model.run import Observation, Run, RunState
@@ -155,7 +156,7 @@ class TrialBridge:
     async def _around(self, ctx: JobContext[Any], call_next: CallNext) -> Any:
         """The middleware around the task. Whatever fails before the task has begun, its message returns."""
         self._begun.discard(ctx.run_id)  # an earlier attempt has asked for this one
-        ctx.after_checkpoint = partial(self._begin, ctx)
+        ContextInternals(ctx).after_checkpoint(partial(self._begin, ctx))
         try:
             return await call_next()
         except Exception as error:

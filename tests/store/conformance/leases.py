@@ -13,7 +13,7 @@ from actorjobs._model.claims import Claim
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock
-from actorjobs._worker.maintenance.sweeps import lost_settlement
+from actorjobs._worker.maintenance.rescue import lost_settlement
 from tests.store.conformance.support import (
     NASTY,
     OWNER,

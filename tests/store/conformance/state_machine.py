@@ -21,7 +21,7 @@ from actorjobs._model.run import Envelope, ErrorInfo, Outcome, RunFilter, RunSta
 from actorjobs._store import Store
 from actorjobs._store.records import RunPage, WorkerInfo
 from actorjobs._support.clock import Clock, VirtualClock
-from actorjobs._worker.maintenance.sweeps import lost_settlement
+from actorjobs._worker.maintenance.rescue import lost_settlement
 from tests.store.conformance.support import (
     EVERYTHING,
     NASTY,

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 import actorjobs as aj
 from actorjobs._store.records import Backlog, WorkerInfo
 from actorjobs._worker import metrics as meter
-from actorjobs._worker.maintenance.sweeps import BacklogRecord
+from actorjobs._worker.maintenance.statistics import BacklogRecord
 from actorjobs.telemetry._metrics.catalog import METRICS, QUEUE_DEPTH, RETRIES
 from actorjobs.telemetry._metrics.instruments import MOST_SERIES, meters_of
 from tests.brokers.topologies import forget
@@ -188,7 +188,7 @@ async def test_a_broker_that_is_down_is_shown(make_runtime: MakeRuntime) -> None
 
 
 async def test_sweeps_that_fail_are_counted(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("actorjobs._worker.worker.ANYWAY_SECONDS", 0)
+    monkeypatch.setattr("actorjobs._worker.maintenance.task.FALLBACK_INTERVAL", 0)
     measured, by = Measured(), ("actorjobs.sweep.name", "actorjobs.sweep.outcome")
     async with make_runtime(measured) as runtime:
         await measured.until(lambda: measured.values("actorjobs.sweeps", *by).get(("expiry", "done"), 0) >= 1)

@@ -14,6 +14,7 @@ import pytest
 from pydantic import BaseModel
 
 from actorjobs._jobs import Job, JobContext, current_context, job, running_context
+from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through
 from actorjobs._model.run import Accepted, CancelReason, Envelope
 from actorjobs._runtime.inline import LocalSteps
@@ -280,7 +281,7 @@ async def test_the_current_context_is_known_below_a_handler_only() -> None:
         return await asyncio.to_thread(current_context)
 
     async def handler() -> None:
-        bind_handler(ctx, RecordingDispatcher())
+        bind_handler(ContextInternals(ctx), RecordingDispatcher())
         assert current_context() is running_context() is ctx
         assert await asyncio.create_task(below()) is ctx
 

@@ -11,6 +11,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from actorjobs._jobs import Job, JobContext, JobDefaults, JobRef, Queue, RunHandle, job, request_for
+from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through, tenant
 from actorjobs._model.retry import Exponential, Fixed, Retry
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, HistoryEntry, Run, RunState, trace_id_of
@@ -207,7 +208,7 @@ def test_the_tenant_at_hand_is_taken_along() -> None:
 
 async def test_within_a_handler_the_trace_goes_on() -> None:
     context = fake_context()
-    bind_handler(context, RecordingDispatcher())
+    bind_handler(ContextInternals(context), RecordingDispatcher())
     envelope = welcome.envelope(Welcome(email="a"))
     assert envelope.trace_id == context.trace_id == trace_id_of(context.traceparent)
     assert envelope.parent == context.run_id

@@ -1,0 +1,65 @@
+"""The engine's runner for jobs with `isolation=`."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from actorjobs import _codec as codec
+from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.framework_hooks import surrounded
+from actorjobs._engine.invoke import result_for, with_middleware
+from actorjobs._engine.outcome import CallResult
+from actorjobs._engine.services import Core
+from actorjobs._isolation.parent.pool import ProcessPool
+from actorjobs._jobs import Definition
+from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.dispatch.routing import bind_handler
+from actorjobs._model.lifecycle import AttemptResult
+from actorjobs._model.retry import sole_error
+from actorjobs._model.run import Outcome
+
+
+class AttemptFailed(Exception):
+    """An attempt in a child process did not succeed. Passes through the middleware in this process."""
+
+    def __init__(self, result: AttemptResult) -> None:
+        error = result.error
+        super().__init__(result.outcome.value if error is None else f"{error.name}: {error.message}")
+        self.result = result
+
+
+class ChildProcessRunner:
+    """Runs the handler in a child process, and its middleware in this process."""
+
+    is_isolated = True
+
+    def __init__(self, core: Core, pool: ProcessPool) -> None:
+        self._dispatcher = core.dispatcher
+        self._middleware = core.hooks.middleware
+        self._pool = pool
+
+    async def run(self, attempt: RunningAttempt, definition: Definition) -> CallResult:
+        """Return the handler's result or error. The child validates the payload."""
+        ctx = attempt.ctx
+        bind_handler(ContextInternals(ctx), self._dispatcher, is_here=False)
+        perform = partial(self._pool.perform, definition, attempt.claim, ctx, attempt.child_started)
+        if not self._middleware:
+            return await perform()
+
+        async def call() -> Any:
+            result = await perform()
+            if isinstance(result, BaseException):
+                raise result
+            if result.outcome is not Outcome.SUCCEEDED:
+                raise AttemptFailed(result)
+            return None if result.value is None else definition.decode_result(codec.decode(result.value))
+
+        try:
+            return result_for(definition, await surrounded(with_middleware(call, ctx, self._middleware)))
+        except BaseException as error:
+            cause = sole_error(error)
+            if not isinstance(cause, AttemptFailed):
+                return error
+            codec.forget_frames(error)
+            return cause.result

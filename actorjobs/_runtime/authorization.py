@@ -1,0 +1,33 @@
+"""Apply the application's policy to dispatches."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from actorjobs._engine.extensions import Authorizer
+from actorjobs._engine.services import Core
+from actorjobs._model.run import Envelope, Run, batch_id_of
+
+
+def new_authorizer(core: Core) -> Authorizer | None:
+    """Return the engine's `Authorizer`, or `None` if the runtime has no policy."""
+    return partial(_authorize, core) if core.guard.is_on else None
+
+
+async def _authorize(core: Core, envelope: Envelope) -> None:
+    """Require permission to dispatch the envelope and to read the runs and batches it names."""
+    guard = core.guard
+    store = core.store
+    await guard.enqueue(envelope)
+    ids = [dependency.id for dependency in envelope.after]
+    if ids:
+        for run in await store.runs.get_each(ids):
+            if isinstance(run, Run):
+                await guard.run("read", run)
+    if envelope.batch is not None:
+        ids.append(batch_id_of(envelope.batch))
+    if ids:
+        for tenant in (await store.batches.tenants(ids)).values():
+            await guard.runs(tenant=tenant)
+    if envelope.replay_of is not None:  # a hand-built replay marks the original run as replayed
+        await guard.run("replay", await store.runs.get(envelope.replay_of), envelope)

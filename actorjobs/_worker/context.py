@@ -1,0 +1,122 @@
+"""Build the `JobContext` of an attempt and connect it to the store."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from actorjobs import _codec as codec
+from actorjobs._engine.attempt import RunningAttempt
+from actorjobs._engine.services import Core
+from actorjobs._jobs import Batch, Definition, JobContext
+from actorjobs._jobs.dispatch.batch import BatchDispatcher
+from actorjobs._model.claims import Claim
+from actorjobs._model.run import CancelReason, RunState, batch_id_of
+from actorjobs._model.transaction import Transaction
+from actorjobs._store.engine.attempts import Note
+from actorjobs._support.frozen import frozen
+from actorjobs._tasks import run_on_loop
+from actorjobs._worker.steps import RecordedSteps, StepWriter
+from actorjobs.errors import ActorJobsError, LeaseLost
+
+logger = logging.getLogger("actorjobs.worker")
+
+
+class ContextBuilder:
+    """The engine's `ContextFactory`: gives a handler its batch, steps and checkpoints."""
+
+    def __init__(
+        self,
+        core: Core,
+        *,
+        app: Any,
+        dispatcher: BatchDispatcher,
+        save_note: Callable[[Note], Awaitable[bool]],
+        step_writer: StepWriter,
+    ) -> None:
+        self._core = core
+        self._app = app
+        self._dispatcher = dispatcher
+        self._save_note = save_note
+        self._step_writer = step_writer
+        self._loop = asyncio.get_running_loop()
+
+    async def __call__(self, attempt: RunningAttempt, definition: Definition) -> JobContext[Any]:
+        claim = attempt.claim
+        link = RecordedLink(
+            core=self._core,
+            attempt=attempt,
+            definition=definition,
+            loop=self._loop,
+            save_note=self._save_note,
+            step_writer=self._step_writer,
+        )
+        return JobContext(
+            run_id=claim.run_id,
+            job=claim.job,
+            queue=claim.queue,
+            attempt=claim.attempt,
+            failures=claim.failures,
+            max_attempts=claim.max_attempts,
+            tenant=claim.tenant,
+            traceparent=attempt.traceparent,
+            deadline=attempt.deadline,
+            app=self._app,
+            batch=await self._batch_of(claim) if claim.batch or claim.replay_of else None,
+            _idempotency_key=claim.deduplication_key or claim.run_id,
+            _link=link,
+            _meta=claim.meta,
+            _checkpoint=claim.checkpoint,
+            _actor=attempt.slot.own,
+            _messages=definition.messages,
+        )
+
+    async def _batch_of(self, claim: Claim) -> Batch | None:
+        if claim.batch is not None:
+            is_repeated = claim.attempt > 1 or claim.replay_of is not None
+            return Batch(batch_id_of(claim.batch), self._dispatcher, is_again=is_repeated)
+        # This replay counts in no batch, but its handler may read the original run's.
+        with suppress(ActorJobsError):
+            if claim.replay_of and (batch := await self._core.store.batches.of_replayed(claim.replay_of)):
+                return Batch(batch_id_of(batch), self._dispatcher)
+        return None
+
+
+@frozen
+class RecordedLink:
+    """Writes a handler's progress, checkpoints and steps, fenced by its attempt."""
+
+    core: Core
+    attempt: RunningAttempt
+    definition: Definition
+    loop: asyncio.AbstractEventLoop
+    save_note: Callable[[Note], Awaitable[bool]]
+    step_writer: StepWriter
+
+    async def save_progress(self, fraction: float, message: str | None) -> None:
+        await self._save(
+            (self.attempt.claim.fence, "progress", codec.encode({"fraction": fraction, "message": message}))
+        )
+
+    async def save_checkpoint(self, state: Mapping[str, Any]) -> None:
+        await self._save((self.attempt.claim.fence, "checkpoint", codec.encode(dict(state))))
+
+    async def complete_in(self, tx: Transaction, result: Any) -> None:
+        settlement = self.attempt.success(self.definition, result)
+        if await self.core.store.attempts.settle_in(settlement, tx) is not RunState.SUCCEEDED:
+            raise LeaseLost(f"run {settlement.claim.run_id} belongs to another worker by now: do not commit")
+
+    def steps(self) -> RecordedSteps:
+        return RecordedSteps(self.attempt, self.core, self.step_writer)
+
+    def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
+        return run_on_loop(self.loop, make)
+
+    async def _save(self, note: Note) -> None:
+        if not await self.save_note(note):
+            claim = self.attempt.claim
+            logger.warning("run %s is no longer owned by attempt %d", claim.run_id, claim.attempt)
+            self.attempt.cancel(CancelReason.LOST)

@@ -1,0 +1,50 @@
+"""Claim runs that are subject to limits or fair scheduling."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+
+from actorjobs._engine.services import Core
+from actorjobs._model.claims import Claim, ClaimedBatch, ClaimRequest
+
+CHECK_INTERVAL = 1.0
+"""Seconds between checks for limited runs in a queue that has no limits of its own.
+
+`dispatch_to`, for example, can put such runs there.
+"""
+
+
+class LimitAwareStrategy:
+    """The engine's `ClaimStrategy`: claims by partition only where a limit may apply."""
+
+    def __init__(self, core: Core, *, queue: str, jobs: Mapping[str, int]) -> None:
+        self._clock = core.clock
+        self._notifier = core.notifier
+        self._lanes = core.registry.lanes
+        self._queue = queue
+        self._unlimited_jobs = {job: version for job, version in jobs.items() if not self._lanes.is_limited(job)}
+        self._related_queues = sorted({queue, *self._lanes.governed})
+        """The queues whose runs may share a limit with the runs of this queue."""
+        self._next_check = 0.0
+        self.is_expensive = False
+
+    async def claim(
+        self, request: ClaimRequest, send: Callable[[ClaimRequest], Awaitable[ClaimedBatch]]
+    ) -> ClaimedBatch:
+        # Operators can add and remove limits at any time.
+        self.is_expensive = self._lanes.has_any and self._lanes.governs(self._queue)
+        if self.is_expensive:
+            return await send(replace(request, in_lanes=True))
+        if self._clock.monotonic() >= self._next_check and self._notifier.may_have_limited(self._queue):
+            result = await send(replace(request, in_lanes=True))
+            if result.claims or result.next_due == 0:  # there may be more
+                return result
+            self._next_check = self._clock.monotonic() + CHECK_INTERVAL
+        return await send(replace(request, jobs=self._unlimited_jobs))
+
+    def settled(self, claim: Claim) -> None:
+        """Wake the pools whose runs may have been waiting for this claim's limits."""
+        if claim.lane:
+            for queue in self._related_queues:
+                self._notifier.wake(queue)

@@ -1,0 +1,58 @@
+"""Report a worker's health locally, and publish it for `actorjobs doctor`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+
+from actorjobs._engine.pool import Pool
+from actorjobs._store import Store
+from actorjobs._store.records import Serves
+from actorjobs._worker.lease import Lease
+
+
+class WorkerStatus:
+    """The current errors of a worker's components."""
+
+    def __init__(
+        self,
+        store: Store,
+        lease: Lease,
+        pools: Sequence[Pool],
+        *,
+        metadata: Serves,
+        problems: Callable[[], Mapping[str, str]],
+    ) -> None:
+        """`metadata` has the fields that never change. `problems()` returns errors by component."""
+        self._store = store
+        self._lease = lease
+        self._pools = pools
+        self._metadata = metadata
+        self._problems = problems
+        self._published: tuple[str, Serves] | None = None
+
+    @property
+    def health(self) -> dict[str, str]:
+        """All current errors, by component. Empty if the worker is healthy."""
+        errors = dict(self._problems()) | {f"queue {queue}": error for queue, error in self._holds.items()}
+        if self._lease.claiming_owner is None:
+            errors["lease"] = f"not renewed for {self._lease.age:.0f} s: the store does not answer"
+        return errors
+
+    @property
+    def failing_queues(self) -> dict[str, str]:
+        """The errors of the queues whose actors keep failing to start."""
+        return {pool.queue: pool.hold for pool in self._pools if pool.is_failing and pool.hold is not None}
+
+    @property
+    def _holds(self) -> dict[str, str]:
+        return {pool.queue: pool.hold for pool in self._pools if pool.hold is not None}
+
+    async def publish(self) -> None:
+        """Write the status to the worker's row if it has changed."""
+        queues = {pool.queue: pool.load.concurrency for pool in self._pools}
+        metadata = replace(self._metadata, queues=queues, holds=self._holds, problems=dict(self._problems()))
+        owner = self._lease.owner
+        if owner is not None and self._published != (owner, metadata):
+            await self._store.workers.serve(owner, metadata)
+            self._published = (owner, metadata)

@@ -1,0 +1,130 @@
+"""Run a worker's periodic tasks, on either the system clock or a virtual clock."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Coroutine
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from actorjobs._engine.services import Core
+from actorjobs._support.clock import Clock, Timer
+from actorjobs._tasks import Periodic
+from actorjobs._worker.lease import Lease
+
+FALLBACK_INTERVAL = 60.0
+"""Seconds after which an on-demand task runs even if no poll has reported work for it."""
+MAX_THROTTLE_SECONDS = 20.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MaintenanceTask:
+    """Periodic work that a feature adds to every worker."""
+
+    name: str
+    """The name in logs, metrics and health reports."""
+    interval: float
+    """Seconds between runs."""
+    run: Callable[[], Coroutine[Any, Any, bool | float | None]]
+    """Returns `True` to run again immediately, or a number of seconds to run again sooner."""
+    leader_only: bool = False
+    """Run only on the oldest active worker."""
+    on_demand: bool = False
+    """Run only on the few workers that poll for the fleet, when the poll reports work under this name."""
+    virtual_interval: float | None = None
+    """Minimum seconds between runs on a virtual clock. `None` skips the task there."""
+    stops_virtual_clock: bool = False
+    """Make a virtual clock stop after the number of seconds that `run` returns."""
+
+
+class Maintenance:
+    """The maintenance tasks of one worker.
+
+    On the system clock, each task repeats on its own timer. Stepping a virtual clock
+    through all those timers would take hours, so there `catch_up` runs the tasks.
+    """
+
+    def __init__(self, core: Core, lease: Lease) -> None:
+        self._clock = core.clock
+        self._random = core.random
+        self._lease = lease
+        self._tasks: list[MaintenanceTask] = []
+        self._last_run: dict[str, float] = {}
+        self._created_at = core.clock.monotonic()
+        self._stops: dict[str, Timer] = {}
+        self.periodics: dict[str, Periodic] = {}
+        """The timers of the tasks, by name. Empty on a virtual clock."""
+        self.reported: Collection[str] | None = None
+        """The names of the tasks for which the last poll found work. `None` if unknown."""
+
+    def add(self, *tasks: MaintenanceTask) -> None:
+        """Add tasks before the worker starts. A virtual clock runs them in this order."""
+        self._tasks += tasks
+        if self._clock.is_virtual:
+            return
+        for task in tasks:
+            run = partial(self._run_on_demand if task.on_demand else self._run, task)
+            self.periodics[task.name] = Periodic(
+                name=task.name, fn=run, interval=task.interval, clock=self._clock, random=self._random
+            )
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a task is running on its timer."""
+        return any(periodic.is_calling for periodic in self.periodics.values())
+
+    @property
+    def problems(self) -> dict[str, str]:
+        """The last error of each failing task, by name."""
+        return {name: periodic.problem for name, periodic in self.periodics.items() if periodic.problem is not None}
+
+    def may_have_work(self, name: str) -> bool:
+        """Return `False` if the last poll found no work for this task."""
+        return self.reported is None or name in self.reported
+
+    def run_soon(self, name: str) -> None:
+        """Run a task now instead of after its interval."""
+        if name in self.periodics:
+            self.periodics[name].hurry()
+
+    def start(self, stack: AsyncExitStack) -> None:
+        """Start the timers, and make `stack` stop them."""
+        for periodic in self.periodics.values():
+            periodic.start()
+            stack.push_async_callback(periodic.stop)
+
+    async def catch_up(self, on_stop: Callable[[], None]) -> None:
+        """Do the work that is due on a virtual clock, and call `on_stop` when more is due."""
+        for task in self._tasks:
+            now = self._clock.monotonic()
+            elapsed = now - self._last_run.get(task.name, self._created_at)
+            if task.virtual_interval is None or elapsed < task.virtual_interval:
+                continue
+            self._last_run[task.name] = now
+            while (delay := await self._run(task)) is True:
+                pass
+            if task.name in self._stops:
+                self._stops.pop(task.name).cancel()
+            if task.stops_virtual_clock and delay is not None:
+                self._stops[task.name] = self._clock.call_later(delay, on_stop)
+
+    async def _run_on_demand(self, task: MaintenanceTask) -> bool | float | None:
+        now = self._clock.monotonic()
+        is_overdue = now - self._last_run.get(task.name, -math.inf) >= FALLBACK_INTERVAL
+        if not (self._lease.watches and (is_overdue or self.may_have_work(task.name))):
+            return None
+        self._last_run[task.name] = now
+        return await self._run(task)
+
+    async def _run(self, task: MaintenanceTask) -> bool | float | None:
+        if task.leader_only and not self._lease.is_leader:
+            return None
+        return await task.run()
+
+
+async def throttle(clock: Clock, began: float, *, share: float) -> None:
+    """Sleep so that the work done since `began` takes at most this share of the time."""
+    elapsed = clock.monotonic() - began
+    await clock.sleep(min(elapsed / share - elapsed, MAX_THROTTLE_SECONDS))
