@@ -16,7 +16,7 @@ from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._model.principal import acting_as
 from actorjobs._runtime import Runtime
 from actorjobs._store import Store, masked, open_store
-from actorjobs._store.sql.database import file_of, parse_url
+from actorjobs._store.backends.registry import file_of, parse_url
 from actorjobs._support.clock import SystemClock
 from actorjobs.config import Settings
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from actorjobs._cli.connection import connected_store
 from actorjobs._store import NEEDED_VERSION
-from actorjobs._store.sql.database import file_of, parse_url
+from actorjobs._store.backends.registry import file_of, parse_url
 from actorjobs._store.sql.migrate import REVISIONS
 from actorjobs.config import Settings
 

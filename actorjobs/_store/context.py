@@ -15,9 +15,9 @@ from actorjobs._model.claims import Fence
 from actorjobs._model.run import RunState
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import attempts, events, runs, steps, waits
+from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, FewAtOnce
-from actorjobs._store.sql.dialect import Dialect
 from actorjobs._store.sql.new_rows import New, may_be_id
 from actorjobs._store.sql.rows import Row
 from actorjobs._support.clock import Clock
@@ -37,20 +37,21 @@ class StoreCore:
     def __init__(
         self,
         *,
+        backend: Backend,
         database: Database,
-        dialect: Dialect,
         namespace: str,
         clock: Clock,
         requests_at_once: int,
         cipher: Cipher,
     ) -> None:
+        self.backend = backend
         self.database = database
         self.requests = FewAtOnce(database, requests_at_once)
         """For callers and handlers, who may ask for any number of transactions at once. So the worker itself always
         finds a connection."""
         self.namespace = namespace
         self.clock = clock
-        self.dialect = dialect
+        self.dialect = backend.create_dialect(clock)
         self.cipher = self.dialect.cipher = cipher
         self.add_runs = self.dialect.add_runs if cipher.keys is None else self._add_encrypted
         """See `Dialect.add_runs`."""

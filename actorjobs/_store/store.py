@@ -18,9 +18,7 @@ from actorjobs._store.admin.key_rotation import Rotator
 from actorjobs._store.admin.privacy import PrivacyStore
 from actorjobs._store.admin.runs import RunStore
 from actorjobs._store.admin.sessions import SessionStore
-from actorjobs._store.backends.registry import dialect_of, open_database
-from actorjobs._store.backends.server_info import ServerFacts, busy_connections, read_server_facts
-from actorjobs._store.backends.sqlite.file_info import FileFacts, read_file_facts
+from actorjobs._store.backends.registry import backend_of, open_database
 from actorjobs._store.context import REQUESTS_AT_ONCE, StoreCore
 from actorjobs._store.engine.attempts import Attempts
 from actorjobs._store.engine.dispatches import Dispatches
@@ -34,7 +32,8 @@ from actorjobs._store.schedules import ScheduleStore
 from actorjobs._store.search.error_groups import ErrorGroups
 from actorjobs._store.search.statistics import Statistics
 from actorjobs._store.sql.cipher import Cipher
-from actorjobs._store.sql.database import Database, Problem, masked
+from actorjobs._store.sql.database import Database, Problem
+from actorjobs._store.sql.diagnostics import FileFacts, ServerFacts
 from actorjobs._store.sql.migrate import check_schema, current_version, downgrade_schema, identity_of
 from actorjobs._store.user_transactions import CallerTransactions
 from actorjobs._store.workflows.admission import Admission
@@ -67,8 +66,8 @@ class Store:
     ) -> None:
         self.cipher = cipher = cipher or Cipher()
         core = StoreCore(
+            backend=backend_of(database.url),
             database=database,
-            dialect=dialect_of(database.url, clock),
             namespace=namespace,
             clock=clock,
             requests_at_once=requests_at_once,
@@ -107,7 +106,7 @@ class Store:
     @property
     def url(self) -> str:
         """The store's address without its password."""
-        return masked(self._database.url)
+        return self._database.masked_url
 
     @property
     def is_idle(self) -> bool:
@@ -127,7 +126,7 @@ class Store:
     @property
     def busy_connections(self) -> int:
         """How many connections to the database server a busy worker process has. 0 on SQLite."""
-        return busy_connections(self._database.url)
+        return self._core.backend.busy_connections(self._database.url)
 
     @property
     def has_autocommit(self) -> bool:
@@ -191,11 +190,11 @@ class Store:
 
     async def file_facts(self) -> FileFacts | None:
         """Facts about a SQLite file; None for any other database."""
-        return await read_file_facts(self._database)
+        return await self._core.backend.read_file_facts(self._database)
 
     async def server_facts(self) -> ServerFacts | None:
         """Facts about a database server; None for SQLite."""
-        return await read_server_facts(self._database)
+        return await self._core.backend.read_server_facts(self._database)
 
 
 async def open_store(

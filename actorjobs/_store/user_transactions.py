@@ -16,7 +16,7 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreCore
-from actorjobs._store.sql.database import masked, unavailable, value_refused
+from actorjobs._store.sql.database import unavailable, value_refused
 from actorjobs._store.sql.migrate import identity_of
 from actorjobs.errors import InvalidOption, TransactionRolledBack
 
@@ -62,7 +62,7 @@ class CallerTransactions:
         except (DBAPIError, PoolTimeout, OSError) as error:
             if isinstance(error, DBAPIError) and self._core.database.is_about_value(error):
                 raise value_refused(error) from error
-            raise unavailable(error, self._core.database.url) from error
+            raise unavailable(error, self._core.database) from error
 
     def _take_part(self, connection: Connection, work: Callable[[Connection], T]) -> T:
         """The caller's own limits for locks stay as they are."""
@@ -86,16 +86,17 @@ class CallerTransactions:
 
     def _check_backend(self, connection: Connection | AsyncConnection) -> None:
         backend = connection.engine.url.get_backend_name()
-        if backend not in self._core.dialect.backends:
-            raise InvalidOption(f"tx= is a transaction on {backend}, the runs are in {masked(self._core.database.url)}")
+        if backend not in self._core.backend.schemes:
+            raise InvalidOption(f"tx= is a transaction on {backend}, the runs are in {self._core.database.masked_url}")
 
     def _check_database(self, connection: Connection, place: object) -> None:
         if self._known.get(connection.engine, _NOWHERE) == place:
             return
         if identity_of(connection, place if isinstance(place, str) else None) != self._core.identity:
+            other = self._core.backend.mask(connection.engine.url)
             raise InvalidOption(
-                f"tx= is a transaction on another database or schema ({masked(connection.engine.url)}) than the one of "
-                f"the runs ({masked(self._core.database.url)})"
+                f"tx= is a transaction on another database or schema ({other}) than the one of "
+                f"the runs ({self._core.database.masked_url})"
             )
         self._known[connection.engine] = place
 

@@ -13,7 +13,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 import actorjobs as aj
 from actorjobs._admin.diagnostics import doctor
-from actorjobs._store.backends import server_info as server_facts
+from actorjobs._store.backends.postgres import server_info as server_facts
+from actorjobs._store.sql import diagnostics
 from tests.conftest import MakeRuntime
 from tests.store.databases import admin_engine
 from tests.support.waiting import answered, becomes
@@ -71,7 +72,7 @@ async def test_a_forgotten_transaction_is_named_and_how_to_end_it(
 async def test_a_session_that_holds_locks_is_named(
     any_url: str, engine: AsyncEngine, make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server_facts, "LOCKED_SECONDS", 0)
+    monkeypatch.setattr(diagnostics, "LOCKED_SECONDS", 0)
     own = "pg_backend_pid()" if engine.dialect.name == "postgresql" else "connection_id()"
     async with make_runtime(nothing, store=any_url).client() as runtime:
         run = await nothing.dispatch()

@@ -23,12 +23,12 @@ from sqlalchemy.orm import Session
 
 from actorjobs._model.run import Accepted, RunState
 from actorjobs._store import Store, open_store
+from actorjobs._store.backends.registry import parse_url
 from actorjobs._store.backends.sqlite import database as sqlite
 from actorjobs._store.backends.sqlite import dialect as sqlite_dialect
 from actorjobs._store.backends.sqlite.database import SqliteDatabase
 from actorjobs._store.engine import dispatches
 from actorjobs._store.schema.tables import VERSION_TABLE, metadata
-from actorjobs._store.sql.database import parse_url
 from actorjobs._store.workflows.steps import Message
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import InvalidOption, SchemaOutdated, StoreUnavailable

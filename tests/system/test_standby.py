@@ -10,7 +10,7 @@ import pytest
 
 from actorjobs._admin.diagnostics import doctor
 from actorjobs._store import open_store
-from actorjobs._store.backends import server_info as server_facts
+from actorjobs._store.backends.postgres import server_info as server_facts
 from actorjobs._support.clock import SystemClock
 from tests.support.waiting import becomes
 from tests.system.support import postgres

@@ -14,8 +14,8 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._store import Store, open_store
+from actorjobs._store.backends.registry import parse_url
 from actorjobs._store.backends.sqlite.database import SqliteDatabase
-from actorjobs._store.sql.database import parse_url
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker import lease
 from actorjobs._worker.heartbeat import beat_once, begin_lease

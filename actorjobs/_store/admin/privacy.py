@@ -15,7 +15,6 @@ from sqlalchemy import Column, ColumnElement, Connection, Table, delete, select,
 
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._store.admin.data_subject import Person, parsed
-from actorjobs._store.backends.sqlite.database import SqliteDatabase
 from actorjobs._store.context import Duty, reads, writes
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
@@ -248,9 +247,8 @@ class PrivacyStore(Duty):
         return None
 
     async def wipe(self, *, has_erased: bool) -> str | None:
-        """See `SqliteDatabase.wipe`. A server does this in its own time."""
-        database = self._core.database
-        return await database.wipe(has_erased=has_erased) if isinstance(database, SqliteDatabase) else None
+        """See `Database.wipe`."""
+        return await self._core.database.wipe(has_erased=has_erased)
 
 
 def _is_at(place: Place) -> ColumnElement[bool]:

@@ -1,1 +1,1 @@
-"""One folder for each database."""
+"""One directory per database. To add a database, export a `Backend` and list it in `registry.py`."""

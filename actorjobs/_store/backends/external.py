@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from sqlalchemy import Connection, create_engine
@@ -17,23 +18,14 @@ from sqlalchemy.engine import URL
 from sqlalchemy.exc import DatabaseError, DataError, DBAPIError, IntegrityError
 from sqlalchemy.pool import NullPool
 
-from actorjobs._store.backends.postgres.dialect import NOTIFY, notified
-from actorjobs._store.sql.database import TRY_AGAIN, Only, OnNews, Problem, error_code, unavailable, value_refused
+from actorjobs._store.backends.registry import BACKENDS, BY_SCHEME
+from actorjobs._store.sql.database import Only, OnNews, Problem, unavailable, value_refused
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 T = TypeVar("T")
-
-_DRIVERS = {
-    "sqlite3": "pysqlite",
-    "MySQLdb": "mysqldb",
-    "pymysql": "pymysql",
-    "psycopg": "psycopg",
-    "psycopg2": "psycopg2",
-}
-"""SQLAlchemy's names of drivers, by that of their module."""
 
 
 def _borrowing(dialect: Any) -> Any:
@@ -63,20 +55,27 @@ class BorrowedDatabase:
         savepoint inside of one. `renew()` replaces a connection that is lost; False if a transaction is open on it.
         `after_commit(call)` calls the function once the transaction of the calling thread is committed, or at once
         without one."""
-        if driver not in _DRIVERS:
-            raise InvalidOption(f"no store speaks {backend} through {driver}: use one of {', '.join(_DRIVERS)}")
-        dialect = _borrowing(registry.load(f"{backend}.{_DRIVERS[driver]}"))
+        if backend not in BY_SCHEME or driver not in BY_SCHEME[backend].external_drivers:
+            by_extra = sorted(BACKENDS, key=attrgetter("extra"))
+            drivers = ", ".join(module for supported in by_extra for module in supported.external_drivers)
+            raise InvalidOption(f"no store speaks {backend} through {driver}: use one of {drivers}")
+        self._backend = BY_SCHEME[backend]
+        self.errors = self._backend.errors
+        dialect = _borrowing(registry.load(f"{backend}.{self._backend.external_drivers[driver]}"))
         registry.impls[f"{backend}.borrowed"] = lambda: dialect
         self.url = URL.create(f"{backend}+borrowed", database=name)
         self.at_work = 0  # here nothing goes on while a transaction is open
         self.has_autocommit = False
-        options = {"use_native_hstore": False} if backend == "postgresql" else {}
-        self._engine = create_engine(self.url, creator=connection, poolclass=NullPool, **options)
+        self._engine = create_engine(self.url, creator=connection, poolclass=NullPool, **self._backend.external_options)
         self._atomic = atomic
         self._renew = renew
         self._after_commit = after_commit
         self._untold = threading.local()
         """For each topic, how many runs this thread has not told of yet. After a rollback these are too many."""
+
+    @property
+    def masked_url(self) -> str:
+        return self._backend.mask(self.url)
 
     @property
     def engine(self) -> AsyncEngine:
@@ -114,7 +113,7 @@ class BorrowedDatabase:
                 if not is_last and self._renew():
                     continue
                 if isinstance(error, DatabaseError):
-                    found = unavailable(error, self.url)
+                    found = unavailable(error, self)
                     found.may_have_happened = is_last  # by the first try
                     raise found from error
                 if isinstance(error, StoreUnavailable):
@@ -128,17 +127,20 @@ class BorrowedDatabase:
     def notify(self, topic: str, count: float) -> None:
         """After the commit, because PostgreSQL commits transactions with a notification one at a time. If there were
         several in the transaction, one is sent for all."""
-        if self.url.get_backend_name() == "postgresql":
+        if (send := self._backend.external_notify) is not None:
             self._untold.__dict__[topic] = self._untold.__dict__.get(topic, 0) + count
-            self._after_commit(partial(self._tell, topic))
+            self._after_commit(partial(self._tell, send, topic))
 
-    def _tell(self, topic: str) -> None:
+    def _tell(self, send: Callable[[Connection, str, float], None], topic: str) -> None:
         if count := self._untold.__dict__.pop(topic, 0):
             with suppress(ActorJobsError):  # workers find the run by polling
-                self.write_here(lambda connection: connection.execute(NOTIFY, notified({topic: count})))
+                self.write_here(lambda connection: send(connection, topic, count))
+
+    async def wipe(self, *, has_erased: bool) -> str | None:
+        return None
 
     def has_rolled_back(self, error: DBAPIError) -> bool:
-        return error_code(error) in TRY_AGAIN
+        return self.errors.code(error) in self.errors.retryable
 
     def is_about_value(self, error: DBAPIError) -> bool:
         return isinstance(error, IntegrityError | DataError)

@@ -1,47 +1,104 @@
-"""Select the driver and the SQL dialect for a database URL. Drivers are imported on demand."""
+"""The supported databases, and the functions that select one by URL."""
 
 from __future__ import annotations
 
-from sqlalchemy.engine import URL
+import re
+from collections.abc import Sequence
 
-from actorjobs._store.schema.columns import MYSQL
-from actorjobs._store.sql.database import Database, parse_url
+from sqlalchemy.engine import URL, make_url
+from sqlalchemy.exc import ArgumentError
+
+from actorjobs._store.backends import mysql, postgres, sqlite
+from actorjobs._store.schema.columns import ADAPTERS
+from actorjobs._store.sql.backend import Backend
+from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.dialect import Dialect
+from actorjobs._store.sql.migrate import migration_script
 from actorjobs._support.clock import Clock
 from actorjobs.errors import InvalidOption
 
+BACKENDS = (
+    sqlite.BACKEND,
+    postgres.BACKEND,
+    mysql.BACKEND,
+)
+
+BY_SCHEME = {scheme: backend for backend in BACKENDS for scheme in backend.schemes}
+ADAPTERS.update({scheme: backend.schema for scheme, backend in BY_SCHEME.items()})
+
+
+def backend_of(url: URL) -> Backend:
+    """Return the backend for a URL.
+
+    Raises:
+        InvalidOption: No backend supports the URL's scheme.
+    """
+    scheme = url.get_backend_name()
+    if scheme not in BY_SCHEME:
+        prefixes = [re.sub(r"(:/+).*", r"\1", backend.example_url) for backend in BACKENDS]
+        raise InvalidOption(f"no store speaks {scheme!r}: use {_join_choices(prefixes)}")
+    return BY_SCHEME[scheme]
+
+
+def parse_url(text: str) -> URL:
+    """Parse and validate the URL of a store.
+
+    Raises:
+        InvalidOption: The URL is invalid. The message never includes the password.
+    """
+    text = text.strip()
+    backend = BY_SCHEME.get(text.partition(":")[0].partition("+")[0])
+    try:
+        url = make_url(text) if backend is None else backend.parse_url(text)
+    except (ArgumentError, ValueError):
+        examples = _join_choices([backend.example_url for backend in BACKENDS])
+        raise InvalidOption(f"the store's address is not a URL: write {examples}") from None
+    if text.partition("?")[0].count("@") > 1:
+        # Otherwise a part of the password could be read as the host, and shown.
+        raise InvalidOption("the store's address has more than one @: write the one in the password as %40, a / as %2F")
+    if url.port is not None and not 0 < url.port < 65536:
+        raise InvalidOption(f"the store's port lies between 1 and 65535, not {url.port}")
+    backend_of(url)  # rejects an unsupported scheme
+    return url
+
+
+def _join_choices(choices: Sequence[str]) -> str:
+    return f"{', '.join(choices[:-1])} or {choices[-1]}"
+
 
 async def open_database(url: str, clock: Clock, *, inline: bool = False) -> Database:
-    """Connect to whatever `url` names. `inline` runs SQLite in the calling thread and blocks it."""
+    """Create the database for a URL. With `inline`, it may block the calling thread."""
     parsed = parse_url(url)
-    if parsed.get_backend_name() == "sqlite":
-        from actorjobs._store.backends.sqlite.database import SqliteDatabase
-
-        return SqliteDatabase(parsed, inline=inline, is_durable=not clock.is_virtual)
+    backend = backend_of(parsed)
     try:
-        if parsed.get_backend_name() in MYSQL:
-            from actorjobs._store.backends.mysql.database import MysqlDatabase
-
-            return MysqlDatabase(parsed)
-        from actorjobs._store.backends.postgres.database import PostgresDatabase
-
-        return PostgresDatabase(parsed)
+        return backend.open_database(parsed, clock, inline=inline)
     except ModuleNotFoundError as error:
-        extra = "mysql" if parsed.get_backend_name() in MYSQL else "postgres"
-        raise InvalidOption(f"{parsed.drivername}:// needs {error.name}: install actorjobs[{extra}]") from None
+        if not backend.extra:
+            raise
+        raise InvalidOption(f"{parsed.drivername}:// needs {error.name}: install actorjobs[{backend.extra}]") from None
 
 
 def dialect_of(url: URL, clock: Clock) -> Dialect:
-    """The dialect of a database at an address that `parse_url` has accepted. The others are not even imported."""
-    backend = url.get_backend_name()
-    if backend in MYSQL:
-        from actorjobs._store.backends.mysql.dialect import MysqlDialect
+    return backend_of(url).create_dialect(clock)
 
-        return MysqlDialect(clock)
-    if backend == "postgresql":
-        from actorjobs._store.backends.postgres.dialect import PostgresDialect
 
-        return PostgresDialect(clock)
-    from actorjobs._store.backends.sqlite.dialect import SqliteDialect
+def masked(url: str) -> str:
+    """Render a URL without its password, and with the absolute path of its file."""
+    parsed = parse_url(url)
+    return backend_of(parsed).mask(parsed)
 
-    return SqliteDialect(clock)
+
+def is_in_memory(url: str) -> bool:
+    parsed = parse_url(url)
+    return backend_of(parsed).is_in_memory(parsed)
+
+
+def file_of(url: URL) -> str | None:
+    """Return the path of the database file, or `None` if the database is not a file."""
+    return backend_of(url).file_of(url)
+
+
+def upgrade_sql(url: str) -> str:
+    """Return the SQL of all migrations without connecting to the database."""
+    # Only the scheme matters, and a password must not end up in Alembic's configuration.
+    return migration_script(parse_url(url).get_backend_name())

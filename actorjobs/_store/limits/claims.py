@@ -32,7 +32,7 @@ from actorjobs._store.context import StoreCore
 from actorjobs._store.limits.limiter import Gate
 from actorjobs._store.limits.statements import LaneSql
 from actorjobs._store.schema.columns import EPOCH, to_micros
-from actorjobs._store.sql.database import RestartTransaction, error_code
+from actorjobs._store.sql.database import RestartTransaction
 from actorjobs._store.sql.rows import json_in
 from actorjobs._store.sql.scan_cursor import SLACK, WHOLE_EVERY_SECONDS
 
@@ -47,8 +47,6 @@ MOST_SHARES = 10_000
 MANY = 20
 WARM_UP_SECONDS, COLD_START = 0.5, 100_000
 """In the first half second of a process, a handler may begin up to 100,000 microseconds after its run was claimed."""
-_WAITED_TOO_LONG = ("55P03", 1205, 1969, 3024)
-"""The codes of the errors that end `Words.locks_briefly`."""
 _CLOSED = Rule(is_paused=True)
 
 Gates: TypeAlias = Mapping[str, Gate]
@@ -257,7 +255,8 @@ class LaneClaims:
         try:
             states = self._sql.keys(connection, namespace, rules.keys() - held, "wait")
         except DBAPIError as error:
-            if error_code(error) not in _WAITED_TOO_LONG:
+            errors = self._core.backend.errors
+            if errors.code(error) not in errors.brief_lock_timeout:
                 raise
             self._held.update(rules)  # the error does not say which it was
             raise KeysHeld from None

@@ -5,7 +5,8 @@ Only the dialect in use is imported: all of them together take several megabytes
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections import defaultdict
+from collections.abc import Callable, Collection
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -33,54 +34,63 @@ def from_micros(micros: int, epoch: datetime = EPOCH) -> datetime:
         return LATEST if micros > 0 else EARLIEST
 
 
-def to_naive(at: datetime) -> datetime:
-    """The time as MySQL and MariaDB store it: UTC without a time zone."""
-    return at.astimezone(UTC).replace(tzinfo=None)
+class SchemaAdapter:
+    """The column types and DDL options of one database. The defaults are portable.
+
+    Subclasses import SQLAlchemy's dialects inside their methods, because every adapter
+    is loaded in every process.
+    """
+
+    binds_arrays = False
+    """Whether `among` binds one array instead of one parameter per value."""
+    has_partial_indexes = True
+    table_options: tuple[tuple[str, str], ...] = ()
+    """SQLAlchemy's dialect options for every table, without the dialect's prefix."""
+    tuning: tuple[str, ...] = ()
+    """Statements to execute after the tables are created."""
+    aware_drivers: tuple[str, ...] = ()
+    """Drivers that return aware timestamps, which need no `read_timestamp`."""
+    write_timestamp: Callable[[datetime], Any] = staticmethod(to_micros)
+    read_timestamp: Callable[[Any], datetime] = staticmethod(from_micros)
+
+    def timestamp_type(self) -> TypeEngine[Any]:
+        return BigInteger()
+
+    def word_type(self, dialect: Dialect, length: int) -> TypeEngine[Any]:
+        return String(length)
+
+    def long_text_type(self) -> TypeEngine[Any]:
+        return Text()
+
+    def serial_type(self) -> TypeEngine[Any]:
+        return BigInteger()
 
 
-def from_naive(at: Any) -> datetime:
-    """The driver gives MariaDB's zero date as text."""
-    return at.replace(tzinfo=UTC) if isinstance(at, datetime) else EARLIEST
-
-
-MYSQL = ("mysql", "mariadb")
-"""How SQLAlchemy may name a dialect of that family."""
+ADAPTERS = defaultdict[str, SchemaAdapter](SchemaAdapter)
+"""Adapters by the name of SQLAlchemy's dialect. The backend registry fills this table,
+because SQLAlchemy passes nothing but its own dialect to a column type."""
 
 
 class UtcDateTime(TypeDecorator[datetime]):
-    """An aware instant: `timestamptz` on PostgreSQL, `DATETIME(6)` in UTC on MySQL and MariaDB (a `TIMESTAMP` ends in
-    2038), integer microseconds since the epoch on SQLite."""
+    """An aware instant with microsecond precision."""
 
     impl = BigInteger
     cache_ok = True
 
     def load_dialect_impl(self, dialect: Dialect) -> TypeEngine[Any]:
-        if dialect.name == "postgresql":
-            from sqlalchemy.dialects import postgresql
-
-            return dialect.type_descriptor(postgresql.TIMESTAMP(timezone=True))
-        if dialect.name in MYSQL:
-            from sqlalchemy.dialects import mysql
-
-            return dialect.type_descriptor(mysql.DATETIME(fsp=6))
-        return dialect.type_descriptor(BigInteger())
+        return dialect.type_descriptor(ADAPTERS[dialect.name].timestamp_type())
 
     def result_processor(self, dialect: Dialect, coltype: object) -> Any:
-        """None for asyncpg, whose times are aware: a call for each would take longer than all else about a row."""
-        return None if dialect.driver == "asyncpg" else super().result_processor(dialect, coltype)
+        # A call per timestamp would cost more than reading the rest of the row.
+        if dialect.driver in ADAPTERS[dialect.name].aware_drivers:
+            return None
+        return super().result_processor(dialect, coltype)
 
     def process_bind_param(self, value: datetime | None, dialect: Dialect) -> Any:
-        if value is None or dialect.name == "postgresql":
-            return value
-        return to_naive(value) if dialect.name in MYSQL else to_micros(value)
+        return None if value is None else ADAPTERS[dialect.name].write_timestamp(value)
 
     def process_result_value(self, value: Any, dialect: Dialect) -> datetime | None:
-        if value is None:
-            return None
-        if dialect.name == "postgresql":
-            found: datetime = value
-            return found if found.tzinfo else found.astimezone(UTC)  # Django without USE_TZ reads local times
-        return from_naive(value) if dialect.name in MYSQL else from_micros(value)
+        return None if value is None else ADAPTERS[dialect.name].read_timestamp(value)
 
 
 class Word(TypeDecorator[str]):
@@ -94,35 +104,27 @@ class Word(TypeDecorator[str]):
         self.length = length
 
     def load_dialect_impl(self, dialect: Dialect) -> TypeEngine[Any]:
-        if dialect.name == "postgresql":
-            from sqlalchemy.dialects import postgresql
-
-            return dialect.type_descriptor(postgresql.VARCHAR(self.length, collation="C"))
-        if dialect.name in MYSQL:
-            from sqlalchemy.dialects import mysql
-
-            return dialect.type_descriptor(mysql.VARCHAR(self.length, charset="utf8mb4", collation=_bytewise(dialect)))
-        return dialect.type_descriptor(String(self.length))
+        return dialect.type_descriptor(ADAPTERS[dialect.name].word_type(dialect, self.length))
 
 
-def _bytewise(dialect: Any) -> str:
-    """The collation without padding, whose name differs on the two servers. (Under `utf8mb4_bin`, which both have, 'a'
-    and 'a ' are one key.) MySQL has it since 8.0.17."""
-    return "utf8mb4_nopad_bin" if dialect.is_mariadb else "utf8mb4_0900_bin"
+class Serial(TypeDecorator[int]):
+    """A 64-bit primary key that the database generates."""
+
+    impl = BigInteger
+    cache_ok = True
+
+    def load_dialect_impl(self, dialect: Dialect) -> TypeEngine[Any]:
+        return dialect.type_descriptor(ADAPTERS[dialect.name].serial_type())
 
 
 class LongText(TypeDecorator[str]):
-    """Text without a limit of the column's own: MySQL's TEXT would end at 64 KiB."""
+    """Text of unlimited length."""
 
     impl = Text
     cache_ok = True
 
     def load_dialect_impl(self, dialect: Dialect) -> TypeEngine[Any]:
-        if dialect.name not in MYSQL:
-            return self.impl_instance
-        from sqlalchemy.dialects import mysql
-
-        return dialect.type_descriptor(mysql.LONGTEXT(charset="utf8mb4", collation="utf8mb4_bin"))
+        return dialect.type_descriptor(ADAPTERS[dialect.name].long_text_type())
 
 
 class JsonText(LongText):
@@ -142,9 +144,7 @@ class Flag(Boolean):
 
 
 def among(column: ColumnElement[Any], ids: Collection[str] | None = None) -> ColumnElement[bool]:
-    """Whether the column has one of many ids. Without `ids`, they are the list in the statement's parameter `ids`.
-
-    PostgreSQL gets them as one array: it would plan a statement anew for each number of parameters."""
+    """Whether the column has one of many ids. Without `ids`, they are the list in the statement's parameter `ids`."""
     name, values = "ids" if ids is None else None, [*(ids or ())]
     array: ColumnElement[Any] = bindparam(name, values)
     return _Among(column.in_(bindparam(name, values, expanding=True)), column == any_(array))
@@ -157,4 +157,4 @@ class _Among(FunctionElement[bool]):
 @compiles(_Among)
 def _among_in_sql(element: _Among, compiler: Any, **options: Any) -> Any:
     as_list, as_array = element.clauses
-    return compiler.process(as_array if compiler.dialect.name == "postgresql" else as_list, **options)
+    return compiler.process(as_array if ADAPTERS[compiler.dialect.name].binds_arrays else as_list, **options)

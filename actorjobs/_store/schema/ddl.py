@@ -15,33 +15,35 @@ import sqlalchemy as sa
 from alembic import op
 from sqlalchemy.schema import CreateIndex, CreateTable
 
-from actorjobs._store.schema.columns import MYSQL
+from actorjobs._store.schema.columns import ADAPTERS
 from actorjobs._store.schema.tables import OLDEST_SERVED, identity
-
-_MYSQL_OPTIONS = {"engine": "InnoDB", "charset": "utf8mb4", "row_format": "DYNAMIC"}
 
 
 def create_table(table: sa.Table) -> None:
-    if (dialect := op.get_context().dialect.name) in MYSQL:
-        table.dialect_kwargs.update({f"{dialect}_{key}": value for key, value in _MYSQL_OPTIONS.items()})
+    dialect = op.get_context().dialect.name
+    table.dialect_kwargs.update({f"{dialect}_{key}": value for key, value in ADAPTERS[dialect].table_options})
     if not _exists(lambda found: found.has_table(table.name)):
         op.execute(CreateTable(table))
 
 
 def create_index(index: sa.Index) -> None:
-    """Create the index with its condition. MySQL and MariaDB have no partial indexes: there it gets other columns. Both
-    are in `index.info`."""
+    """Create the index with its condition, or else with its fallback columns."""
     assert index.table is not None
     table, name = index.table, index.name
     if _exists(lambda found: name in {known["name"] for known in found.get_indexes(table.name)}):
         return
     dialect = op.get_context().dialect.name
-    if "where" in index.info and dialect in MYSQL:
-        op.create_index(name, table.name, [*index.info["mysql"]], unique=index.unique)
+    if "where" in index.info and not ADAPTERS[dialect].has_partial_indexes:
+        op.create_index(name, table.name, [*index.info["fallback"]], unique=index.unique)
         return
     if "where" in index.info:
         index.dialect_kwargs[f"{dialect}_where"] = sa.text(index.info["where"])
     op.execute(CreateIndex(index))
+
+
+def tune_tables() -> None:
+    for statement in ADAPTERS[op.get_context().dialect.name].tuning:
+        op.execute(statement)
 
 
 def add_identity() -> None:

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 
 from sqlalchemy import BigInteger, Column, ColumnElement, Double, Index, Integer, MetaData, SmallInteger, Table, text
 
-from actorjobs._store.schema.columns import Flag, JsonText, LongText, UtcDateTime, Word
+from actorjobs._store.schema.columns import Flag, JsonText, LongText, Serial, UtcDateTime, Word
 
 HEAD = "0001"
 """The migration this version of the code needs."""
@@ -125,9 +125,13 @@ runs = Table(
 )
 
 
-def _partial(name: str, *columns: str, where: str, unique: bool = False, mysql: Sequence[str] = ()) -> None:
-    """A partial index on runs. MySQL and MariaDB have none, so `mysql` begins with the columns of the condition."""
-    info = {"where": where, "mysql": mysql or columns}
+def _partial(name: str, *columns: str, where: str, unique: bool = False, fallback: Sequence[str] = ()) -> None:
+    """Add a partial index on runs.
+
+    A database without partial indexes uses the `fallback` columns, which include the
+    columns of the condition.
+    """
+    info = {"where": where, "fallback": fallback or columns}
     Index(name, *(runs.c[column] for column in columns), unique=unique, info=info)
 
 
@@ -136,27 +140,27 @@ _partial(
     "actorjobs_runs_due",
     *("namespace", "queue", "lane", "priority", "available_at"),
     where=WAITING_SQL,
-    mysql=("namespace", "queue", "state", "lane", "priority", "available_at"),
+    fallback=("namespace", "queue", "state", "lane", "priority", "available_at"),
 )
-_partial("actorjobs_runs_owned", "claimed_by", where=RUNNING_SQL, mysql=("claimed_by", "state"))
+_partial("actorjobs_runs_owned", "claimed_by", where=RUNNING_SQL, fallback=("claimed_by", "state"))
 _partial(
     "actorjobs_runs_poison",
     *("namespace", "queue"),
     where=f"losses >= 2 AND {WAITING_SQL}",
-    mysql=("namespace", "queue", "losses"),
+    fallback=("namespace", "queue", "losses"),
 )
 _partial(
     "actorjobs_runs_expiring",
     *("namespace", "expires_at"),
     where=f"expires_at IS NOT NULL AND {WAITING_SQL}",
-    mysql=("namespace", "state", "expires_at"),
+    fallback=("namespace", "state", "expires_at"),
 )
 # Without the members of batches, which are deleted with their batch.
 _partial(
     "actorjobs_runs_ended",
     *("namespace", "retention", "state", "finished_at"),
     where="finished_at IS NOT NULL AND batch IS NULL",
-    mysql=("namespace", "batch", "retention", "state", "finished_at"),
+    fallback=("namespace", "batch", "retention", "state", "finished_at"),
 )
 _partial("actorjobs_runs_listed", "namespace", "state", "id", "error_group", where=LISTED_SQL)
 _partial("actorjobs_runs_parent", "parent", "id", where="parent IS NOT NULL")
@@ -164,7 +168,7 @@ _partial("actorjobs_runs_parent", "parent", "id", where="parent IS NOT NULL")
 Index(
     "actorjobs_runs_batch",
     *(runs.c.batch, runs.c.state, runs.c.id.desc()),
-    info={"where": "batch IS NOT NULL", "mysql": ("batch", "state", "id")},
+    info={"where": "batch IS NOT NULL", "fallback": ("batch", "state", "id")},
 )
 _partial(
     "actorjobs_runs_key",
@@ -217,7 +221,7 @@ SENT = 2**31 - 1
 events = Table(
     "actorjobs_events",
     metadata,
-    Column("id", BigInteger().with_variant(Integer, "sqlite"), primary_key=True, autoincrement=True),
+    Column("id", Serial, primary_key=True, autoincrement=True),
     Column("run_id", Word(36), nullable=False),
     Column("at", UtcDateTime, nullable=False),
     Column("event", Word(32), nullable=False),
@@ -369,7 +373,7 @@ the last attempts for a breaker. How many runs of a key work at once is counted 
 acts = Table(
     "actorjobs_acts",
     metadata,
-    Column("id", BigInteger().with_variant(Integer, "sqlite"), primary_key=True, autoincrement=True),
+    Column("id", Serial, primary_key=True, autoincrement=True),
     Column("namespace", Word(64), nullable=False),
     Column("at", UtcDateTime, nullable=False),
     Column("by", Word(128), nullable=False),
@@ -388,7 +392,7 @@ acts = Table(
 operations = Table(
     "actorjobs_operations",
     metadata,
-    Column("id", BigInteger().with_variant(Integer, "sqlite"), primary_key=True, autoincrement=True),
+    Column("id", Serial, primary_key=True, autoincrement=True),
     Column("namespace", Word(64), nullable=False),
     Column("act", Word(32), nullable=False),
     Column("target", LongText, nullable=False),

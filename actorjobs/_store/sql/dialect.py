@@ -1,4 +1,4 @@
-"""What every SQL dialect offers, and which one a database has."""
+"""The SQL that each database implements."""
 
 from __future__ import annotations
 
@@ -38,8 +38,6 @@ from actorjobs._support.clock import Clock
 class Dialect(ABC):
     """The SQL of one kind of database. Everything else in this package is the same on all of them."""
 
-    backends: tuple[str, ...]
-    """How SQLAlchemy may name it in an engine's address."""
     migrates_itself = False
     """Whether opening a store brings its schema up to date."""
     has_notifications = False

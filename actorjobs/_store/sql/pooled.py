@@ -6,7 +6,7 @@ import asyncio
 import random
 import socket
 import time
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
@@ -18,7 +18,8 @@ from sqlalchemy.exc import DBAPIError, DisconnectionError, SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.util import greenlet_spawn
 
-from actorjobs._store.sql.database import TRY_AGAIN, LockHeld, error_code, refused, unavailable, value_refused
+from actorjobs._store.sql.database import LockHeld, mask_url, refused, unavailable, value_refused
+from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs.errors import ActorJobsError, InvalidOption
 
 if TYPE_CHECKING:
@@ -63,11 +64,8 @@ class PooledDatabase:
     would take several megabytes in every worker.
     """
 
-    _lock_timeout: str | int
-    """The code of the error for a lock that was held for too long."""
+    errors: ErrorCodes
     _lock_timeout_ends_transaction = False
-    _missing_right: Container[str | int | None]
-    """The codes of errors for what the database's user may not do."""
     _is_closed: Callable[[Any], bool] = methodcaller("is_closed")
     """Whether the driver knows that the server has closed this connection."""
     _when_late: tuple[float, Callable[[], None]] | None = None
@@ -101,6 +99,10 @@ class PooledDatabase:
         event.listen(engine, "do_connect", self._connect)
         event.listen(engine, "connect", self._note_connection)
         event.listen(engine, "checkout", self._check)
+
+    @property
+    def masked_url(self) -> str:
+        return mask_url(self.url)
 
     @property
     def engine(self) -> AsyncEngine:
@@ -137,7 +139,8 @@ class PooledDatabase:
             except ActorJobsError:
                 raise
             except Exception as error:
-                if attempt == RETRIES or not (isinstance(error, DBAPIError) and error_code(error) in TRY_AGAIN):
+                is_retryable = isinstance(error, DBAPIError) and self.errors.code(error) in self.errors.retryable
+                if attempt == RETRIES or not is_retryable:
                     raise self._translated(error) from error
             finally:
                 self.at_work -= 1
@@ -197,16 +200,16 @@ class PooledDatabase:
         if not isinstance(error, SQLAlchemyError | OSError | TimeoutError):
             return error
         if isinstance(error, DBAPIError):
-            if error_code(error) == self._lock_timeout:
-                return unavailable(error, self.url, LockHeld)
-            if error_code(error) in self._missing_right:
-                return refused(error, self.url)
+            if self.errors.code(error) in self.errors.lock_timeout:
+                return unavailable(error, self, LockHeld)
+            if self.errors.code(error) in self.errors.permission_denied:
+                return refused(error, self)
             if self.is_about_value(error):
                 return value_refused(error)
         if not isinstance(error, PoolTimeout) and time.monotonic() - self._distrusted_at > DISTRUST_SECONDS:
             # The server may be the wrong one by now: read-only after a fail-over, or without our prepared statements.
             self._distrusted_at = time.monotonic()
-        found = unavailable(error, self.url)
+        found = unavailable(error, self)
         has_answer = isinstance(error, DBAPIError) and not error.connection_invalidated
         found.may_have_happened = not has_answer and not isinstance(error, PoolTimeout)
         return found
@@ -216,7 +219,7 @@ class PooledDatabase:
         try:
             return dialect.connect(*arguments, **options)
         except Exception as error:
-            raise unavailable(error, self.url) from error
+            raise unavailable(error, self) from error
 
     def _check(self, connection: Any, record: Any, _pooled: Any) -> None:
         """Have a connection replaced before it is used, if its server has closed it or an error came since it was
@@ -224,9 +227,14 @@ class PooledDatabase:
         if record.info["connected_at"] <= self._distrusted_at or self._is_closed(connection.driver_connection):
             raise DisconnectionError
 
+    async def wipe(self, *, has_erased: bool) -> str | None:
+        return None
+
     def has_rolled_back(self, error: DBAPIError) -> bool:
-        code = error_code(error)
-        return code in TRY_AGAIN or (self._lock_timeout_ends_transaction and code == self._lock_timeout)
+        code = self.errors.code(error)
+        return code in self.errors.retryable or (
+            self._lock_timeout_ends_transaction and code in self.errors.lock_timeout
+        )
 
     def is_about_value(self, error: DBAPIError) -> bool:
         """Whether the database will never keep one of the values."""

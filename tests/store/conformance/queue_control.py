@@ -8,8 +8,8 @@ import pytest
 
 from actorjobs._model.run import RunState
 from actorjobs._store import Store
+from actorjobs._store.backends import mysql
 from actorjobs._store.records import QueueInfo, Serves
-from actorjobs._store.schema.columns import MYSQL
 from tests.store.conformance.support import (
     JOB,
     NASTY,
@@ -110,7 +110,7 @@ class Wishing(StoreSetting):
         assert ([*look.due], look.sweeps) == ([QUEUE], {"expiry", "reconcile"})
 
     async def test_others_are_noticed(self, store: Store, twin: Store) -> None:
-        if store.url.startswith(MYSQL):
+        if store.url.startswith(mysql.BACKEND.schemes):
             pytest.skip("these servers tell nobody: workers look at their queues")
         noticed = asyncio.Event()
         async with store.listen(lambda _: noticed.set()):

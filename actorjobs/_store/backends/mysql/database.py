@@ -18,7 +18,8 @@ from sqlalchemy.engine import URL
 from sqlalchemy.exc import DataError, DBAPIError, DisconnectionError, IntegrityError
 
 from actorjobs._store.backends.mysql.dialect import LOCK_WAIT_SECONDS, STRICT
-from actorjobs._store.sql.database import Only, OnNews, Problem, error_code
+from actorjobs._store.backends.mysql.errors import ERRORS
+from actorjobs._store.sql.database import Only, OnNews, Problem
 from actorjobs._store.sql.pooled import ABANDONED_SECONDS, PooledDatabase, end_when_silent, pool_options
 from actorjobs.errors import InvalidOption
 
@@ -38,8 +39,7 @@ _OWN_SESSION = _SESSION + " /*M! , idle_transaction_timeout = {0} */ /*!80000 , 
 class MysqlDatabase(PooledDatabase):
     """A pool of connections to one database of a MariaDB or MySQL server."""
 
-    _lock_timeout = 1205
-    _missing_right = frozenset({1142, 1143, 1227, 1370})  # ER_TABLEACCESS_DENIED_ERROR and its like
+    errors = ERRORS
 
     def __init__(self, url: URL) -> None:
         address, options, pool = _driver_settings(url)
@@ -54,7 +54,7 @@ class MysqlDatabase(PooledDatabase):
         super().__init__(url, engine, for_application=for_application, timeout_seconds=TRANSACTION_TIMEOUT_SECONDS)
 
     def is_about_value(self, error: DBAPIError) -> bool:
-        return isinstance(error, DataError | IntegrityError) or error_code(error) in _ABOUT_VALUES
+        return isinstance(error, DataError | IntegrityError) or ERRORS.code(error) in _ABOUT_VALUES
 
     def _is_closed(self, driver_connection: Any) -> bool:
         transport = driver_connection._transport

@@ -1,4 +1,4 @@
-"""MariaDB (10.6 and later) and MySQL (8.0.17 and later). The long statements are in `mysql_sql.py`.
+"""MariaDB (10.6 and later) and MySQL (8.0.17 and later). The long statements are in `statements.py`.
 
 Neither returns what an UPDATE has changed, so a group's rows are read under locks first, judged here, and written after
 that. Rows are locked in the order of their ids, or skipped if another transaction holds them. The time is read once per
@@ -20,8 +20,8 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from actorjobs._model.claims import ClaimedBatch, ClaimRequest, Settlement
 from actorjobs._model.run import RunState
 from actorjobs._store.backends.mysql import statements as sql
-from actorjobs._store.schema.columns import MYSQL, from_naive, to_naive
-from actorjobs._store.sql.database import error_code
+from actorjobs._store.backends.mysql.errors import ERRORS
+from actorjobs._store.backends.mysql.schema import from_naive, to_naive
 from actorjobs._store.sql.dialect import Dialect, json_path
 from actorjobs._store.sql.new_rows import New, dated
 from actorjobs._store.sql.rows import StepRow, claim_of_waiting, settled_row
@@ -78,7 +78,6 @@ class MysqlDialect(Dialect):
     Settings last as long as the connection on these servers, not the transaction, so each setting is put back.
     """
 
-    backends = MYSQL
     words = WORDS
 
     def add_runs(
@@ -269,7 +268,7 @@ def _insert(connection: Connection, some: Sequence[int], rows: dict[int, tuple[A
     try:
         connection.exec_driver_sql(statement, tuple(value for index in some for value in rows[index]))
     except IntegrityError as error:
-        if error_code(error) != _DUPLICATE:
+        if ERRORS.code(error) != _DUPLICATE:
             raise
         if len(some) == 1:
             return []

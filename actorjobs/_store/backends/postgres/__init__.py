@@ -1,1 +1,50 @@
 """PostgreSQL."""
+
+from __future__ import annotations
+
+from sqlalchemy import Connection
+from sqlalchemy.engine import URL
+
+from actorjobs._store.backends.postgres.errors import ERRORS
+from actorjobs._store.backends.postgres.schema import PostgresSchema
+from actorjobs._store.backends.postgres.server_info import busy_connections, read_server_facts
+from actorjobs._store.backends.postgres.urls import parse_url
+from actorjobs._store.sql.backend import Backend
+from actorjobs._store.sql.database import Database
+from actorjobs._store.sql.dialect import Dialect
+from actorjobs._support.clock import Clock
+
+
+def _open_database(url: URL, clock: Clock, *, inline: bool) -> Database:
+    from actorjobs._store.backends.postgres.database import PostgresDatabase
+
+    return PostgresDatabase(url)
+
+
+def _create_dialect(clock: Clock) -> Dialect:
+    from actorjobs._store.backends.postgres.dialect import PostgresDialect
+
+    return PostgresDialect(clock)
+
+
+def _notify(connection: Connection, topic: str, count: float) -> None:
+    from actorjobs._store.backends.postgres.dialect import NOTIFY, notified
+
+    connection.execute(NOTIFY, notified({topic: count}))
+
+
+BACKEND = Backend(
+    schemes=("postgresql", "postgres"),
+    example_url="postgresql://user:password@host/database",
+    extra="postgres",
+    open_database=_open_database,
+    create_dialect=_create_dialect,
+    schema=PostgresSchema(),
+    errors=ERRORS,
+    parse_url=parse_url,
+    external_drivers={"psycopg": "psycopg", "psycopg2": "psycopg2"},
+    external_options={"use_native_hstore": False},
+    external_notify=_notify,
+    busy_connections=busy_connections,
+    read_server_facts=read_server_facts,
+)

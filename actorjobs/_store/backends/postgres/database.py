@@ -25,9 +25,10 @@ from sqlalchemy.pool import NullPool
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from actorjobs._store.backends.postgres.dialect import CHANNEL, NOTIFY, if_direct, notified
+from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.failover import HOST_TIMEOUT_SECONDS, connect, end_frozen
 from actorjobs._store.schema.columns import EARLIEST, LATEST, MICROSECOND
-from actorjobs._store.sql.database import Only, OnNews, Problem, Works, error_code, in_background
+from actorjobs._store.sql.database import Only, OnNews, Problem, Works, in_background
 from actorjobs._store.sql.pooled import ABANDONED_SECONDS, LISTENS, Connected, PooledDatabase, pool_options
 from actorjobs._tasks import is_set_within, start_task
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
@@ -149,8 +150,7 @@ async def _connected(**options: Any) -> Any:
 class PostgresDatabase(PooledDatabase):
     """A pool of connections to one PostgreSQL database."""
 
-    _lock_timeout = "55P03"
-    _missing_right = frozenset({"42501"})
+    errors = ERRORS
     _lock_timeout_ends_transaction = True
 
     def __init__(self, url: URL) -> None:
@@ -180,12 +180,12 @@ class PostgresDatabase(PooledDatabase):
         if type(error).__name__ in ("InternalClientError", "ConnectionDoesNotExistError"):
             error = ConnectionError(error)
         found = super()._translated(error)
-        if isinstance(error, DBAPIError) and error_code(error) in _LOST_STATEMENT and self._has_prepared:
+        if isinstance(error, DBAPIError) and ERRORS.code(error) in _LOST_STATEMENT and self._has_prepared:
             return StoreUnavailable(f"{found}. Behind a PgBouncer add ?prepared_statements=off to the store's address")
         return found
 
     def is_about_value(self, error: DBAPIError) -> bool:
-        state = error_code(error)
+        state = ERRORS.code(error)
         # Without a state it is the driver that cannot send the value.
         return state.startswith(_ABOUT_VALUES) if isinstance(state, str) else isinstance(error.orig, ValueError)
 

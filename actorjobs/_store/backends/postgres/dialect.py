@@ -286,7 +286,6 @@ SELECT name, :ns, :at FROM json_array_elements_text(CAST(:new AS json)) AS new (
 class PostgresDialect(Dialect):
     """Times are the server's, except under a virtual clock."""
 
-    backends = ("postgresql",)
     has_notifications = True
     words = WORDS
     insert_into = staticmethod(postgresql.insert)

@@ -9,7 +9,7 @@ from itertools import product
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from actorjobs._store.sql.database import error_code
+from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.sql.pooled import end_when_silent
 
 HOST_TIMEOUT_SECONDS: Final = 4.0
@@ -55,7 +55,7 @@ async def _to_first(
             _found[server] = _FITS
             _server_of[connection] = server
             return connection
-    if len({error_code(error) for error in errors}) == 1 and hasattr(errors[0], "sqlstate"):
+    if len({ERRORS.code(error) for error in errors}) == 1 and hasattr(errors[0], "sqlstate"):
         raise errors[0]  # all have given the same answer, for example to a wrong password
     raise ConnectionError("; ".join(problems))
 

@@ -1,1 +1,46 @@
 """SQLite."""
+
+from __future__ import annotations
+
+from sqlalchemy.engine import URL
+
+from actorjobs._store.backends.sqlite.schema import SqliteSchema
+from actorjobs._store.backends.sqlite.urls import file_of, is_in_memory
+from actorjobs._store.sql.backend import Backend
+from actorjobs._store.sql.database import Database
+from actorjobs._store.sql.diagnostics import FileFacts
+from actorjobs._store.sql.dialect import Dialect
+from actorjobs._store.sql.error_codes import ErrorCodes
+from actorjobs._support.clock import Clock
+
+
+def _open_database(url: URL, clock: Clock, *, inline: bool) -> Database:
+    from actorjobs._store.backends.sqlite.database import SqliteDatabase
+
+    return SqliteDatabase(url, inline=inline, is_durable=not clock.is_virtual)
+
+
+def _create_dialect(clock: Clock) -> Dialect:
+    from actorjobs._store.backends.sqlite.dialect import SqliteDialect
+
+    return SqliteDialect(clock)
+
+
+async def _read_file_facts(database: Database) -> FileFacts | None:
+    from actorjobs._store.backends.sqlite.file_info import read_file_facts
+
+    return await read_file_facts(database)
+
+
+BACKEND = Backend(
+    schemes=("sqlite",),
+    example_url="sqlite:///file.db",
+    open_database=_open_database,
+    create_dialect=_create_dialect,
+    schema=SqliteSchema(),
+    errors=ErrorCodes(),
+    file_of=file_of,
+    is_in_memory=is_in_memory,
+    external_drivers={"sqlite3": "pysqlite"},
+    read_file_facts=_read_file_facts,
+)

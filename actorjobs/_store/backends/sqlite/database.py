@@ -26,6 +26,7 @@ from sqlalchemy.engine import URL
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, SQLAlchemyError
 from sqlalchemy.pool import StaticPool
 
+from actorjobs._store.backends.sqlite.urls import file_of, is_in_memory
 from actorjobs._store.sql.database import (
     FileLocked,
     Only,
@@ -33,11 +34,11 @@ from actorjobs._store.sql.database import (
     Problem,
     Works,
     in_background,
-    is_in_memory,
-    masked,
+    mask_url,
     unavailable,
     value_refused,
 )
+from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs.errors import InvalidOption, StoreUnavailable
 
 if TYPE_CHECKING:
@@ -98,6 +99,8 @@ os.register_at_fork(before=_before_fork, after_in_parent=lambda: _idle.release()
 class SqliteDatabase:
     """A database file (or memory, for tests) and the threads that work on it."""
 
+    errors = ErrorCodes()
+
     def __init__(
         self, url: URL, *, inline: bool = False, lock_timeout: float = LOCK_TIMEOUT_SECONDS, is_durable: bool = True
     ) -> None:
@@ -117,6 +120,10 @@ class SqliteDatabase:
         self._async_engine: AsyncEngine | None = None
         if not self._in_memory:
             _open.add(self)
+
+    @property
+    def masked_url(self) -> str:
+        return mask_url(self.url, file_of(self.url))
 
     @property
     def engine(self) -> AsyncEngine:
@@ -144,10 +151,10 @@ class SqliteDatabase:
             cause = error.orig if isinstance(error, DBAPIError) else error
             if "locked" in str(cause) or "busy" in str(cause):
                 raise FileLocked(
-                    f"another writer has held {masked(self.url)} for {self._lock_timeout:g} s: a process that was "
+                    f"another writer has held {self.masked_url} for {self._lock_timeout:g} s: a process that was "
                     "stopped while it wrote, or a transaction of your own around this dispatch (then pass it as tx=)"
                 ) from None
-            raise unavailable(error, self.url) from error
+            raise unavailable(error, self) from error
 
     async def _in_thread(self, executor: ThreadPoolExecutor, call: Callable[[], T]) -> T:
         if self._inline:
@@ -155,7 +162,7 @@ class SqliteDatabase:
         try:
             work = asyncio.get_running_loop().run_in_executor(executor, _between_forks, call)
         except RuntimeError:
-            raise StoreUnavailable(f"the store at {masked(self.url)} is closed") from None
+            raise StoreUnavailable(f"the store at {self.masked_url} is closed") from None
         self.at_work += 1
         try:
             return await asyncio.shield(work)

@@ -125,7 +125,6 @@ class SqliteDialect(Dialect):
     """There is one writer at a time, so nothing waits for locks inside a transaction. Times are those of this host,
     because SQLite has no clock. All workers are on one host, and know each other by their lock files."""
 
-    backends = ("sqlite",)
     migrates_itself = True
     words = WORDS
     most_inserted = 5_000

@@ -4,27 +4,14 @@ from __future__ import annotations
 
 import os
 import shutil
-from dataclasses import dataclass
 from pathlib import Path
 
 from sqlalchemy import Connection, text
 
 from actorjobs._store.backends.sqlite.database import NETWORK_FILE_SYSTEMS, file_system
-from actorjobs._store.sql.database import Database, file_of
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FileFacts:
-    """A SQLite file: how commits are kept, and what holds it. Sizes are bytes."""
-
-    path: str
-    journal_mode: str
-    is_durable: bool
-    file_system: str | None
-    is_on_network: bool
-    size: int
-    free: int
-    is_writable: bool
+from actorjobs._store.backends.sqlite.urls import file_of
+from actorjobs._store.sql.database import Database
+from actorjobs._store.sql.diagnostics import FileFacts
 
 
 async def read_file_facts(database: Database) -> FileFacts | None:

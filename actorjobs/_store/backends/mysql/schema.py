@@ -1,0 +1,46 @@
+"""Column types and table options of MySQL and MariaDB."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+from sqlalchemy import Dialect
+from sqlalchemy.types import TypeEngine
+
+from actorjobs._store.schema.columns import EARLIEST, SchemaAdapter
+
+
+def to_naive(at: datetime) -> datetime:
+    """The time as MySQL and MariaDB store it: UTC without a time zone."""
+    return at.astimezone(UTC).replace(tzinfo=None)
+
+
+def from_naive(at: Any) -> datetime:
+    """The driver gives MariaDB's zero date as text."""
+    return at.replace(tzinfo=UTC) if isinstance(at, datetime) else EARLIEST
+
+
+class MysqlSchema(SchemaAdapter):
+    has_partial_indexes = False
+    table_options = (("engine", "InnoDB"), ("charset", "utf8mb4"), ("row_format", "DYNAMIC"))
+    write_timestamp = staticmethod(to_naive)
+    read_timestamp = staticmethod(from_naive)
+
+    def timestamp_type(self) -> TypeEngine[Any]:
+        from sqlalchemy.dialects import mysql
+
+        return mysql.DATETIME(fsp=6)  # TIMESTAMP ends in 2038
+
+    def word_type(self, dialect: Dialect, length: int) -> TypeEngine[Any]:
+        from sqlalchemy.dialects import mysql
+
+        # Both servers have `utf8mb4_bin`, but it pads, so 'a' and 'a ' would be one key.
+        # MySQL has had a binary collation without padding since 8.0.17.
+        collation = "utf8mb4_nopad_bin" if getattr(dialect, "is_mariadb", False) else "utf8mb4_0900_bin"
+        return mysql.VARCHAR(length, charset="utf8mb4", collation=collation)
+
+    def long_text_type(self) -> TypeEngine[Any]:
+        from sqlalchemy.dialects import mysql
+
+        return mysql.LONGTEXT(charset="utf8mb4", collation="utf8mb4_bin")  # TEXT ends at 64 KiB

@@ -1,0 +1,45 @@
+"""Column types and table options of PostgreSQL."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+from sqlalchemy import Dialect
+from sqlalchemy.types import TypeEngine
+
+from actorjobs._store.schema.columns import SchemaAdapter
+
+
+def _unchanged(value: datetime) -> datetime:
+    return value
+
+
+def _to_aware(value: datetime) -> datetime:
+    return value if value.tzinfo else value.astimezone(UTC)  # Django without USE_TZ reads local times
+
+
+class PostgresSchema(SchemaAdapter):
+    binds_arrays = True  # each number of parameters would need its own plan
+    tuning = (
+        # A run is updated twice. Both updates change its state, which partial indexes
+        # depend on, so neither is a HOT update. Free space at least keeps the new row
+        # version on the same page.
+        "ALTER TABLE actorjobs_runs SET (fillfactor = 70)",
+        # The default waits until a fifth of the rows are dead, too many among millions.
+        "ALTER TABLE actorjobs_runs SET (autovacuum_vacuum_scale_factor = 0.05)",
+        "ALTER TABLE actorjobs_attempts SET (autovacuum_vacuum_scale_factor = 0.05)",
+    )
+    aware_drivers = ("asyncpg",)
+    write_timestamp = staticmethod(_unchanged)
+    read_timestamp = staticmethod(_to_aware)
+
+    def timestamp_type(self) -> TypeEngine[Any]:
+        from sqlalchemy.dialects import postgresql
+
+        return postgresql.TIMESTAMP(timezone=True)
+
+    def word_type(self, dialect: Dialect, length: int) -> TypeEngine[Any]:
+        from sqlalchemy.dialects import postgresql
+
+        return postgresql.VARCHAR(length, collation="C")

@@ -1,0 +1,87 @@
+"""Diagnostics of a PostgreSQL server."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from sqlalchemy import Connection, text
+from sqlalchemy.engine import URL
+
+from actorjobs._store.sql.database import Database
+from actorjobs._store.sql.diagnostics import Blockers, OldTransaction, ServerFacts, inspect_server
+from actorjobs._store.sql.pooled import usual_connections
+
+MANY_TRANSACTIONS: Final = 10_000
+"""An open transaction is reported only after so many others have begun. Until then it keeps few dead rows."""
+VERY_MANY_TRANSACTIONS: Final = 1_000_000
+"""The same for a replication slot. PostgreSQL does not say since when it keeps them: at a thousand a second this is a
+quarter of an hour."""
+
+# Of the sessions of others, a user without rights sees neither the kind nor the times.
+_CONNECTIONS = text("""
+SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+    - coalesce(current_setting('reserved_connections', true), '0')::int,
+  (SELECT count(*) FROM pg_stat_activity
+    WHERE datid IS NOT NULL AND coalesce(backend_type, 'client backend') = 'client backend')
+""")
+
+# A vacuum keeps no dead rows, however long it takes. Transactions count in their own database, slots in all.
+_TRANSACTIONS = text("""
+SELECT what, seconds::float8, remedy FROM (
+  SELECT format('process %s (%s, %s)', pid, coalesce(nullif(application_name, ''), 'without a name'), state) AS what,
+    extract(epoch FROM clock_timestamp() - xact_start) AS seconds,
+    format('SELECT pg_terminate_backend(%s)', pid) AS remedy,
+    greatest(age(backend_xid), age(backend_xmin)) AS transactions, CAST(:many AS int) AS many
+  FROM pg_stat_activity
+  WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()
+    AND xact_start IS NOT NULL AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
+  UNION ALL
+  SELECT format('prepared transaction %s', gid), extract(epoch FROM clock_timestamp() - prepared),
+    format('ROLLBACK PREPARED %L', gid), age(transaction), CAST(:many AS int)
+  FROM pg_prepared_xacts WHERE database = current_database()
+  UNION ALL
+  SELECT format('replication slot %s (%s)', slot_name, CASE WHEN active THEN 'in use' ELSE 'not in use' END), NULL,
+    format('SELECT pg_drop_replication_slot(%L)', slot_name), age(xmin), CAST(:very_many AS int)
+  FROM pg_replication_slots
+) AS found
+WHERE transactions >= many ORDER BY transactions DESC, seconds DESC
+""")
+
+# Workers skip locked keys and schedules, so nobody may be seen waiting for these. A transaction that waits itself is
+# not to blame.
+_HOLDERS = text("""
+SELECT format('process %s (%s, %s)', pid, coalesce(nullif(application_name, ''), 'without a name'), state),
+  extract(epoch FROM clock_timestamp() - xact_start)::float8, format('SELECT pg_terminate_backend(%s)', pid)
+FROM pg_stat_activity
+WHERE datname = current_database() AND backend_type = 'client backend' AND wait_event_type IS DISTINCT FROM 'Lock'
+  AND xact_start <= clock_timestamp() - CAST(:seconds AS int) * interval '1 second' AND pid IN (
+    SELECT held.pid FROM pg_locks held JOIN pg_class ours ON ours.oid = held.relation
+    WHERE starts_with(relname, 'actorjobs_') AND pg_table_is_visible(ours.oid) AND (
+      (relname IN ('actorjobs_limit_keys', 'actorjobs_schedules') AND mode <> 'AccessShareLock')
+      OR held.pid IN (SELECT unnest(pg_blocking_pids(waiting.pid)) FROM pg_locks waiting WHERE NOT waiting.granted)))
+ORDER BY xact_start
+""")
+
+
+def busy_connections(url: URL) -> int:
+    """Return the number of server connections that a busy worker holds."""
+    # With `listen`, the URL points to PgBouncer and only the listener connects directly.
+    return 1 if "listen" in url.query else usual_connections(url)
+
+
+async def read_server_facts(database: Database) -> ServerFacts:
+    return await inspect_server(database, _read_connections, _read_blockers)
+
+
+def _read_connections(connection: Connection) -> tuple[str, int, int]:
+    most, now = connection.execute(_CONNECTIONS).one()
+    return "PostgreSQL", most, now
+
+
+def _read_blockers(connection: Connection, locked_seconds: int) -> Blockers:
+    limits = {"many": MANY_TRANSACTIONS, "very_many": VERY_MANY_TRANSACTIONS, "seconds": locked_seconds}
+    old, holders = (
+        [OldTransaction(what=what, seconds=seconds, remedy=remedy) for what, seconds, remedy in rows]
+        for rows in (connection.execute(query, limits) for query in (_TRANSACTIONS, _HOLDERS))
+    )
+    return old, holders

@@ -1,0 +1,14 @@
+"""SQLite URLs."""
+
+from __future__ import annotations
+
+from sqlalchemy.engine import URL
+
+
+def is_in_memory(url: URL) -> bool:
+    return url.database in (None, "", ":memory:")
+
+
+def file_of(url: URL) -> str | None:
+    """Return the path of the database file, or `None` for an in-memory database."""
+    return None if is_in_memory(url) else url.database

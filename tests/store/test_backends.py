@@ -1,0 +1,85 @@
+"""Facts about a database stay in that database's directory."""
+
+from __future__ import annotations
+
+import ast
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import astuple
+from pathlib import Path
+
+import pytest
+
+import actorjobs
+from actorjobs._store.backends.registry import BACKENDS, parse_url
+from actorjobs.errors import InvalidOption
+
+PACKAGE = Path(actorjobs.__file__).parent
+DIRECTORIES = [path.parent for path in (PACKAGE / "_store" / "backends").glob("*/__init__.py")]
+ASYNC_DRIVERS = {"aiosqlite", "asyncpg", "asyncmy"}
+
+NAMES = {
+    *ASYNC_DRIVERS,
+    *(scheme for backend in BACKENDS for scheme in backend.schemes),
+    *(name for backend in BACKENDS for driver in backend.external_drivers.items() for name in driver),
+}
+CODES = {code for backend in BACKENDS for codes in astuple(backend.errors) if isinstance(codes, set) for code in codes}
+NAME_OR_PREFIX = re.compile(rf"({'|'.join(NAMES)})([:+]/{{0,2}})?", re.IGNORECASE)
+
+ALLOWED = {
+    # The one list of backends.
+    "_store/backends/registry.py": {directory.name for directory in DIRECTORIES},
+    # Django's settings hold a path for this vendor, and a host and a user for all others.
+    "integrations/django/_database.py": {"sqlite"},
+}
+
+
+def find_database_facts(source: str) -> Iterator[object]:
+    """Yield the database names, driver names and error codes that the code uses."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Constant):
+            if node.value in CODES or NAME_OR_PREFIX.fullmatch(str(node.value)):
+                yield node.value
+        elif isinstance(node, ast.Import | ast.ImportFrom):
+            paths = [getattr(node, "module", None) or "", *(alias.name for alias in node.names)]
+            yield from NAMES.intersection(".".join(paths).split("."))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "dialect.name == 'postgresql'",
+        "url.startswith('mariadb://')",
+        "dialect.driver in ('asyncpg',)",
+        "code == 1213",
+        "from actorjobs._store.backends.sqlite.database import SqliteDatabase",
+        "from sqlalchemy.dialects import mysql",
+    ],
+)
+def test_the_scan_detects_a_database_fact(source: str) -> None:
+    assert list(find_database_facts(source))
+
+
+def test_only_a_backend_names_its_database() -> None:
+    facts = {
+        path.relative_to(PACKAGE).as_posix(): set(find_database_facts(path.read_text(encoding="utf-8")))
+        for path in PACKAGE.rglob("*.py")
+        if path.parent not in DIRECTORIES
+    }
+    assert {module: names for module, names in facts.items() if names} == ALLOWED
+
+
+def test_loading_the_backends_imports_no_driver_or_dialect() -> None:
+    code = "import sys, actorjobs, actorjobs._store.backends.external; print(*sys.modules)"
+    modules = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout.split()
+    assert not NAMES.intersection(modules)
+    assert not {f"sqlalchemy.dialects.{name}" for name in NAMES}.intersection(modules)
+
+
+def test_an_invalid_url_lists_every_backend() -> None:
+    with pytest.raises(InvalidOption, match=r"use sqlite:///, postgresql:// or mysql://$"):
+        parse_url("oracle://host/database")
+    with pytest.raises(InvalidOption, match=r"write sqlite:///file\.db, postgresql://\S+ or mysql://\S+$"):
+        parse_url("not a URL")
