@@ -104,6 +104,11 @@ def _secret_of(key: object, number: int) -> bytes:
     raise InvalidOption(f"encryption key {number} is not 32 bytes in base64: `actorjobs keys new` makes one")
 
 
+def is_encrypted(value: object) -> bool:
+    """Return `True` for encrypted text. A corrupt row may hold a value of any type."""
+    return isinstance(value, str) and value.startswith(ENCRYPTED)
+
+
 def key_id_of(stored: str) -> str:
     """The id of the key that an encrypted value needs."""
     with suppress(ValueError):
@@ -122,5 +127,5 @@ def key_missing(key_id: str) -> EncryptionKeyMissing:
 def check_decrypted(*texts: str | None) -> None:
     """`EncryptionKeyMissing` if one of these is still encrypted."""
     for text in texts:
-        if text is not None and text.startswith(ENCRYPTED):
+        if text is not None and is_encrypted(text):
             raise key_missing(key_id_of(text))

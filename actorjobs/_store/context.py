@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import datetime
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from sqlalchemy import ColumnElement, Connection, Table, delete, insert, select, update
+from sqlalchemy import ColumnElement, Connection, Executable, Table, delete, insert, select, update
 
 from actorjobs._codec import LIMITS, clip, encode
 from actorjobs._jobs.partitions import Lanes
 from actorjobs._model.claims import Fence
-from actorjobs._model.run import RunState
+from actorjobs._model.run import Attempt, Run, RunState
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import attempts, events, runs, steps, waits
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import Database, FewAtOnce
 from actorjobs._store.sql.new_rows import New, may_be_id
-from actorjobs._store.sql.rows import Row
+from actorjobs._store.sql.rows import RUN_COLUMNS, Row, attempt_of, run_of
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound
 
@@ -64,15 +64,57 @@ class StoreCore:
         """The time that the runs of this store go by."""
         return self.dialect.now(connection)
 
+    def fetch_all(
+        self, connection: Connection, query: Executable, *, owners: Mapping[str, str] | None = None
+    ) -> Sequence[Row]:
+        """Execute a query and return its rows, decrypted as far as this process has the keys.
+
+        A value is bound to its owner, so the query must select the owner's `run_id`, `id`
+        or `name`. For a join, `owners` maps each encrypted column to its owner's column.
+        """
+        rows = connection.execute(query).mappings().all()
+        return rows if self.cipher.keys is None else [self.cipher.decrypt_row(row, owners) for row in rows]
+
+    def fetch_one(self, connection: Connection, query: Executable) -> Row | None:
+        """Return the first row of a query, decrypted, or `None` if there is no row."""
+        rows = self.fetch_all(connection, query)
+        return rows[0] if rows else None
+
+    def fetch_runs(
+        self, connection: Connection, query: Executable, parameters: Mapping[str, Any] | None = None
+    ) -> list[Run]:
+        """Execute a query for all columns of `runs` and return the decrypted runs."""
+        # Dictionaries are faster to read than SQLAlchemy's mappings.
+        rows: list[Row] = [dict(zip(RUN_COLUMNS, row, strict=True)) for row in connection.execute(query, parameters)]
+        if self.cipher.keys is not None:
+            rows = [self.cipher.decrypt_row(row) for row in rows]
+        return self.load_runs(connection, rows)
+
+    def load_runs(self, connection: Connection, rows: Sequence[Row]) -> list[Run]:
+        """Convert fetched rows to runs, adding the errors of their attempts."""
+        # Most runs have no errors, so a page of runs usually needs no second query.
+        went_well = (RunState.RUNNING, RunState.SUCCEEDED)
+        ids = [
+            row["id"]
+            for row in rows
+            if row["reason"] or (row["attempt"] != 0 and (row["attempt"] != 1 or row["state"] not in went_well))
+        ]
+        ended: dict[str, list[Attempt]] = {}
+        if ids:
+            query = select(attempts).where(among(attempts.c.run_id, ids)).order_by(attempts.c.run_id, attempts.c.number)
+            for row in self.fetch_all(connection, query):
+                ended.setdefault(row["run_id"], []).append(attempt_of(row, None))
+        return [run_of(row, ended.get(row["id"], ())) for row in rows]
+
     def row(self, connection: Connection, run_id: str, *, lock: bool = False) -> Row:
         """The row of a run. `RunNotFound` when the namespace has no such run."""
         query = select(runs).where(runs.c.namespace == self.namespace, runs.c.id == str(run_id))
         row = None
         if may_be_id(str(run_id)):
-            row = connection.execute(query.with_for_update() if lock else query).mappings().first()
+            row = self.fetch_one(connection, query.with_for_update() if lock else query)
         if row is None:
             raise self.not_found(run_id)
-        return self.cipher.decrypt_row(row)
+        return row
 
     def _add_encrypted(
         self, connection: Connection, namespace: str, new: Sequence[New], *, are_alike: bool = False

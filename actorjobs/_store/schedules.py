@@ -102,11 +102,11 @@ class ScheduleStore(Duty):
         now, wanted = self._core.now(connection), {name: _written(one, release) for name, one in given.items()}
         query = select(schedules).where(self._mine).order_by(schedules.c.name)
         # Only what changes is locked, so that a worker starts also while another one stands still in a tick.
-        cipher, stored = self._core.cipher, connection.execute(query.where(schedules.c.name.in_(wanted))).mappings()
-        for same in map(cipher.decrypt_row, stored.all()):
+        for same in self._core.fetch_all(connection, query.where(schedules.c.name.in_(wanted))):
             if all(same[column] == value for column, value in wanted[same["name"]].items()):
                 del wanted[same["name"]]
         locked = query.where(schedules.c.name.in_(wanted)).with_for_update()
+        # Not decrypted, because these rows are compared with values in their stored form.
         known = {row["name"]: row for row in connection.execute(locked).mappings()} if wanted else {}
         newer = self._newer(connection, known.values(), release)
         new, dropped = list[dict[str, Any]](), dict[str, int]()
@@ -116,7 +116,7 @@ class ScheduleStore(Duty):
                 continue
             older = [] if row is None else [one for one in (*_older(row), row["release"]) if one not in (None, release)]
             values["older_releases"] = " ".join(older[-RELEASES_KNOWN:]) or None
-            values["envelope"] = cipher.encrypt(given[name].envelope.job, name, values["envelope"])
+            values["envelope"] = self._core.cipher.encrypt(given[name].envelope.job, name, values["envelope"])
             if row is None or _times_of(row["timing"]) != _times_of(values["timing"]):
                 next_at = given[name].timing.next_after(now)
                 is_paused = row is not None and row["due_at"] is None
@@ -150,7 +150,7 @@ class ScheduleStore(Duty):
     @reads
     def envelope(self, connection: Connection, name: str) -> Envelope:
         """What each run of the schedule asks for."""
-        return _envelope_of(self._core.cipher.decrypt_row(self._row(connection, name)))
+        return _envelope_of(self._row(connection, name))
 
     @writes
     def pause(self, connection: Connection, name: str, reason: str | None) -> ScheduleInfo:
@@ -183,7 +183,7 @@ class ScheduleStore(Duty):
 
     def _row(self, connection: Connection, name: str, *, lock: bool = False) -> Row:
         query = select(schedules).where(self._mine, schedules.c.name == name)
-        row = connection.execute(query.with_for_update() if lock else query).mappings().first()
+        row = self._core.fetch_one(connection, query.with_for_update() if lock else query)
         if row is None:
             raise UnknownSchedule(f"there is no schedule {name!r} in namespace {self._core.namespace!r}")
         return row
@@ -233,7 +233,7 @@ class ScheduleStore(Duty):
         now = self._core.now(connection)
         due = select(schedules).where(self._mine, schedules.c.name.in_(names), schedules.c.due_at <= now)
         locked = due.order_by(schedules.c.name).with_for_update(skip_locked=True)
-        rows = [readable(schedules, row)[0] for row in connection.execute(locked).mappings()]
+        rows = [readable(schedules, row)[0] for row in self._core.fetch_all(connection, locked)]
         if not rows:
             return Ticked()
         active = self._active(connection, rows)
@@ -242,7 +242,7 @@ class ScheduleStore(Duty):
         until = time.monotonic() + LONGEST_SECONDS
         steps: list[_Step] = []
         for row in rows:
-            steps.append(_step(self._core.cipher.decrypt_row(row), now, paused, is_active=row["last_run"] in active))
+            steps.append(_step(row, now, paused, is_active=row["last_run"] in active))
             if time.monotonic() >= until:
                 break
         canceled = self._cancel(connection, [step.row["last_run"] for step in steps if step.cancels], now)
@@ -281,13 +281,12 @@ class ScheduleStore(Duty):
     def list(self, connection: Connection) -> Sequence[ScheduleInfo]:
         """All schedules, by name."""
         query = select(schedules).where(self._mine).order_by(schedules.c.name)
-        return self._infos(connection, connection.execute(query).mappings().all())
+        return self._infos(connection, self._core.fetch_all(connection, query))
 
     def _infos(self, connection: Connection, rows: Sequence[Row]) -> Sequence[ScheduleInfo]:
         served = set[str]()
         if any(row["is_declared"] for row in rows):
             served = {name for one in self._fleet(connection) for name in one.schedules}
-        rows = [self._core.cipher.decrypt_row(row) for row in rows]
         return [_info_of(row, is_served=not row["is_declared"] or row["name"] in served) for row in rows]
 
 

@@ -8,7 +8,7 @@ from functools import cache
 from typing import Final
 
 from actorjobs._codec import encode
-from actorjobs._codec.encryption import ENCRYPTED, key_id_of, key_missing
+from actorjobs._codec.encryption import is_encrypted, key_id_of, key_missing
 from actorjobs._jobs.registry import Registry
 from actorjobs._jobs.steps.names import has_own_value
 from actorjobs._jobs.steps.types import StepTypes
@@ -70,7 +70,7 @@ async def check_pending(
     async for run, steps in _pending(store):
         reason = why_not(registry, run)
         for step in filter(has_own_value, steps if reason is None else ()):
-            if step.result is not None and step.result.startswith(ENCRYPTED):
+            if step.result is not None and is_encrypted(step.result):
                 reason = str(key_missing(key_id_of(step.result)))
             reason = reason or types_of(run.job).misfit(step)
             if not types_of(run.job).of(step):

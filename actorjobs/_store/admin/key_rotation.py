@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, Table, and_, literal, or_, select, update
 
-from actorjobs._codec.encryption import ENCRYPTED, Keys, key_id_of
+from actorjobs._codec.encryption import ENCRYPTED, Keys, is_encrypted, key_id_of
 from actorjobs._store.context import StoreCore
 from actorjobs._store.schedules import job_scheduled
 from actorjobs._store.schema.tables import metadata, runs
@@ -86,18 +86,18 @@ class Rotator:
         """What the value has to become. None if it stays."""
         if not isinstance(stored, str) or not stored:
             return None
-        text, is_encrypted = self._cipher.decrypt(owner, stored), stored.startswith(ENCRYPTED)
-        if text.startswith(ENCRYPTED):
+        text = self._cipher.decrypt(owner, stored)
+        if is_encrypted(text):
             self._found.missing_keys[key_id_of(text)] += 1
             return None
         if text is DAMAGED:
             self._found.damaged += 1
             return None
         if self._decrypts:
-            return text if is_encrypted else None
+            return text if is_encrypted(stored) else None
         jobs = jobs_called(text) if column.endswith("_calls") else [job or job_scheduled(text)]
         if unknown := [one for one in jobs if one not in self._cipher.jobs]:
-            if not is_encrypted:
+            if not is_encrypted(stored):
                 self._found.unknown_jobs[unknown[0]] += 1
                 return None
             new = self._keys.encrypt(text, owner).removesuffix("}") + _readable_part(stored)
@@ -115,7 +115,7 @@ def _readable_part(stored: str) -> str:
 
 def _form(stored: str) -> tuple[str, str] | None:
     """The key of a value and its readable fields. None if it is not encrypted."""
-    return (key_id_of(stored), _readable_part(stored)) if stored.startswith(ENCRYPTED) else None
+    return (key_id_of(stored), _readable_part(stored)) if is_encrypted(stored) else None
 
 
 def _read(query: Any, connection: Connection) -> Sequence[Any]:

@@ -188,17 +188,16 @@ class PrivacyStore(Duty):
         more = ("job", "state", *_SOURCES) if kind == "run" else ()
         columns = [table.c[name] for name in dict.fromkeys((key.name, *names, *more))]
         query = select(*columns).where(table.c.namespace == self._core.namespace, *conditions).order_by(key).limit(PAGE)
-        rows = connection.execute(query.with_for_update() if lock else query).mappings().all()
+        rows = self._core.fetch_all(connection, query.with_for_update() if lock else query)
         theirs = defaultdict[str, list[tuple[str, str]]](list)
         for other, its in WITH_RUNS.items() if kind == "run" and rows else ():
             query = select(other.c.run_id, *other.c[*its]).where(among(other.c.run_id, [row["id"] for row in rows]))
-            for row in connection.execute(query).mappings():
+            for row in self._core.fetch_all(connection, query):
                 theirs[row["run_id"]] += self._texts(row, its, f"{other.name.removeprefix('actorjobs_')}.")
         return [(row, [*self._texts(row, names), *theirs[row[key.name]]]) for row in rows]
 
     def _texts(self, row: Row, names: Sequence[str], prefix: str = "") -> Iterator[tuple[str, str]]:
         """The texts in these columns. All that is searched is read here."""
-        row = self._core.cipher.decrypt_row(row)
         for name in names:
             if row[name]:
                 text = str(row[name])

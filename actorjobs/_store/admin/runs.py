@@ -8,7 +8,7 @@ from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, bindparam, delete, func, select, union_all
 
-from actorjobs._codec.encryption import ENCRYPTED
+from actorjobs._codec.encryption import ENCRYPTED, is_encrypted
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, advance
 from actorjobs._model.run import (
     AFTER_OTHERS,
@@ -42,13 +42,11 @@ from actorjobs._store.search.pagination import IDS_AT_ONCE, Scan, check_cursor
 from actorjobs._store.sql.new_rows import may_be_id
 from actorjobs._store.sql.rows import (
     MARK_COLUMNS,
-    RUN_COLUMNS,
     Row,
     attempt_of,
     current_attempt,
     envelope_of,
     from_json,
-    load_runs,
     mark_of,
     readable,
     run_of,
@@ -76,7 +74,7 @@ class RunStore(Duty):
         return self._get(connection, run_id)
 
     def _get(self, connection: Connection, run_id: str) -> Run:
-        [run] = load_runs(connection, self._core.cipher, [self._core.row(connection, run_id)])
+        [run] = self._core.load_runs(connection, [self._core.row(connection, run_id)])
         return run
 
     async def get_each(self, run_ids: Sequence[str], *, for_all: bool = False) -> Sequence[Run | RunNotFound]:
@@ -84,11 +82,7 @@ class RunStore(Duty):
         requests. That is for the one task that reads for all callers."""
         mine = {"namespace": self._core.namespace, "ids": [*filter(may_be_id, run_ids)]}
         read = self._core.database.read if for_all else self._core.requests.read
-        loaded = await read(  # dicts are faster to read than SQLAlchemy's mappings
-            lambda one: load_runs(
-                one, self._core.cipher, [dict(zip(RUN_COLUMNS, row, strict=True)) for row in one.execute(_RUNS, mine)]
-            )
-        )
+        loaded = await read(lambda connection: self._core.fetch_runs(connection, _RUNS, mine))
         found = {run.id: run for run in loaded}
         return [found.get(run_id) or self._core.not_found(run_id) for run_id in run_ids]
 
@@ -150,7 +144,7 @@ class RunStore(Duty):
         """Up to `most` runs that wait in this queue, as its index has them: by lane, priority and when they are due."""
         line = (runs.c.namespace == self._core.namespace, as_indexed(WAITING_SQL), runs.c.queue == queue)
         by_index = self._core.dialect.by_index(select(runs).where(*line).limit(most), runs, "actorjobs_runs_due")
-        return load_runs(connection, self._core.cipher, connection.execute(by_index).mappings().all())
+        return self._core.fetch_runs(connection, by_index)
 
     async def due_of_others(self, queue: str, jobs: Collection[str], most: int) -> Sequence[Run]:
         """Up to `most` runs whose job is none of `jobs`, among the first thousand that are due in this queue."""
@@ -160,7 +154,7 @@ class RunStore(Duty):
             is_due = runs.c.available_at <= self._core.now(connection)
             first = select(runs).where(*line, is_due).limit(1000).subquery()
             query = select(first).where(first.c.job.not_in(sorted(jobs))).limit(most)
-            return load_runs(connection, self._core.cipher, connection.execute(query).mappings().all())
+            return self._core.fetch_runs(connection, query)
 
         return await self._core.database.read(work)
 
@@ -186,7 +180,7 @@ class RunStore(Duty):
         begin = func.substr(runs.c.payload, 1, len(ENCRYPTED))
         newest = select(runs.c.namespace, runs.c.job, begin).order_by(runs.c.id.desc()).limit(1000)
         plain = {
-            job for at, job, text in connection.execute(newest) if at == self._core.namespace and text != ENCRYPTED
+            job for at, job, text in connection.execute(newest) if at == self._core.namespace and not is_encrypted(text)
         }
         return sorted(name for name, job in self._core.cipher.jobs.items() if name in plain and job.encrypt)
 
@@ -273,16 +267,14 @@ class RunStore(Duty):
         """Those of the runs that exist, locked in the order of their ids, so that two groups never block each other."""
         ids = [*filter(may_be_id, run_ids)]
         mine = select(runs).where(runs.c.namespace == self._core.namespace, runs.c.id.in_(ids))
-        locked = connection.execute(mine.order_by(runs.c.id).with_for_update()).mappings()
-        return [self._core.cipher.decrypt_row(row) for row in locked]
+        return self._core.fetch_all(connection, mine.order_by(runs.c.id).with_for_update())
 
     def _reread(self, connection: Connection, run_ids: Sequence[str], changed: Sequence[Row]) -> Sequence[Run | None]:
         """The runs that were changed, in the order of `run_ids`; None in the place of the others."""
         if not changed:
             return [None] * len(run_ids)
         query = select(runs).where(runs.c.id.in_([row["id"] for row in changed]))
-        rows = connection.execute(query).mappings().all()
-        found = {run.id: run for run in load_runs(connection, self._core.cipher, rows)}
+        found = {run.id: run for run in self._core.fetch_runs(connection, query)}
         return [found.get(run_id) for run_id in run_ids]
 
     @writes
@@ -366,7 +358,7 @@ def _may_be_deleted(row: Row) -> bool:
 
 def _attempt_rows(core: StoreCore, connection: Connection, run_id: str) -> Sequence[Row]:
     query = select(attempts).where(attempts.c.run_id == run_id).order_by(attempts.c.number)
-    return [core.cipher.decrypt_row(row) for row in connection.execute(query).mappings()]
+    return core.fetch_all(connection, query)
 
 
 def _countable_parts(where: RunFilter) -> Sequence[Sequence[ColumnElement[Any]]]:

@@ -209,9 +209,9 @@ class LaneClaims:
         for run_id, job, version, tenant, priority, payload, has_steps in rows:
             kind = run_id if lanes.reads_payload(job, request.queue) else (job, tenant, priority, has_steps)
             if kind not in known:
-                run = _run_of(
-                    request.queue, run_id, job, version, tenant, priority, self._core.cipher.decrypt(run_id, payload)
-                )
+                # Decrypted here rather than on fetch, because most payloads are never read.
+                plaintext = self._core.cipher.decrypt(run_id, payload)
+                run = _run_of(request.queue, run_id, job, version, tenant, priority, plaintext)
                 known[kind] = lanes.lane(run, is_strict=False, is_awake=bool(has_steps))
             placed.append((known[kind], run_id))
         placed.sort()

@@ -14,7 +14,6 @@ from actorjobs._store.records import ErrorGroup
 from actorjobs._store.schema.tables import LISTED_SQL, as_indexed, runs, steps
 from actorjobs._store.search.filters import matching
 from actorjobs._store.search.statistics import floor
-from actorjobs._store.sql.rows import load_runs
 
 ALL = RunFilter()
 MOST_GROUPS = 200
@@ -49,7 +48,7 @@ class ErrorGroups(Duty):
         oldest = {one: min(part[1] for part in found[one].values()) for one in largest}
         newest = {one: max(part[2] for part in found[one].values()) for one in largest}
         query = select(runs).where(runs.c.id.in_({*oldest.values(), *newest.values()}))
-        loaded = load_runs(connection, self._core.cipher, connection.execute(query).mappings().all())
+        loaded = self._core.fetch_runs(connection, query)
         failed = {run.id: run for run in loaded if run.errors}
         has_steps = select(steps.c.run_id).where(steps.c.run_id.in_(newest.values())).distinct()
         begun = {*connection.execute(has_steps).scalars()}

@@ -22,7 +22,6 @@ from actorjobs._store.records import RunCounts, RunPage
 from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, runs
 from actorjobs._store.search.error_groups import FAILING
 from actorjobs._store.search.filters import matching
-from actorjobs._store.sql.rows import load_runs
 from actorjobs.errors import InvalidOption, ValueRefused
 
 FIRST_WINDOW, LARGEST_WINDOW = 10_000, 50_000
@@ -229,7 +228,7 @@ class Scan:
 
     def _load(self, connection: Connection, wanted: int, *rows: ColumnElement[Any]) -> Sequence[Run]:
         query = select(runs).where(*rows, self._matches).order_by(self._order).limit(wanted)
-        return load_runs(connection, self._core.cipher, connection.execute(query).mappings().all())
+        return self._core.fetch_runs(connection, query)
 
     def _groups(self, connection: Connection, wanted: int, *rows: ColumnElement[Any]) -> Sequence[Any]:
         """How many of the first `wanted` runs have the same values in the columns that are counted."""

@@ -1,4 +1,5 @@
-"""What the store encrypts. Texts are encrypted just before they are written, and decrypted just after they are read.
+"""What the store encrypts. Texts are encrypted just before they are written, and decrypted by the `fetch_*` methods
+of `StoreCore`.
 
 Encrypted and plain values may stand side by side: each says itself what it is. A value whose key this process lacks
 stays encrypted, and who needs its content finds that out by `check_decrypted`.
@@ -13,7 +14,7 @@ from typing import Any, Final, TypeVar, cast
 
 import orjson
 
-from actorjobs._codec.encryption import ENCRYPTED, Keys
+from actorjobs._codec.encryption import Keys, is_encrypted
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import ClaimedBatch
 
@@ -43,7 +44,7 @@ class Cipher:
 
     def encrypt(self, job: str, owner: str, text: T, column: str = "") -> T | str:
         """The text as it is stored for a run of this job. For a job that is unknown here all of it is encrypted."""
-        if self.keys is None or not isinstance(text, str) or not text or text.startswith(ENCRYPTED):
+        if self.keys is None or not isinstance(text, str) or not text or is_encrypted(text):
             return text
         definition = self.jobs.get(job)
         if definition is not None and not definition.encrypt:
@@ -64,20 +65,19 @@ class Cipher:
 
     def decrypt(self, owner: str, text: T) -> T | str:
         """The text as it was before it was stored, if this process has the key."""
-        stored: object = text  # in a damaged row of SQLite it may be anything
-        if self.keys is not None and isinstance(stored, str) and stored.startswith(ENCRYPTED):
-            return self.keys.decrypt(stored, owner) or DAMAGED
+        if self.keys is not None and text is not None and is_encrypted(text):
+            return self.keys.decrypt(text, owner) or DAMAGED
         return text
 
-    def decrypt_row(self, row: Mapping[Any, Any]) -> Mapping[Any, Any]:
-        """The same for a row of any table."""
-        if self.keys is None:
-            return row
+    def decrypt_row(self, row: Mapping[Any, Any], owners: Mapping[str, str] | None = None) -> Mapping[Any, Any]:
+        """Return a decrypted copy of a row. See `StoreCore.fetch_all` for `owners`."""
+        if owners is not None:
+            return {**row, **{name: self.decrypt(row[owner], row[name]) for name, owner in owners.items()}}
         owner = str(row.get("run_id") or row.get("id") or row.get("name"))
         return {**row, **{name: self.decrypt(owner, row[name]) for name in ENCRYPTABLE if row.get(name)}}
 
     def decrypt_claims(self, batches: Sequence[ClaimedBatch]) -> None:
-        """The same in place, because a copy would take longer than the decryption."""
+        """Decrypt claims in place, because a copy would take longer than the decryption."""
         claims: list[Any] = [claim for batch in batches for claim in batch.claims]
         for claim in claims:
             claim.payload = self.decrypt(claim.run_id, claim.payload)

@@ -16,16 +16,16 @@ from functools import cache
 from typing import Any, NamedTuple, TypeAlias, TypedDict, cast
 
 import orjson
-from sqlalchemy import Boolean, Connection, Double, Integer, Table, select
+from sqlalchemy import Boolean, Double, Integer, Table
 
 from actorjobs._codec import MAX_DEPTH, decode, decode_frames, encode, encode_error, error_group
-from actorjobs._codec.encryption import ENCRYPTED, key_id_of, key_missing
+from actorjobs._codec.encryption import is_encrypted, key_id_of, key_missing
 from actorjobs._jobs.partitions import keys_in
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Attempt, BatchState, Envelope, ErrorInfo, Outcome, Run, RunState, trace_id_of
 from actorjobs._store.records import Mark, Serves
-from actorjobs._store.schema.columns import EARLIEST, LATEST, JsonText, LongText, UtcDateTime, Word, among
+from actorjobs._store.schema.columns import EARLIEST, LATEST, JsonText, LongText, UtcDateTime, Word
 from actorjobs._store.schema.tables import attempts, runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs.errors import PayloadInvalid
@@ -238,7 +238,7 @@ def run_of(row: Row, ended: Sequence[Attempt] = ()) -> Run:
     values = {name: row[name] for name in _SAME}
     for name, kind in _JSON.items():
         value = None if row[name] is None else json_in(row, name, kind, damage)
-        if type(value) is dict and row[name].startswith(ENCRYPTED):
+        if type(value) is dict and is_encrypted(row[name]):
             values["missing_key"] = key_id_of(row[name])
             note = f"this process lacks the key {values['missing_key']}"
             value = {**cast("Row", value), "$encrypted": note} if name in ("payload", "result") else None
@@ -262,25 +262,6 @@ def run_of(row: Row, ended: Sequence[Attempt] = ()) -> Run:
     )
 
 
-def load_runs(connection: Connection, cipher: Cipher, rows: Sequence[Row]) -> list[Run]:
-    """The runs of these rows, in the same order, with the errors of their attempts."""
-    # Most runs have none, so that a page of them is one query.
-    went_well = (RunState.RUNNING, RunState.SUCCEEDED)
-    ids = [
-        row["id"]
-        for row in rows
-        if row["reason"] or (row["attempt"] != 0 and (row["attempt"] != 1 or row["state"] not in went_well))
-    ]
-    ended: dict[str, list[Attempt]] = {}
-    if ids:
-        query = select(attempts).where(among(attempts.c.run_id, ids)).order_by(attempts.c.run_id, attempts.c.number)
-        for row in connection.execute(query).mappings():
-            ended.setdefault(row["run_id"], []).append(attempt_of(cipher.decrypt_row(row), None))
-    if cipher.keys is not None:
-        rows = [cipher.decrypt_row(row) for row in rows]
-    return [run_of(row, ended.get(row["id"], ())) for row in rows]
-
-
 def from_json(text: str | None) -> Any:
     return None if text is None else decode(text)
 
@@ -295,7 +276,7 @@ def error_in(row: Row) -> dict[str, Any]:
     stated = {name: str(kept.get(name, "")) for name in ("name", "message", "stack")}
     if not stated["name"]:
         return {"name": "Damaged", "message": "this error cannot be read"}
-    if row["error"].startswith(ENCRYPTED):
+    if is_encrypted(row["error"]):
         stated["message"] = str(key_missing(key_id_of(row["error"])))
     return {**stated, "frames": decode_frames(kept.get("frames"))}
 

@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from sqlalchemy import Connection, select, update
 
-from actorjobs._codec.encryption import ENCRYPTED, key_id_of, key_missing
+from actorjobs._codec.encryption import is_encrypted, key_id_of, key_missing
 from actorjobs._jobs.dispatch.envelopes import Envelopes, outline
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import REOPENABLE
@@ -133,7 +133,7 @@ class Admission:
         is_holder = runs.c.idempotency_key == envelope.idempotency_key
         facts = (runs.c[name] for name in ("id", "state", "attempt", "fingerprint", "key_expires_at"))
         of_key = select(*facts).where(*kin(self._core, envelope), is_holder)
-        holder = connection.execute(self._core.dialect.of_now(of_key)).mappings().first()
+        holder = self._core.fetch_one(connection, self._core.dialect.of_now(of_key))
         if holder is None:
             return None
         now, expires_at = self._core.now(connection), holder["key_expires_at"]
@@ -152,8 +152,8 @@ class Admission:
             if not is_expired:
                 successors.append((holder["id"], envelope.id))
             return None
-        fingerprint = self._core.cipher.decrypt(holder["id"], holder["fingerprint"] or "")
-        if fingerprint.startswith(ENCRYPTED):
+        fingerprint = holder["fingerprint"] or ""
+        if is_encrypted(fingerprint):
             return key_missing(key_id_of(fingerprint))
         if fingerprint != new[1]["fingerprint"]:
             return IdempotencyConflict(

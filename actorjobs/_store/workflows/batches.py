@@ -27,7 +27,7 @@ from sqlalchemy import (
 )
 
 from actorjobs._codec import encode
-from actorjobs._codec.encryption import ENCRYPTED
+from actorjobs._codec.encryption import is_encrypted
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import AFTER_OTHERS, BatchInfo, BatchState, Envelope, RunState, batch_id_of, is_run_id, new_id
 from actorjobs._store.context import Duty, StoreCore, delete_runs, reads, writes
@@ -184,14 +184,11 @@ class BatchStore(Duty):
     def flow(self, connection: Connection, batch_id: str, limit: int) -> BatchFlow:
         """What a picture of the batch shows, with its first runs."""
         members = select(runs.c.job, runs.c.state).where(runs.c.batch == batch_id).order_by(runs.c.id).limit(limit)
-        calls = select(*(batches.c[f"{word}_calls"] for word in CALLBACKS)).where(batches.c.id == batch_id)
-        noted = connection.execute(calls).first() or ()
+        columns = {word: batches.c[f"{word}_calls"] for word in CALLBACKS}
+        row = self._core.fetch_one(connection, select(batches.c.id, *columns.values()).where(batches.c.id == batch_id))
         return BatchFlow(
             runs=[(job, state) for job, state in connection.execute(members)],
-            callbacks={
-                word: jobs_called(self._core.cipher.decrypt(batch_id, text))
-                for word, text in zip(CALLBACKS, noted, strict=False)
-            },
+            callbacks={} if row is None else {word: jobs_called(row[column.name]) for word, column in columns.items()},
         )
 
     @reads
@@ -234,9 +231,9 @@ class BatchStore(Duty):
     @reads
     def _list(self, connection: Connection, *conditions: ColumnElement[bool], limit: int) -> Sequence[BatchInfo]:
         mine = select(batches).where(batches.c.namespace == self._core.namespace, *conditions)
-        rows = connection.execute(mine.order_by(batches.c.id.desc()).limit(limit)).mappings().all()
+        rows = self._core.fetch_all(connection, mine.order_by(batches.c.id.desc()).limit(limit))
         counts = _counts(connection, [row["id"] for row in rows])
-        return [_info_of(self._core.cipher.decrypt_row(row), counts[row["id"]]) for row in rows]
+        return [_info_of(row, counts[row["id"]]) for row in rows]
 
 
 def jobs_called(calls: str | None) -> Sequence[str]:
@@ -264,7 +261,7 @@ def _counts(connection: Connection, ids: Sequence[str]) -> dict[str, dict[str, i
 def _info_of(row: Row, counts: Mapping[str, int]) -> BatchInfo:
     row, damage = readable(batches, row)
     for word in CALLBACKS:
-        if not (row[f"{word}_calls"] or "").startswith(ENCRYPTED):
+        if not is_encrypted(row[f"{word}_calls"]):
             json_in(row, f"{word}_calls", list, damage)
     same = ("id", "name", "key", "parent", "created_at", "sealed_at", "ended_at")
     return BatchInfo(
@@ -428,12 +425,13 @@ def take_steps(core: StoreCore, connection: Connection, steps: Mapping[str, Next
         if isinstance(step, BatchState):
             connection.execute(update(batches).where(mine).values(state=step.value, ended_at=now))
             continue
-        calls, ended_at = connection.execute(select(batches.c[f"{step}_calls"], batches.c.ended_at).where(mine)).one()
-        calls = core.cipher.decrypt(batch_id, calls)
-        if str(calls).startswith(ENCRYPTED):
+        column = batches.c[f"{step}_calls"]
+        [batch] = core.fetch_all(connection, select(batches.c.id, column, batches.c.ended_at).where(mine))
+        calls = batch[column.name]
+        if is_encrypted(calls):
             taken -= 1  # a process that has the key will call them
             continue
-        if ended_at is not None:  # what had failed in it was deleted
+        if batch["ended_at"] is not None:  # what had failed in it was deleted
             go_on(connection, [batch_id])
         values: dict[str, Any] = {"finally_at": now} if step == "finally" else {f"{step}_calls": CALLED}
         try:

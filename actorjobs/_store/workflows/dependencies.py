@@ -18,13 +18,12 @@ from typing import Any, TypeAlias, cast
 import orjson
 from sqlalchemy import Connection, Table, bindparam, delete, or_, select, text, update
 
-from actorjobs._codec.encryption import ENCRYPTED
+from actorjobs._codec.encryption import is_encrypted
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Duty, StoreCore, reads, writes
 from actorjobs._store.records import Mark, Released, Wait
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import batches, runs, waits
-from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.rows import Row, mark_of
 from actorjobs._store.workflows import transitions as changes
 from actorjobs._store.workflows.batches import batches_around, go_on, next_steps, overdue_batches, take_steps
@@ -134,7 +133,7 @@ class Waits(Duty):
                     del judged[run_id]
                 unsure = {run_id for run_id, after_id in awaited if after_id not in ours}
                 judged |= _judged(connection, [run_id for run_id in in_vain if run_id not in unsure])
-            payloads, for_others = _payloads(connection, self._core.cipher, [one for one in judged if not judged[one]])
+            payloads, for_others = _payloads(self._core, connection, [one for one in judged if not judged[one]])
             judged = {run_id: reason for run_id, reason in judged.items() if run_id not in for_others}
             judged |= {run_id: UNREADABLE for run_id, payload in payloads.items() if payload is None}
             now = self._core.now(connection)  # only now, because what was just seen is not later than that
@@ -262,11 +261,11 @@ def _start_unique(
     """Let each unique run among these take its unique place. A run that cannot, for example because another run has the
     place, is canceled and removed from `run_ids`. Returns the canceled runs."""
     unique = select(runs).where(runs.c.id.in_(run_ids), runs.c.uniqueness_config.is_not(None), *IS_HELD)
-    rows = connection.execute(unique.order_by(runs.c.id).with_for_update()).mappings().all() if run_ids else ()
+    rows = core.fetch_all(connection, unique.order_by(runs.c.id).with_for_update()) if run_ids else ()
     canceled: list[Mark] = []
     for row in rows:
         try:
-            twin = start_unique(core, connection, row, payloads.get(row["id"]) or row["payload"], now)
+            twin = start_unique(core, connection, row, payloads.get(row["id"]), now)
             reason = None if twin is None else f"run {twin['id']} is its unique twin, and does its work"
         except ActorJobsError as error:
             twin, reason = None, f"it cannot be unique: {error}"
@@ -278,7 +277,9 @@ def _start_unique(
     return canceled
 
 
-def _payloads(connection: Connection, cipher: Cipher, run_ids: Sequence[str]) -> tuple[dict[str, str | None], set[str]]:
+def _payloads(
+    core: StoreCore, connection: Connection, run_ids: Sequence[str]
+) -> tuple[dict[str, str | None], set[str]]:
     """The payloads of those runs that take something from the result of the run before, as they are stored; None where
     one of both is damaged. And the runs that are left to other processes, because this one lacks a key."""
     query = (
@@ -288,13 +289,15 @@ def _payloads(connection: Connection, cipher: Cipher, run_ids: Sequence[str]) ->
         .where(waits.c.waiter_id.in_(run_ids), or_(waits.c.takes.is_not(None), runs.c.uniqueness_config.is_not(None)))
     )
     found, for_others = dict[str, str | None](), set[str]()
-    for run_id, after_id, takes, job, *stored in connection.execute(query) if run_ids else ():
-        payload, result = cipher.decrypt(run_id, stored[0]), takes and cipher.decrypt(after_id, stored[1])
-        if any(str(text).startswith(ENCRYPTED) for text in (payload, result)):
+    owners = {"payload": "waiter_id", "result": "after_id"}
+    for row in core.fetch_all(connection, query, owners=owners) if run_ids else ():
+        run_id = row["waiter_id"]
+        if is_encrypted(row["payload"]) or (row["takes"] and is_encrypted(row["result"])):
             for_others.add(run_id)
-        elif takes is not None:
+        elif row["takes"] is not None:
             try:
-                found[run_id] = cipher.encrypt(job, run_id, completed(payload, orjson.loads(takes), result), "payload")
+                payload = completed(row["payload"], orjson.loads(row["takes"]), row["result"])
+                found[run_id] = core.cipher.encrypt(row["job"], run_id, payload, "payload")
             except (TypeError, ValueError):
                 found[run_id] = None
     return found, for_others

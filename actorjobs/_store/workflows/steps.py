@@ -14,7 +14,7 @@ from sqlalchemy import Connection, delete, exists, insert, or_, select, update
 from sqlalchemy.exc import IntegrityError
 
 from actorjobs._codec import encode
-from actorjobs._codec.encryption import ENCRYPTED, check_decrypted
+from actorjobs._codec.encryption import check_decrypted, is_encrypted
 from actorjobs._jobs.steps.names import (
     DISPATCH,
     GIVEN_UP,
@@ -127,8 +127,8 @@ class Steps(Duty):
         """The steps of each of these runs by name, in the order in which they were recorded."""
         found: dict[str, dict[str, StepRecord]] = defaultdict(dict)
         query = select(steps.c.run_id, *_COLUMNS).where(among(steps.c.run_id, run_ids))
-        for row in connection.execute(query.order_by(steps.c.at, steps.c.name)).mappings():
-            sound, _ = readable(steps, self._core.cipher.decrypt_row(row))
+        for row in self._core.fetch_all(connection, query.order_by(steps.c.at, steps.c.name)):
+            sound, _ = readable(steps, row)
             found[row["run_id"]][row["name"]] = StepRecord(**{column.name: sound[column.name] for column in _COLUMNS})
         return [found[run_id] for run_id in run_ids]
 
@@ -230,7 +230,7 @@ def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, ne
     run begins at the step that made this batch.
     """
     query = select(steps).where(steps.c.run_id == old_id).order_by(steps.c.at, steps.c.name)
-    rows = [dict(readable(steps, core.cipher.decrypt_row(row))[0]) for row in connection.execute(query).mappings()]
+    rows = [dict(readable(steps, row)[0]) for row in core.fetch_all(connection, query)]
     check_decrypted(*(row[name] for row in rows for name in ("result", "error")))
     names = [row["name"] for row in rows]
     begin = [*names, step].index(step)
@@ -288,20 +288,20 @@ def tell_ends(
     query = query.where(or_(other.c.state.is_(None), other.c.state.in_([*TERMINAL])))
     if ended is not None:
         query = query.where(among(waits.c.after_id, ended))
-    found = connection.execute(query).all()
-    results = {one.after_id: core.cipher.decrypt(one.after_id, one.result) for one in found}
-    found = [one for one in found if not str(results[one.after_id]).startswith(ENCRYPTED)]  # others have that key
+    rows = core.fetch_all(connection, query, owners={"result": "after_id"})
+    rows = [row for row in rows if not is_encrypted(row["result"])]  # left to a process that has the key
     messages, untold = list[Message](), set[str]()
-    for after_id, waiter_id, state, _, reason, replayed_as in found:
-        told = {"state": state or "deleted", "reason": reason, "replayed_as": replayed_as}
-        told["result"] = json_in({"result": results[after_id]}, "result", object, [])
-        messages.append(Message(run_id=waiter_id, name=run_message(after_id), value=encode(told)))
+    for row in rows:
+        told = {"state": row["state"] or "deleted", "reason": row["reason"], "replayed_as": row["replayed_as"]}
+        told["result"] = json_in(row, "result", object, [])
+        messages.append(Message(run_id=row["waiter_id"], name=run_message(row["after_id"]), value=encode(told)))
     answers = send(core, connection, messages, skips_locked=True) if messages else []
-    for (after_id, waiter_id, *_), answer in zip(found, answers, strict=True):
+    for row, answer in zip(rows, answers, strict=True):
         if isinstance(answer, RowLocked):
-            untold.add(after_id)
+            untold.add(row["after_id"])
         else:
-            connection.execute(delete(waits).where(waits.c.after_id == after_id, waits.c.waiter_id == waiter_id))
+            is_wait_row = waits.c.after_id == row["after_id"], waits.c.waiter_id == row["waiter_id"]
+            connection.execute(delete(waits).where(*is_wait_row))
     return Counter(queue for queue in answers if isinstance(queue, str)), untold
 
 
@@ -321,10 +321,11 @@ def wake_sent(core: StoreCore, connection: Connection, asleep: Sequence[Settleme
 def _make_way(core: StoreCore, connection: Connection, fence: Fence, name: str) -> None:
     """The handler has canceled this wait. Messages that have come belong to the next ones."""
     mine = steps.c.run_id == fence.run_id
-    query = select(*_COLUMNS).where(mine, steps.c.name.startswith(WAIT, autoescape=True), exists().where(*holds(fence)))
+    is_wait_step = steps.c.name.startswith(WAIT, autoescape=True)
+    query = select(steps.c.run_id, *_COLUMNS).where(mine, is_wait_step, exists().where(*holds(fence)))
     known = {
-        row.name: StepRecord(name=row.name, result=row.result, error=core.cipher.decrypt(fence.run_id, row.error))
-        for row in connection.execute(query)
+        row["name"]: StepRecord(name=row["name"], result=row["result"], error=row["error"])
+        for row in core.fetch_all(connection, query)
     }
     for old, new in moved_on(known, name):
         if new in known and not known[new].is_over:

@@ -111,12 +111,19 @@ def takes_place(connection: Connection, row: Row, digest: str | None, **values: 
     return True
 
 
-def start_unique(core: StoreCore, connection: Connection, row: Row, payload: str, now: datetime) -> Row | None:
-    """Let a unique run start that has waited for others, with its whole payload as it is stored. If another run has its
-    place, that is returned, and does what this one should have done. `PayloadInvalid` or `InvalidOption` if it cannot
-    start."""
-    rule, row = decode(row["uniqueness_config"]), core.cipher.decrypt_row(row)
-    whole: Any = decode(core.cipher.decrypt(row["id"], payload))
+def start_unique(core: StoreCore, connection: Connection, row: Row, completed: str | None, now: datetime) -> Row | None:
+    """Start a unique run whose dependencies have finished.
+
+    `completed` is the new payload in its stored form, if the run takes a result from a
+    dependency. Returns the duplicate that does the work instead, if there is one.
+
+    Raises:
+        PayloadInvalid: The run's row is corrupt.
+        InvalidOption: The run's options are no longer valid.
+    """
+    rule = decode(row["uniqueness_config"])
+    whole: Any = decode(core.cipher.decrypt(row["id"], completed) if completed else row["payload"])
+    payload = completed or runs.c.payload
     if isinstance(whole, dict):  # a step has not stored the defaults of what it could take from the one before
         whole = {**rule.get("defaults", {}), **cast("Row", whole)}
     own = {"id": row["id"], "lane": row["lane"], "replay_of": None, "unique": rule, "payload": whole}
