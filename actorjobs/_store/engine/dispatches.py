@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import TypeAlias
+from typing import Protocol, TypeAlias
 
 from sqlalchemy import Connection, select
 
@@ -26,12 +26,14 @@ GONE = "the run that conflicts with this dispatch kept disappearing: dispatch ag
 _TIES = attrgetter("idempotency_key", "unique", "replay_of", "after", "batch")
 """A dispatch without any of these can find no other run than its own."""
 
-Changes: TypeAlias = list[Callable[[], object]]
+
+class AdmissionResult(Protocol):
+    answers: list[Accepted | Exception]
+
+    def apply(self) -> None: ...
 
 
-Admit: TypeAlias = Callable[
-    [Connection, Sequence[Envelope], NewRows, float | None], tuple[list[Accepted | Exception], Changes]
-]
+Admit: TypeAlias = Callable[[Connection, Sequence[Envelope], NewRows, float | None], AdmissionResult]
 """Inserts runs that may relate to other runs. The last argument limits the wait for a lock, in seconds."""
 
 
@@ -85,10 +87,9 @@ class Dispatches:
         self, connection: Connection, envelopes: Sequence[Envelope], key_wait_seconds: float | None = None
     ) -> list[Accepted | Exception]:
         """`insert` as a part of a transaction of the store's."""
-        answers, changes = self._admit(connection, envelopes, rows_of(envelopes), key_wait_seconds)
-        for change in changes:
-            change()
-        return answers
+        result = self._admit(connection, envelopes, rows_of(envelopes), key_wait_seconds)
+        result.apply()
+        return result.answers
 
     async def insert_all(self, envelopes: Sequence[Envelope], tx: Transaction | None = None) -> Sequence[Accepted]:
         """Accept all or none, in the caller's transaction if given. On SQLite thousands of plain runs are accepted in
@@ -116,7 +117,8 @@ class Dispatches:
     def _accept_all(
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows | None = None
     ) -> list[Accepted]:
-        answers, changes = self._admit(connection, envelopes, rows or rows_of(envelopes), None)
+        result = self._admit(connection, envelopes, rows or rows_of(envelopes), None)
+        answers = result.answers
         for index, answer in enumerate(answers):
             if isinstance(answer, Exception):
                 # The caller's transaction may go on, therefore the others are taken out of it.
@@ -125,8 +127,7 @@ class Dispatches:
                 if len(answers) > 1:
                     answer.args = (f"envelope {index}: {answer}",)
                 raise answer
-        for change in changes:
-            change()
+        result.apply()
         return [answer for answer in answers if isinstance(answer, Accepted)]
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import nullcontext
-from functools import partial
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
 from operator import itemgetter
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from sqlalchemy import Connection, select, update
 
@@ -16,9 +16,10 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.run import Accepted, Envelope, RunState
 from actorjobs._store.context import StoreCore, note_event
-from actorjobs._store.engine.dispatches import GONE, Changes, already_inserted
+from actorjobs._store.engine.dispatches import GONE, already_inserted
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import New, NewRows
+from actorjobs._store.sql.rows import Row
 from actorjobs._store.workflows.new_dependencies import held_back, is_tied, note_ties, refused
 from actorjobs._store.workflows.steps import begin_at
 from actorjobs._store.workflows.successors import holder_of, take_over
@@ -53,6 +54,64 @@ def _likeness(new: New) -> object:
     return envelope.tenant, envelope.job, envelope.idempotency_key, envelope.on_failed_key, *facts
 
 
+class _CopySteps(NamedTuple):
+    """Start a replay at a step of the run that it repeats."""
+
+    step: str
+    old_id: str
+    new_id: str
+
+
+class _Supersede(NamedTuple):
+    """Cancel the started duplicates of a new run, unless they succeed."""
+
+    new: New
+
+
+class _Replace(NamedTuple):
+    """Overwrite a waiting duplicate with a new dispatch."""
+
+    twin: Row
+    new: New
+
+
+@dataclass(slots=True)
+class _Result:
+    """The result of each envelope, and the changes to other runs that are still to apply."""
+
+    core: StoreCore
+    connection: Connection
+    answers: list[Accepted | Exception] = field(default_factory=list[Accepted | Exception])
+    successors: Successors = field(default_factory=Successors)
+    changes: list[_CopySteps | _Supersede | _Replace] = field(default_factory=list[_CopySteps | _Supersede | _Replace])
+    dependents: list[tuple[Envelope, Accepted | Exception]] | None = None
+    """The envelopes with their results, if any of them names another run or a batch."""
+
+    def add_run(self, new: New) -> Accepted:
+        """Record the changes that a newly inserted run causes."""
+        envelope, row = new
+        if envelope.replay_of is not None:
+            self.successors.append((envelope.replay_of, row["id"]))
+            if envelope.replay_from is not None:
+                self.changes.append(_CopySteps(envelope.replay_from, envelope.replay_of, row["id"]))
+        if is_unique_while_queued(envelope):
+            self.changes.append(_Supersede(new))
+        return Accepted(run_id=row["id"], existing=False)
+
+    def apply(self) -> None:
+        take_over(self.core, self.connection, self.successors)
+        for change in self.changes:
+            match change:
+                case _CopySteps(step, old_id, new_id):
+                    begin_at(self.core, self.connection, step, old_id, new_id)
+                case _Supersede(new):
+                    supersede(self.core, self.connection, new)
+                case _Replace(twin, new):
+                    replace(self.core, self.connection, twin, new)
+        if self.dependents is not None:
+            note_ties(self.core, self.connection, self.dependents)
+
+
 class Admission:
     """Decides for each envelope whether it creates a run or resolves to an existing one."""
 
@@ -60,76 +119,90 @@ class Admission:
         self._core = core
 
     def admit(
-        self,
-        connection: Connection,
-        envelopes: Sequence[Envelope],
-        rows: NewRows,
-        key_wait_seconds: float | None = None,
-    ) -> tuple[list[Accepted | Exception], Changes]:
-        """The answers, and what has to change in older runs if the answers stand."""
-        successors, answers = Successors(), dict[int, Accepted | Exception]()
-        changes: Changes = [partial(take_over, self._core, connection, successors)]
-        are_alike, envelopes = isinstance(envelopes, Envelopes), outline(envelopes)
+        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float | None = None
+    ) -> _Result:
+        """Validate and insert the envelopes, and resolve their conflicts with other runs."""
+        are_alike = isinstance(envelopes, Envelopes)
+        envelopes = outline(envelopes)
         has_ties = any(map(is_tied, envelopes))
         if has_ties:
-            refusals = refused(self._core, connection, envelopes)
-            rows = [refusals.get(i, row) for i, row in enumerate(rows)]
-            envelopes = [held_back(one) for one in envelopes]
-        new = {i: (envelopes[i], row) for i, row in enumerate(rows) if not isinstance(row, Exception)}
-        is_exclusive = any(one.idempotency_key is not None or one.unique is not None for one, _ in new.values())
-        given = dict[object, str]()  # runs by the likeness of those that got them
-        patience = self._core.dialect.waiting_at_most(connection, key_wait_seconds or KEY_WAIT_SECONDS)
-        with patience if is_exclusive else nullcontext():
-            lock_started_twins(self._core, connection, new.values())
-            for _ in range(CONFLICT_TRIES):
-                asked = [index for index in new if index not in answers]
-                if not asked:
-                    break
-                some = [new[index] for index in asked]
-                went_in = self._core.add_runs(connection, self._core.namespace, some, are_alike=are_alike)
-                # The new ones first: a replay among them is the answer for the key of the run that it repeats.
-                for index, is_new in sorted(zip(asked, went_in, strict=True), key=itemgetter(1), reverse=True):
-                    envelope, run_id = new[index][0], new[index][1]["id"]
-                    alike = None if has_ties else _likeness(new[index])
-                    if not is_new and alike in given:
-                        answers[index] = Accepted(run_id=given[alike], existing=True)
-                        continue
-                    if not is_new:
-                        if (answer := self._existing(connection, new[index], changes, successors)) is not None:
-                            answers[index] = answer
-                        if alike is not None and isinstance(answer, Accepted):
-                            given[alike] = answer.run_id
-                        continue
-                    if alike is not None:
-                        given[alike] = run_id
-                    answers[index] = Accepted(run_id=run_id, existing=False)
-                    if envelope.replay_of is not None:
-                        successors.append((envelope.replay_of, run_id))
-                    if envelope.replay_of is not None and (step := envelope.replay_from) is not None:
-                        changes.append(partial(begin_at, self._core, connection, step, envelope.replay_of, run_id))
-                    if is_unique_while_queued(envelope):
-                        changes.append(partial(supersede, self._core, connection, new[index]))
-        if has_ties:
-            changes.append(
-                partial(note_ties, self._core, connection, [(envelopes[i], answer) for i, answer in answers.items()])
-            )
+            envelopes, rows = self._validate(connection, envelopes, rows)
+        valid = {index: (envelopes[index], row) for index, row in enumerate(rows) if not isinstance(row, Exception)}
+
+        result = _Result(self._core, connection)
+        with self._limit_lock_wait(connection, valid.values(), lock_timeout or KEY_WAIT_SECONDS):
+            lock_started_twins(self._core, connection, valid.values())
+            answers = self._insert(connection, valid, result, are_alike=are_alike, reuse_answers=not has_ties)
+
         gone = StoreUnavailable(GONE)
-        return [row if isinstance(row, Exception) else answers.get(i, gone) for i, row in enumerate(rows)], changes
+        result.answers = [row if isinstance(row, Exception) else answers.get(i, gone) for i, row in enumerate(rows)]
+        if has_ties:
+            result.dependents = [(envelopes[index], answer) for index, answer in answers.items()]
+        return result
 
-    def _existing(
-        self, connection: Connection, one: New, changes: Changes, successors: Successors
-    ) -> Accepted | Exception | None:
-        """The answer to an envelope that another run kept out; None when that is gone by now."""
-        envelope = one[0]
-        return (
-            already_inserted(self._core, connection, one[1]["id"])
-            or (self._key_holder(connection, one, successors) if envelope.idempotency_key is not None else None)
-            or (self._twin(connection, one, changes) if envelope.unique is not None else None)
-        )
+    def _validate(
+        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows
+    ) -> tuple[Sequence[Envelope], NewRows]:
+        """Replace the rows that have invalid references by errors, and hold back dependents."""
+        errors = refused(self._core, connection, envelopes)
+        return [held_back(envelope) for envelope in envelopes], [errors.get(i, row) for i, row in enumerate(rows)]
 
-    def _key_holder(self, connection: Connection, new: New, successors: Successors) -> Accepted | Exception | None:
-        """The answer when a run has the envelope's idempotency key."""
+    def _limit_lock_wait(
+        self, connection: Connection, valid: Iterable[New], seconds: float
+    ) -> AbstractContextManager[None]:
+        if any(envelope.idempotency_key is not None or envelope.unique is not None for envelope, _ in valid):
+            return self._core.dialect.waiting_at_most(connection, seconds)
+        return nullcontext()
+
+    def _insert(
+        self, connection: Connection, valid: Mapping[int, New], result: _Result, *, are_alike: bool, reuse_answers: bool
+    ) -> dict[int, Accepted | Exception]:
+        """Insert the runs and return their results by position.
+
+        An insert is retried if the conflicting run is gone by the time it is looked up.
+        With `reuse_answers`, equivalent dispatches share one lookup.
+        """
+        answers: dict[int, Accepted | Exception] = {}
+        run_ids: dict[object, str] = {}  # by `_likeness`
+        for _ in range(CONFLICT_TRIES):
+            pending = [index for index in valid if index not in answers]
+            if not pending:
+                break
+            new_runs = [valid[index] for index in pending]
+            inserted = self._core.add_runs(connection, self._core.namespace, new_runs, are_alike=are_alike)
+            # Inserted runs come first, because a replay inherits the key of the run it repeats.
+            for index, is_new in sorted(zip(pending, inserted, strict=True), key=itemgetter(1), reverse=True):
+                likeness = _likeness(valid[index]) if reuse_answers else None
+                answer: Accepted | Exception | None
+                if is_new:
+                    answer = result.add_run(valid[index])
+                elif likeness in run_ids:
+                    answer = Accepted(run_id=run_ids[likeness], existing=True)
+                else:
+                    answer = self._resolve(connection, valid[index], result)
+                if answer is not None:
+                    answers[index] = answer
+                if likeness is not None and isinstance(answer, Accepted):
+                    run_ids[likeness] = answer.run_id
+        return answers
+
+    def _resolve(self, connection: Connection, new: New, result: _Result) -> Accepted | Exception | None:
+        """Resolve a conflicting insert. Return `None` if the conflict no longer exists."""
+        for resolver in (self._resolve_id, self._resolve_key, self._resolve_unique):
+            answer = resolver(connection, new, result)
+            if answer is not None:
+                return answer
+        return None
+
+    def _resolve_id(self, connection: Connection, new: New, _result: _Result) -> Accepted | Exception | None:
+        """Resolve to the same run, if it was dispatched before."""
+        return already_inserted(self._core, connection, new[1]["id"])
+
+    def _resolve_key(self, connection: Connection, new: New, result: _Result) -> Accepted | Exception | None:
+        """Resolve to the run with the same idempotency key, or release the key for a retry."""
         envelope = new[0]
+        if envelope.idempotency_key is None:
+            return None
         is_holder = runs.c.idempotency_key == envelope.idempotency_key
         facts = (runs.c[name] for name in ("id", "state", "attempt", "fingerprint", "key_expires_at"))
         of_key = select(*facts).where(*kin(self._core, envelope), is_holder)
@@ -142,7 +215,7 @@ class Admission:
         if envelope.on_failed_key == "new" and RunState(present["state"]) in REOPENABLE:
             # A replay may take its place at this moment, in another transaction or in this one.
             present = holder_of(self._core, connection, present["id"], lock=True) or present
-            if (replay := dict(successors).get(present["id"])) is not None:
+            if (replay := dict(result.successors).get(present["id"])) is not None:
                 present = {"id": replay, "state": RunState.QUEUED}
         if is_expired or (envelope.on_failed_key == "new" and RunState(present["state"]) in REOPENABLE):
             is_same = runs.c.idempotency_key == envelope.idempotency_key, runs.c.state == holder["state"]
@@ -150,7 +223,7 @@ class Admission:
             if connection.execute(free.values(idempotency_key=None, key_expires_at=None)).rowcount:
                 note_event(connection, [holder], "key_released", RunState(holder["state"]), now, to=envelope.id)
             if not is_expired:
-                successors.append((holder["id"], envelope.id))
+                result.successors.append((holder["id"], envelope.id))
             return None
         fingerprint = holder["fingerprint"] or ""
         if is_encrypted(fingerprint):
@@ -163,9 +236,12 @@ class Admission:
             )
         return Accepted(run_id=present["id"], existing=True)
 
-    def _twin(self, connection: Connection, new: New, changes: Changes) -> Accepted | Exception | None:
-        """The answer when another run has the place of this unique one, by the envelope's `on_conflict`."""
-        envelope, unique = new[0], Unique.from_json(new[0].unique)
+    def _resolve_unique(self, connection: Connection, new: New, result: _Result) -> Accepted | Exception | None:
+        """Resolve to the duplicate of a unique run, as its `on_conflict` option specifies."""
+        envelope = new[0]
+        if envelope.unique is None:
+            return None
+        unique = Unique.from_json(envelope.unique)
         twin = twin_of(self._core, connection, new, lock=unique.on_conflict == "replace")
         if twin is None:
             return None
@@ -176,5 +252,5 @@ class Admission:
             )
         if unique.on_conflict != "replace" or not is_replaceable(connection, twin):
             return Accepted(run_id=twin["id"], existing=True)
-        changes.append(partial(replace, self._core, connection, twin, new))
+        result.changes.append(_Replace(twin, new))
         return Accepted(run_id=twin["id"], existing=True, replaced=True)
