@@ -23,7 +23,9 @@ from actorjobs._store.context import REQUESTS_AT_ONCE, StoreCore
 from actorjobs._store.engine.attempts import Attempts
 from actorjobs._store.engine.dispatches import Dispatches
 from actorjobs._store.engine.workers import Workers
+from actorjobs._store.limits.breakers import BreakerHook
 from actorjobs._store.limits.claims import LaneClaims
+from actorjobs._store.limits.keys import KeyLocks
 from actorjobs._store.limits.overrides import LimitStore
 from actorjobs._store.queues.state import QueueStore
 from actorjobs._store.records import News
@@ -75,9 +77,13 @@ class Store:
         )
         callers = CallerTransactions(core)
         self.dispatches = Dispatches(core, callers, Admission(core).admit)
-        limiter = LaneClaims(core)
+        key_locks = KeyLocks(core)
         self.attempts = Attempts(
-            core, callers, limiter=limiter, hooks=[limiter, EarlyMessages(core)], resolve_conflict=give_way
+            core,
+            callers,
+            limiter=LaneClaims(core, key_locks),
+            hooks=[BreakerHook(core, key_locks), EarlyMessages(core)],
+            resolve_conflict=give_way,
         )
         self.workers = Workers(core)
         self.queues = QueueStore(core)

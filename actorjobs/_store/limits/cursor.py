@@ -1,0 +1,129 @@
+"""Track a worker's position among the partitions (lanes) of a queue."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+from typing import TypeAlias
+
+from actorjobs._jobs.partitions import SEPARATOR
+from actorjobs._model.claims import Claim
+from actorjobs._store.schema.columns import EPOCH
+from actorjobs._store.sql.scan_cursor import SLACK, WHOLE_EVERY_SECONDS
+
+MAX_LANES = 1000
+HOT_LANE_RUNS = 20
+"""A lane becomes hot when one claim takes this many runs from it."""
+
+Candidates: TypeAlias = dict[str, list[str]]
+"""The ids of the first due runs, by lane."""
+ReadLanes: TypeAlias = Callable[[str, str, int], Mapping[str, str]]
+"""Reads up to a number of lanes between two exclusive bounds, with the first run of each."""
+
+
+class PartitionCursor:
+    """A round-robin scan over more lanes than one claim can read.
+
+    Lanes sort by priority, which is their first character. Each scan starts with the
+    higher priorities and then resumes where the previous scan stopped.
+    """
+
+    def __init__(self) -> None:
+        self.hot = ""
+        """The lane that the last claim took most runs from. It is not scanned, and its
+        runs are read from `since` on: see `ScanCursor`."""
+        self._hot_since = EPOCH
+        self._hot_until = 0.0
+        self._position = ""
+        """The last lane of a scan that was cut short. Empty after a complete scan."""
+        self._round_start = ""
+        """The position of the last successful claim. If the scan returns to it without
+        a claim, no run can start."""
+        self._has_wrapped = False
+        """Whether the scan has restarted at the first lane since `_round_start`."""
+        self._misses = 0
+        """The number of consecutive empty claims. Each doubles the size of the scan."""
+
+    def expire_hot_lane(self) -> None:
+        if time.monotonic() >= self._hot_until:
+            self.hot = ""
+
+    def since(self, lane: str) -> datetime:
+        """Return the due time from which to read the runs of a lane."""
+        return self._hot_since if lane == self.hot else EPOCH
+
+    def next(self, limit: int, read: ReadLanes) -> Candidates:
+        """Scan the next lanes for a claim of `limit` runs.
+
+        The hot lane is included with an empty id in place of its first run.
+        """
+        size = min((limit + 10) << self._misses, MAX_LANES)
+        ranges = [("", _end_of("9"))]
+        start = ""
+        if self._position:
+            priority = self._position[0]
+            start = _end_of(chr(ord(priority) - 1))
+            end = _end_of(priority)
+            ranges = [("", start), (self._position, end), (start, self._position + "\x01"), (end, _end_of("9"))]
+        if self.hot:
+            ranges = [part for after, before in ranges for part in _exclude(self.hot, after, before)]
+        lanes: dict[str, str] = {}
+        for after, before in ranges:
+            if len(lanes) < size:
+                self._has_wrapped |= start <= after < self._position
+                lanes |= read(after, before, size - len(lanes))
+        self._position = next(reversed(lanes)) if len(lanes) >= size else ""
+        hot: Candidates = {self.hot: [""]} if self.hot else {}
+        return hot | {lane: [run_id] for lane, run_id in lanes.items()}
+
+    def record(self, claims: Sequence[Claim]) -> None:
+        """Record the result of a claim, which may be empty."""
+        if not claims:
+            self._misses = min(self._misses + 1, 10)
+            return
+        self._misses = 0
+        self._start_round()
+        [(lane, count)] = Counter(claim.lane for claim in claims).most_common(1)
+        if count >= HOT_LANE_RUNS:
+            if self.hot != lane:
+                self.hot = lane
+                self._hot_until = time.monotonic() + WHOLE_EVERY_SECONDS
+            self._hot_since = max(claim.available_at for claim in claims if claim.lane == lane) - SLACK
+
+    def finish_round(self, capacity: Mapping[str, int], *, tried_hot_lane: bool) -> bool:
+        """Advance after an empty claim, and return `True` if every run has been considered.
+
+        The hot lane is read only in part, so a claim that tried it proves nothing.
+        """
+        self._position = _skip_exhausted(self._position, capacity)
+        is_complete = not self._position or (self._has_wrapped and self._position >= self._round_start)
+        if not is_complete or tried_hot_lane:
+            self.hot = ""
+            return False
+        self._start_round()
+        return True
+
+    def _start_round(self) -> None:
+        self._round_start = self._position
+        self._has_wrapped = False
+
+
+def _end_of(priority: str) -> str:
+    """Return a bound that sorts after all lanes of a priority."""
+    return priority + "\U0010ffff"
+
+
+def _exclude(lane: str, after: str, before: str) -> list[tuple[str, str]]:
+    """Split a range so that it excludes a lane."""
+    return [(after, lane), (lane, before)] if after < lane < before else [(after, before)]
+
+
+def _skip_exhausted(lane: str, capacity: Mapping[str, int]) -> str:
+    """Move past all lanes that share this lane's keys up to its first exhausted key."""
+    parts = lane.split(SEPARATOR)
+    for index, key in enumerate(parts[1:], 2):
+        if capacity.get(key, 1) == 0:
+            return SEPARATOR.join(parts[:index]) + " "
+    return lane

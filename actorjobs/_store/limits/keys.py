@@ -1,0 +1,99 @@
+"""Lock, load and save the state of limit keys.
+
+Each key has a row that every claim of a run with that key locks, which serializes the
+claims of one key. Concurrency is counted from the running runs, so nothing has to be
+released when an attempt ends or its worker dies, and no slot can leak.
+
+A frozen process may keep keys locked. Other processes wait one second for it, once, and
+from then on skip those keys while they are locked. Skipping right away would give up
+priorities and fair shares whenever two claims overlap.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from datetime import datetime
+from typing import NamedTuple
+
+from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError
+
+from actorjobs._jobs.options.limits import Rule
+from actorjobs._store.context import StoreCore
+from actorjobs._store.limits.limiter import Gate
+from actorjobs._store.limits.statements import LaneSql
+from actorjobs._store.schema.columns import to_micros
+from actorjobs._store.sql.database import RestartTransaction
+
+_CLOSED = Rule(is_paused=True)
+
+
+class KeysHeld(RestartTransaction):
+    """Another transaction keeps some keys locked. The next transaction will skip them."""
+
+
+class LockedKeys(NamedTuple):
+    """The limiters of the locked keys, and the time at which they were read."""
+
+    gates: Mapping[str, Gate]
+    now: datetime
+
+
+class MissingKeys(NamedTuple):
+    """Keys that have no row yet."""
+
+    keys: Collection[str]
+
+
+class KeyLocks:
+    """This process's access to the rows of limit keys."""
+
+    def __init__(self, core: StoreCore) -> None:
+        self._core = core
+        self._sql = LaneSql(core.dialect.words, core.clock)
+        self._held = set[str]()
+        """Keys whose lock timed out, and that this process has not locked since."""
+
+    def lock(self, connection: Connection, keys: Iterable[str]) -> LockedKeys | MissingKeys:
+        """Lock the keys that have a limit and load their state. A skipped key has no capacity.
+
+        Raises:
+            KeysHeld: Timed out waiting for a lock, which may have aborted the transaction.
+        """
+        rules = {key: rule for key in keys if (rule := self._core.lanes.rule(key)) is not None}
+        if not rules:
+            return LockedKeys({}, self._core.now(connection))
+        namespace = self._core.namespace
+        held = self._held.intersection(rules)
+        try:
+            states = self._sql.keys(connection, namespace, rules.keys() - held, "wait")
+        except DBAPIError as error:
+            errors = self._core.backend.errors
+            if errors.code(error) not in errors.brief_lock_timeout:
+                raise
+            self._held.update(rules)  # the error does not say which it was
+            raise KeysHeld from None
+        if held:
+            states |= self._sql.keys(connection, namespace, held, "skip")
+            skipped = self._sql.keys(connection, namespace, held.difference(states), None)
+            self._held -= held.difference(skipped)
+            states |= skipped
+            rules |= dict.fromkeys(skipped, _CLOSED)
+        if len(states) < len(rules):
+            return MissingKeys(rules.keys() - states.keys())
+        working, now = self._sql.working(connection, namespace)
+        gates = {key: Gate.load(rule, states[key]) for key, rule in rules.items()}
+        for key, gate in gates.items():
+            gate.running = working[key]
+            gate.now = to_micros(now)
+        return LockedKeys(gates, now)
+
+    def save(self, connection: Connection, locked: LockedKeys) -> None:
+        """Write the states that have changed."""
+        for key, gate in sorted(locked.gates.items()):
+            if gate.is_changed:
+                self._sql.save(connection, self._core.namespace, key, gate.dump(), locked.now)
+
+    def add(self, connection: Connection, keys: Collection[str]) -> None:
+        """Create the rows of missing keys."""
+        self._sql.add_keys(connection, self._core.namespace, sorted(keys), self._core.now(connection))
