@@ -76,12 +76,12 @@ class Store:
             cipher=cipher,
         )
         callers = CallerTransactions(core)
-        self.dispatches = Dispatches(core, callers, Admission(core).admit)
+        self.dispatches = Dispatches(core, callers, Admission(core))
         key_locks = KeyLocks(core)
         self.attempts = Attempts(
             core,
             callers,
-            limiter=LaneClaims(core, key_locks),
+            strategy=LaneClaims(core, key_locks),
             hooks=[BreakerHook(core, key_locks), EarlyMessages(core)],
             resolve_conflict=give_way,
         )

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
-from datetime import datetime
+from collections.abc import Sequence
 from functools import partial
-from typing import Literal, Protocol, TypeAlias, overload
+from typing import Literal, TypeAlias, overload
 
 from sqlalchemy import Connection, literal, or_, select, update
 from sqlalchemy.exc import DBAPIError
@@ -15,7 +14,9 @@ from actorjobs._model.claims import Claim, ClaimedBatch, ClaimRequest, Fence, Se
 from actorjobs._model.run import RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreCore, holds, set_aside
+from actorjobs._store.engine.extensions import ClaimStrategy, ConflictResolver, SettleHook
 from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL, as_indexed, attempts, runs, workers
+from actorjobs._store.sql.claim_by_id import ClaimById
 from actorjobs._store.sql.database import RestartTransaction, RowLocked
 from actorjobs._store.sql.rows import CLAIMED, NoteRow, Row, claim_of, readable
 from actorjobs._store.user_transactions import CallerTransactions
@@ -32,26 +33,6 @@ _End: TypeAlias = tuple[str, int, str, str]
 _WITHOUT_PAYLOAD = [literal("null").label(name) if name == "payload" else runs.c[name] for name in CLAIMED.values()]
 
 
-class Limiter(Protocol):
-    """Claims the runs that are subject to limits."""
-
-    async def claim_due(self, request: ClaimRequest, owner: str) -> ClaimedBatch: ...
-
-    def claim_alone(self, connection: Connection, run_id: str, owner: str, now: datetime) -> None: ...
-
-
-class SettleHook(Protocol):
-    """Work that a feature adds to the transaction that settles attempts."""
-
-    def select(self, settlements: Sequence[Settlement]) -> list[Settlement]:
-        """Return the settlements that concern this hook. If no hook selects any, settling is one statement."""
-        ...
-
-    def apply(self, connection: Connection, settled: Sequence[Settlement]) -> Collection[str]:
-        """Do the work and return the ids of the runs that it has queued."""
-        ...
-
-
 class Attempts:
     """`store.attempts`: what workers do with the runs that they perform."""
 
@@ -60,24 +41,23 @@ class Attempts:
         core: StoreCore,
         callers: CallerTransactions,
         *,
-        limiter: Limiter,
+        strategy: ClaimStrategy,
         hooks: Sequence[SettleHook],
-        resolve_conflict: Callable[[Fence, Connection], bool],
+        resolve_conflict: ConflictResolver,
     ) -> None:
         self._core = core
         self._callers = callers
-        self._limiter = limiter
+        self._strategy = strategy
         self._hooks = hooks
         self._resolve_conflict = resolve_conflict
 
     async def claim_due(self, requests: Sequence[ClaimRequest], owner: str) -> Sequence[ClaimedBatch]:
         """Find due runs and claim them for `owner`: highest priority first, then the longest due. Rows that another
-        transaction has locked are skipped. Either all requests are `in_lanes` or none is."""
+        transaction has locked are skipped. The `ClaimStrategy` must handle all of the requests or none."""
         core = self._core
         try:
-            if requests[0].in_lanes:
-                # Each in a transaction of its own, because it locks the keys of its limits.
-                found = await asyncio.gather(*(self._limiter.claim_due(request, owner) for request in requests))
+            if self._strategy.handles(requests[0]):
+                found = await asyncio.gather(*(self._strategy.claim_due(request, owner) for request in requests))
             else:
                 found = await core.database.write(
                     lambda c: [core.dialect.claim_due(c, core.namespace, one, owner) for one in requests],
@@ -96,6 +76,7 @@ class Attempts:
     def _set_aside_due(self, requests: Sequence[ClaimRequest], owner: str, connection: Connection) -> int:
         """Some due run makes a claim fail for all. Try each alone, and set aside those that fail; their number."""
         now, failing = self._core.now(connection), dict[str, str]()
+        by_id = ClaimById(self._core.dialect.words)
         for queue in {request.queue for request in requests}:
             due = (runs.c.namespace == self._core.namespace, runs.c.queue == queue, as_indexed(WAITING_SQL))
             query = select(runs.c.id).where(*due, runs.c.available_at <= now)
@@ -103,7 +84,7 @@ class Attempts:
             for run_id in connection.execute(in_order.with_for_update(skip_locked=True)).scalars().all():
                 trial = connection.begin_nested()
                 try:
-                    self._limiter.claim_alone(connection, run_id, owner, now)
+                    by_id.claim(connection, [run_id], owner, now)
                 except DBAPIError as error:
                     if not self._core.database.is_about_value(error):
                         raise  # the run is not to blame

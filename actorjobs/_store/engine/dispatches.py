@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from operator import attrgetter
-from typing import Protocol, TypeAlias
+from collections.abc import Sequence
 
 from sqlalchemy import Connection, select
 
@@ -13,6 +11,7 @@ from actorjobs._jobs.dispatch.envelopes import outline
 from actorjobs._model.run import Accepted, Envelope
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreCore, delete_runs
+from actorjobs._store.engine.extensions import AdmissionPolicy
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.database import LockHeld
 from actorjobs._store.sql.new_rows import MANY, NewRows, rows_of
@@ -23,32 +22,19 @@ KEY_WAIT_ALONE_SECONDS = 0.1
 
 GONE = "the run that conflicts with this dispatch kept disappearing: dispatch again"
 
-_TIES = attrgetter("idempotency_key", "unique", "replay_of", "after", "batch")
-"""A dispatch without any of these can find no other run than its own."""
-
-
-class AdmissionResult(Protocol):
-    answers: list[Accepted | Exception]
-
-    def apply(self) -> None: ...
-
-
-Admit: TypeAlias = Callable[[Connection, Sequence[Envelope], NewRows, float | None], AdmissionResult]
-"""Inserts runs that may relate to other runs. The last argument limits the wait for a lock, in seconds."""
-
 
 class Dispatches:
     """`store.dispatches`: what makes runs."""
 
-    def __init__(self, core: StoreCore, callers: CallerTransactions, admit: Admit) -> None:
+    def __init__(self, core: StoreCore, callers: CallerTransactions, admission: AdmissionPolicy) -> None:
         self._core = core
         self._callers = callers
-        self._admit = admit
+        self._admission = admission
 
     async def insert(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted | Exception]:
         """Accept each envelope on its own: a conflict or an error is the answer to that one alone."""
         database = self._core.database
-        if not any(any(_TIES(one)) for one in envelopes):
+        if not self._admission.is_needed(envelopes):
             return await database.write(lambda c: self._accept_plain(c, envelopes), only="one statement")
         try:
             return await database.write(lambda connection: self.accept_each(connection, envelopes))
@@ -56,7 +42,7 @@ class Dispatches:
             return [await self._accept_alone(envelope) for envelope in envelopes]
 
     def _accept_plain(self, connection: Connection, envelopes: Sequence[Envelope]) -> list[Accepted | Exception]:
-        """Each of these can find no other run than its own, if it was sent before."""
+        """Insert envelopes that can conflict only with an earlier dispatch of themselves."""
         rows = rows_of(envelopes)
         new = [(one, row) for one, row in zip(envelopes, rows, strict=True) if not isinstance(row, Exception)]
         went_in = iter(self._core.add_runs(connection, self._core.namespace, new) if new else ())
@@ -71,7 +57,7 @@ class Dispatches:
         return answers
 
     async def _accept_alone(self, envelope: Envelope) -> Accepted | Exception:
-        """Accept one of a group that has waited long enough for a key in another open transaction."""
+        """Retry one envelope of a group that timed out waiting for another transaction's lock."""
 
         def work(connection: Connection) -> Accepted | Exception:
             return self.accept_each(connection, [envelope], KEY_WAIT_ALONE_SECONDS)[0]
@@ -87,17 +73,20 @@ class Dispatches:
         self, connection: Connection, envelopes: Sequence[Envelope], key_wait_seconds: float | None = None
     ) -> list[Accepted | Exception]:
         """`insert` as a part of a transaction of the store's."""
-        result = self._admit(connection, envelopes, rows_of(envelopes), key_wait_seconds)
+        result = self._admission.admit(connection, envelopes, rows_of(envelopes), key_wait_seconds)
         result.apply()
         return result.answers
 
     async def insert_all(self, envelopes: Sequence[Envelope], tx: Transaction | None = None) -> Sequence[Accepted]:
-        """Accept all or none, in the caller's transaction if given. On SQLite thousands of plain runs are accepted in
-        parts, so that others go between."""
+        """Accept all envelopes or none, in the caller's transaction if one is passed.
+
+        A database with a single writer commits thousands of plain runs in several parts,
+        so that other writers are not starved.
+        """
         if tx is not None:
             return await self._callers.run(tx, lambda connection: self._accept_all(connection, envelopes))
         most = self._core.dialect.most_inserted or len(envelopes)
-        if len(envelopes) > most and not any(any(_TIES(one)) for one in outline(envelopes)):
+        if len(envelopes) > most and not self._admission.is_needed(outline(envelopes)):
             answers: list[Accepted] = []
             try:
                 for start in range(0, len(envelopes), most):
@@ -117,7 +106,7 @@ class Dispatches:
     def _accept_all(
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows | None = None
     ) -> list[Accepted]:
-        result = self._admit(connection, envelopes, rows or rows_of(envelopes), None)
+        result = self._admission.admit(connection, envelopes, rows or rows_of(envelopes))
         answers = result.answers
         for index, answer in enumerate(answers):
             if isinstance(answer, Exception):

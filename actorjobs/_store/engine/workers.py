@@ -11,8 +11,8 @@ from sqlalchemy import Connection, TextClause, and_, delete, false, insert, null
 from actorjobs._store.context import Duty, reads, writes
 from actorjobs._store.records import Serves, WorkerInfo
 from actorjobs._store.schema.columns import MICROSECOND
-from actorjobs._store.schema.tables import ANSWERS_SQL, FRESH_SECONDS, workers
-from actorjobs._store.sql.rows import Row, readable, serves_of, serves_text
+from actorjobs._store.schema.tables import ANSWERS_SQL, FRESH_SECONDS, SAME_RELEASE_SQL, workers
+from actorjobs._store.sql.rows import Row, readable, serves_of, serves_row
 from actorjobs._store.sql.syntax import Words, statement
 
 _LOCKED = "locked name"
@@ -25,7 +25,7 @@ _ALIVE = "id = :owner AND died_at IS NULL"
 _ELDERS = f"""(SELECT count(*) FROM (
   SELECT 1 AS one FROM actorjobs_workers me JOIN actorjobs_workers w ON w.namespace = me.namespace
     AND w.started_at <= me.started_at AND (w.started_at < me.started_at OR w.id < me.id)
-    AND (me.schedules IS NULL OR w.schedules = me.schedules)
+    AND {SAME_RELEASE_SQL}
   WHERE me.id = :owner AND {ANSWERS_SQL} AND w.beat_at BETWEEN {{now}} - {{fresh}} AND {{now}} + {{fresh}}
   LIMIT {WATCHERS}) elders)"""
 
@@ -66,8 +66,8 @@ class Workers(Duty):
 
     async def beat(self, owner: str, *, loop_lag: float = 0.0) -> int | None:
         """Renew the lease. Returns how many living workers have started before this one, or None when it has been
-        declared dead. It counts up to `WATCHERS`, and leaves out those whose event loop stands still, and those with
-        other schedules: only workers that declare a schedule make its runs, so each release needs watchers of its own.
+        declared dead. It counts up to `WATCHERS`, and leaves out those whose event loop stands still, and those of
+        another release of the application: each release needs its own watchers.
 
         A change of `beat_at` is how others see that the worker lives. While it cannot beat, its open connection shows
         that: see `without_connection`. So spare connections are closed just before a beat."""
@@ -109,8 +109,7 @@ class Workers(Duty):
     @writes
     def serve(self, connection: Connection, owner: str, serves: Serves) -> None:
         """Note what this worker serves, so that others can tell why a run does not start."""
-        values = {"serves": serves_text(serves), "schedules": serves.release, "queues": f" {' '.join(serves.queues)} "}
-        connection.execute(update(workers).where(workers.c.id == owner).values(values))
+        connection.execute(update(workers).where(workers.c.id == owner).values(serves_row(serves)))
 
     @writes
     def declare_dead(self, connection: Connection, seen: Sequence[WorkerInfo]) -> Sequence[str]:

@@ -73,7 +73,7 @@ class _Scan:
 
 
 class LaneClaims:
-    """Claims due runs of queues that have limits or fair shares."""
+    """The `ClaimStrategy` of queues that have limits or fair shares."""
 
     def __init__(self, core: StoreCore, locks: KeyLocks) -> None:
         self._core = core
@@ -81,6 +81,9 @@ class LaneClaims:
         self._sql = LaneSql(core.dialect.words, core.clock)
         self._warm_at = math.inf
         self._queues: dict[str, _Queue] = {}
+
+    def handles(self, request: ClaimRequest) -> bool:
+        return request.in_lanes
 
     async def claim_due(self, request: ClaimRequest, owner: str) -> ClaimedBatch:
         candidates: Candidates = {}
@@ -108,10 +111,6 @@ class LaneClaims:
         capacity = Capacity(request.limit, {key: gate.room for key, gate in locked.gates.items()})
         claims = self._take(scan, capacity, owner, locked.now)
         return self._finish(scan, claims, locked, capacity)
-
-    def claim_alone(self, connection: Connection, run_id: str, owner: str, now: datetime) -> None:
-        """Claim this run whatever its limits, to see whether that works."""
-        self._sql.claim(connection, [run_id], owner, now)
 
     # --- finding runs ------------------------------------------------------------------------------------------------
 
@@ -186,7 +185,7 @@ class LaneClaims:
         choice = choose(self._read_ahead(scan, free), capacity, scan.queue.shares)
         scan.queue.shares.record(choice)
         order = {run_id: index for index, run_id in enumerate(choice.run_ids)}
-        claims = self._sql.claim(scan.connection, choice.run_ids, owner, now)
+        claims = self._sql.by_id.claim(scan.connection, choice.run_ids, owner, now)
         return sorted(claims, key=lambda claim: order[claim.run_id])
 
     def _read_ahead(self, scan: _Scan, free: Mapping[str, int]) -> Candidates:

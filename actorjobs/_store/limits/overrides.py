@@ -1,4 +1,4 @@
-"""Limits as people see and change them. `lanes.py` applies them."""
+"""Limits as people see and change them. `claims.py` applies them."""
 
 from __future__ import annotations
 

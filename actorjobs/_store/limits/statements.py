@@ -12,10 +12,10 @@ from sqlalchemy import Connection, TextClause
 
 from actorjobs._jobs.partitions import keys_in
 from actorjobs._model.claims import Claim, ClaimRequest
-from actorjobs._model.lifecycle import WAITING
 from actorjobs._store.schema.columns import EPOCH
-from actorjobs._store.schema.tables import HAS_STEPS_SQL, STARTED_DIGEST, WAITING_DIGEST, WAITING_SQL
-from actorjobs._store.sql.rows import CLAIMED_SQL, claim_of, claim_of_waiting
+from actorjobs._store.schema.tables import HAS_STEPS_SQL, WAITING_DIGEST, WAITING_SQL
+from actorjobs._store.sql.claim_by_id import START_SQL, ClaimById
+from actorjobs._store.sql.rows import CLAIMED_SQL, claim_of
 from actorjobs._store.sql.syntax import Words, statement
 from actorjobs._support.clock import Clock
 
@@ -64,10 +64,11 @@ class LaneSql:
     def __init__(self, words: Words, clock: Clock) -> None:
         self._words = words
         self._clock = clock
+        self.by_id = ClaimById(words)
         now = ":now" if clock.is_virtual else words.now
         self._binds_time = now == ":now"
         due = f"actorjobs_runs {words.by_index.format('actorjobs_runs_due')}"
-        skipping = f"{words.locks} SKIP LOCKED" if words.locks else ""
+        skipping = words.skip_locked
         # By an expression: PostgreSQL would read all keys to have them in the order of the index.
         in_order = "ORDER BY concat(name, '')" if words.locks else ""
         mine = "namespace = :ns AND queue = :queue"
@@ -75,8 +76,6 @@ class LaneSql:
   AND cancel_requested_at IS NULL AND {self._in_list("job", "jobs")} AND (version = 1 OR version <= {words.version})
   AND NOT EXISTS (SELECT 1 FROM actorjobs_queues q WHERE q.namespace = :ns AND q.name = :queue AND q.is_paused)"""
         claimable = f"losses < 2 AND {is_free}"
-        start = f"""UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = :at,
-  claimed_by = :owner, attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST}"""
         self._lanes = [
             self._text(_NEXT_LANES[words.seeks].format(due=due, where=f"{mine} AND {waiting}", claimable=claimable))
             for waiting in words.is_waiting
@@ -89,7 +88,7 @@ ORDER BY priority, available_at LIMIT :most""")
             for waiting in words.is_waiting
         ]
         self._claim_first = self._text(f"""
-{start} WHERE id = ANY (ARRAY(
+{START_SQL} WHERE id = ANY (ARRAY(
   SELECT id FROM {due} WHERE {mine} AND {words.is_waiting[0]} AND lane = :lane AND available_at >= :since
     AND {claimable}
   ORDER BY priority, available_at LIMIT :most {skipping}))
@@ -120,15 +119,9 @@ LIMIT :most {skipping}""")
         self._working = self._text(f"""
 SELECT '' AS lane, 0 AS runs, {now} AS now
 UNION ALL SELECT lane, count(*), NULL {WORKING_SQL}""")
-        # By their ids alone: with more conditions, PostgreSQL may take another index.
-        chosen = f"FROM actorjobs_runs WHERE {self._in_list('id', 'ids')} {skipping}"
         self._give_back = self._text(f"""
 UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'queued' END, attempt = attempt - 1,
   lane = '', unique_digest = {WAITING_DIGEST} WHERE {self._in_list("id", "ids")}""")
-        self._choose = self._text(f"SELECT {CLAIMED_SQL}, state {chosen}")
-        self._start = self._text(f"{start} WHERE {self._in_list('id', 'ids')}")
-        self._choose_and_start = self._text(f"""
-{start} WHERE id = ANY (ARRAY(SELECT id {chosen})) AND {WAITING_SQL} RETURNING {CLAIMED_SQL}""")
 
     def _in_list(self, column: str, name: str) -> str:
         return self._words.in_list.format(column=column, name=name)
@@ -191,7 +184,7 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
     ) -> list[Claim]:
         """Claim the first runs of a lane."""
         if not self._words.returns:
-            return self.claim(connection, self.first(connection, where, lane, most, since), owner, now)
+            return self.by_id.claim(connection, self.first(connection, where, lane, most, since), owner, now)
         values = {**where, "lane": lane, "most": most, "since": since, "owner": owner, "at": now}
         claims = [claim_of(row) for row in connection.execute(self._claim_first, values)]
         return sorted(claims, key=lambda claim: (claim.available_at, claim.run_id))
@@ -236,20 +229,8 @@ UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'qu
                 found[key] += count
         return found, self._clock.now() if self._binds_time else self._words.to_datetime(moment)
 
-    def claim(self, connection: Connection, run_ids: Sequence[str], owner: str, now: datetime) -> list[Claim]:
-        """Claim those of these runs that still wait and that nobody else has locked."""
-        if not run_ids:
-            return []
-        values = {"ids": self._pack(run_ids), "owner": owner, "at": now}
-        if self._words.returns:
-            return [claim_of(row) for row in connection.execute(self._choose_and_start, values)]
-        chosen = [row for row in connection.execute(self._choose, {"ids": values["ids"]}) if row[-1] in WAITING]
-        if chosen:
-            connection.execute(self._start, values | {"ids": self._pack([row.id for row in chosen])})
-        return [claim_of_waiting(row, owner, now, self._words.to_datetime) for row in chosen]
-
     def give_back(self, connection: Connection, run_ids: Sequence[str]) -> None:
-        """Undo such a claim in the same transaction. The runs are in no lane then."""
+        """Undo a claim in the same transaction. The runs are in no lane then."""
         connection.execute(self._give_back, {"ids": self._pack(run_ids)})
 
     def _pack(self, values: Sequence[str]) -> Any:

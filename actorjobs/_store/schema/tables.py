@@ -58,6 +58,9 @@ LISTED_SQL = "state NOT IN ('queued', 'running')"
 ANSWERS_SQL, FRESH_SECONDS = "w.died_at IS NULL AND w.loop_lag < 2", 10
 """Others rely on a worker `w` whose event loop answers, and whose heartbeat is so fresh. It beats every 5 seconds."""
 
+SAME_RELEASE_SQL = "(me.schedules IS NULL OR w.schedules = me.schedules)"
+"""Worker `w` can act for worker `me`. Only a worker that declares a schedule creates its runs."""
+
 
 Conditions: TypeAlias = Sequence[ColumnElement[bool]]
 

@@ -331,9 +331,13 @@ MOST_SERVED_BYTES = 16 << 20
 """An application may declare many thousand schedules."""
 
 
-def serves_text(serves: Serves) -> str:
-    """What a worker serves, as its row has it."""
-    return encode(asdict(serves), what="what the worker serves", limit=MOST_SERVED_BYTES)
+def serves_row(serves: Serves) -> dict[str, str | None]:
+    """Return the columns that store a worker's metadata."""
+    return {
+        "serves": encode(asdict(serves), what="what the worker serves", limit=MOST_SERVED_BYTES),
+        "schedules": serves.release,
+        "queues": f" {' '.join(serves.queues)} ",
+    }
 
 
 _DEFAULTS: Mapping[str, Any] = asdict(Serves())

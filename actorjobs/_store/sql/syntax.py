@@ -47,6 +47,11 @@ class Words:
     returns: bool = False
     """Whether UPDATE returns what it has changed."""
 
+    @property
+    def skip_locked(self) -> str:
+        """The clause that locks rows and skips locked ones. Empty without row locks."""
+        return f"{self.locks} SKIP LOCKED" if self.locks else ""
+
     def text(self, sql: str) -> TextClause:
         """The statement. Its parameters `ids`, `jobs`, `keys`, `queues` and `limited` are lists, made by `pack`."""
         names = [name for name in ("ids", "jobs", "keys", "queues", "limited") if self.expands and f":{name}" in sql]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import NamedTuple, TypeAlias
 
 from sqlalchemy import Connection, select, update
@@ -17,6 +17,7 @@ from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.run import Accepted, Envelope, RunState
 from actorjobs._store.context import StoreCore, note_event
 from actorjobs._store.engine.dispatches import GONE, already_inserted
+from actorjobs._store.engine.extensions import AdmissionResult
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import New, NewRows
 from actorjobs._store.sql.rows import Row
@@ -40,6 +41,9 @@ CONFLICT_TRIES = 10
 """How often a dispatch is tried again, when the run that kept it out has gone before it could be read."""
 Successors: TypeAlias = list[tuple[str, str]]
 """Ids of runs that have ended, each with that of a new run that does its work."""
+
+_REFERENCES = attrgetter("idempotency_key", "unique", "replay_of", "after", "batch")
+"""The fields through which a dispatch can relate to another run."""
 
 
 def _likeness(new: New) -> object:
@@ -118,9 +122,12 @@ class Admission:
     def __init__(self, core: StoreCore) -> None:
         self._core = core
 
+    def is_needed(self, envelopes: Sequence[Envelope]) -> bool:
+        return any(any(_REFERENCES(envelope)) for envelope in envelopes)
+
     def admit(
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float | None = None
-    ) -> _Result:
+    ) -> AdmissionResult:
         """Validate and insert the envelopes, and resolve their conflicts with other runs."""
         are_alike = isinstance(envelopes, Envelopes)
         envelopes = outline(envelopes)

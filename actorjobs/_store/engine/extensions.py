@@ -1,0 +1,91 @@
+"""The extension points of the store's engine, in the order in which a run meets them.
+
+| phase    | protocol           | used when                                      |
+|----------|--------------------|------------------------------------------------|
+| dispatch | `AdmissionPolicy`  | `is_needed` returns `True` for the envelopes   |
+| claim    | `ClaimStrategy`    | `handles` returns `True` for the request       |
+| settle   | `SettleHook`       | `select` returns some of the settlements       |
+| settle   | `ConflictResolver` | the database rejects a single settlement       |
+
+The conditions are checked in memory. When none applies, a group of runs keeps the fast
+path: one call to the dialect, which some databases execute as a single statement.
+`Store.__init__` supplies the implementations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Protocol
+
+from sqlalchemy import Connection
+
+from actorjobs._model.claims import ClaimedBatch, ClaimRequest, Fence, Settlement
+from actorjobs._model.run import Accepted, Envelope
+from actorjobs._store.sql.new_rows import NewRows
+
+
+class AdmissionResult(Protocol):
+    """Runs that are inserted, but have not affected any other run yet."""
+
+    answers: list[Accepted | Exception]
+    """The result of each envelope, in order."""
+
+    def apply(self) -> None:
+        """Change the other runs. Not called if the engine deletes the new runs again."""
+        ...
+
+
+class AdmissionPolicy(Protocol):
+    """Inserts runs that may conflict with other runs or refer to them."""
+
+    def is_needed(self, envelopes: Sequence[Envelope]) -> bool:
+        """Return `False` if a plain insert is enough for all of the envelopes."""
+        ...
+
+    def admit(
+        self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float | None = None
+    ) -> AdmissionResult:
+        """Insert each row, or resolve its envelope to an existing run or an error.
+
+        Must also accept envelopes for which `is_needed` returns `False`.
+
+        Raises:
+            LockHeld: Waited `lock_timeout` seconds, or a default, for another transaction.
+        """
+        ...
+
+
+class ClaimStrategy(Protocol):
+    """Claims runs by other rules than priority and due time alone."""
+
+    def handles(self, request: ClaimRequest) -> bool:
+        """Return `True` to replace the dialect's claim for this request."""
+        ...
+
+    async def claim_due(self, request: ClaimRequest, owner: str) -> ClaimedBatch:
+        """Claim runs for `owner` in a separate transaction."""
+        ...
+
+
+class SettleHook(Protocol):
+    """Adds work to the transaction that settles attempts."""
+
+    def select(self, settlements: Sequence[Settlement]) -> list[Settlement]:
+        """Return the settlements that concern this hook."""
+        ...
+
+    def apply(self, connection: Connection, settled: Sequence[Settlement]) -> Collection[str]:
+        """Process the selected settlements, and return the ids of the runs that this queued.
+
+        Raises:
+            RestartTransaction: The engine should roll back and settle again.
+        """
+        ...
+
+
+class ConflictResolver(Protocol):
+    """Repairs a run whose settlement violates a constraint."""
+
+    def __call__(self, fence: Fence, connection: Connection, /) -> bool:
+        """Return `True` if the conflict is removed, so that the engine should settle again."""
+        ...

@@ -1,0 +1,45 @@
+"""Claim specific runs, whether or not they are due."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Final
+
+from sqlalchemy import Connection
+
+from actorjobs._model.claims import Claim
+from actorjobs._model.lifecycle import WAITING
+from actorjobs._store.schema.tables import STARTED_DIGEST, WAITING_SQL
+from actorjobs._store.sql.rows import CLAIMED_SQL, claim_of, claim_of_waiting
+from actorjobs._store.sql.syntax import Words, statement
+
+START_SQL: Final = f"""UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = :at,
+  claimed_by = :owner, attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST}"""
+
+
+class ClaimById:
+    """The statements for one database."""
+
+    def __init__(self, words: Words) -> None:
+        self._words = words
+        has_id = words.in_list.format(column="id", name="ids")
+        # With more conditions than the ids, PostgreSQL may pick another index.
+        chosen = f"FROM actorjobs_runs WHERE {has_id} {words.skip_locked}"
+        self._select = statement(words, f"SELECT {CLAIMED_SQL}, state {chosen}")
+        self._start = statement(words, f"{START_SQL} WHERE {has_id}")
+        self._select_and_start = statement(
+            words, f"\n{START_SQL} WHERE id = ANY (ARRAY(SELECT id {chosen})) AND {WAITING_SQL} RETURNING {CLAIMED_SQL}"
+        )
+
+    def claim(self, connection: Connection, run_ids: Sequence[str], owner: str, now: datetime) -> list[Claim]:
+        """Claim the runs that are still waiting and are not locked by another transaction."""
+        if not run_ids:
+            return []
+        values = {"ids": self._words.pack(run_ids), "owner": owner, "at": now}
+        if self._words.returns:
+            return [claim_of(row) for row in connection.execute(self._select_and_start, values)]
+        rows = [row for row in connection.execute(self._select, {"ids": values["ids"]}) if row[-1] in WAITING]
+        if rows:
+            connection.execute(self._start, values | {"ids": self._words.pack([row.id for row in rows])})
+        return [claim_of_waiting(row, owner, now, self._words.to_datetime) for row in rows]
