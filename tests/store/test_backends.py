@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import actorjobs
-from actorjobs._store.backends.registry import BACKENDS, parse_url
+from actorjobs._store.backends.registry import BACKENDS, parse_url, upgrade_sql
 from actorjobs.errors import InvalidOption
 
 PACKAGE = Path(actorjobs.__file__).parent
@@ -76,6 +76,19 @@ def test_loading_the_backends_imports_no_driver_or_dialect() -> None:
     modules = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout.split()
     assert not NAMES.intersection(modules)
     assert not {f"sqlalchemy.dialects.{name}" for name in NAMES}.intersection(modules)
+
+
+@pytest.mark.parametrize(
+    ("scheme", "expected"),
+    [
+        ("sqlite", ["payload TEXT NOT", "inserted_at BIGINT", "id INTEGER NOT NULL", "WHERE batch IS NOT NULL"]),
+        ("postgresql", ["payload TEXT NOT", "WITH TIME ZONE", "id BIGSERIAL", 'COLLATE "C"', "fillfactor = 70"]),
+        ("mysql", ["payload LONGTEXT", "DATETIME(6)", "AUTO_INCREMENT", "ENGINE=InnoDB", "(batch, state, id);"]),
+    ],
+)
+def test_the_schema_uses_the_types_of_its_backend(scheme: str, expected: list[str]) -> None:
+    script = upgrade_sql(f"{scheme}://")
+    assert [fragment for fragment in expected if fragment not in script] == []
 
 
 def test_an_invalid_url_lists_every_backend() -> None:

@@ -65,9 +65,11 @@ class Workers(Duty):
         return now
 
     async def beat(self, owner: str, *, loop_lag: float = 0.0) -> int | None:
-        """Renew the lease. Returns how many living workers have started before this one, or None when it has been
-        declared dead. It counts up to `WATCHERS`, and leaves out those whose event loop stands still, and those of
-        another release of the application: each release needs its own watchers.
+        """Renew the lease and return the number of older active workers, up to `WATCHERS`.
+
+        Returns `None` if this worker has been declared dead. Workers with a stalled event
+        loop do not count, nor do workers of another release of the application, because
+        each release needs its own watchers.
 
         A change of `beat_at` is how others see that the worker lives. While it cannot beat, its open connection shows
         that: see `without_connection`. So spare connections are closed just before a beat."""

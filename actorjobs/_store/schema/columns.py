@@ -124,7 +124,8 @@ class LongText(TypeDecorator[str]):
     cache_ok = True
 
     def load_dialect_impl(self, dialect: Dialect) -> TypeEngine[Any]:
-        return dialect.type_descriptor(ADAPTERS[dialect.name].long_text_type())
+        # Not through `type_descriptor`, which turns TEXT into VARCHAR for some drivers.
+        return ADAPTERS[dialect.name].long_text_type()
 
 
 class JsonText(LongText):

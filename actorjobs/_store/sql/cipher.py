@@ -1,4 +1,6 @@
-"""What the store encrypts. Texts are encrypted just before they are written, and decrypted by the `fetch_*` methods
+"""Encryption at rest.
+
+Values are encrypted just before they are written, and decrypted by the `fetch_*` methods
 of `StoreCore`.
 
 Encrypted and plain values may stand side by side: each says itself what it is. A value whose key this process lacks

@@ -86,11 +86,21 @@ class FewAtOnce:
             return answer
 
 
-class Database(Protocol):
-    """A database, its transactions, and what it says about itself."""
+class ErrorSource(Protocol):
+    """The part of a database that error messages are built from."""
 
     url: URL
     errors: ErrorCodes
+
+    @property
+    def masked_url(self) -> str:
+        """The URL without its password."""
+        ...
+
+
+class Database(ErrorSource, Protocol):
+    """A database, its transactions, and what it says about itself."""
+
     at_work: int
     """The transactions that are under way."""
     has_autocommit: bool
@@ -109,11 +119,6 @@ class Database(Protocol):
 
     async def read(self, work: Callable[[Connection], T], *, has_turn: bool = False) -> T:
         """The same without a commit."""
-        ...
-
-    @property
-    def masked_url(self) -> str:
-        """The URL to show in messages."""
         ...
 
     @property
@@ -170,7 +175,7 @@ def mask_url(url: URL, file: str | None = None) -> str:
     return url.render_as_string(hide_password=True)
 
 
-def refused(error: DBAPIError, database: Database) -> StoreRefused:
+def refused(error: DBAPIError, database: ErrorSource) -> StoreRefused:
     """`StoreRefused` with the words of the database, without data of users."""
     words = str(error.orig).strip().splitlines()[0].split(": ", 1)[-1][:300] if error.orig is not None else ""
     return StoreRefused(
@@ -185,7 +190,7 @@ def value_refused(error: Exception) -> ValueRefused:
 
 
 def unavailable(
-    error: BaseException, database: Database, kind: type[StoreUnavailable] = StoreUnavailable
+    error: BaseException, database: ErrorSource, kind: type[StoreUnavailable] = StoreUnavailable
 ) -> StoreUnavailable:
     """`StoreUnavailable` with the cause in one line and no secret."""
     cause: Any = error.orig if isinstance(error, DBAPIError) and error.orig is not None else error

@@ -43,7 +43,7 @@ def _read_blockers(connection: Connection, locked_seconds: int) -> Blockers:
         rows = connection.execute(_TRANSACTIONS).all()
     except DBAPIError as error:
         # MySQL 8 keeps the statements in this table as utf8mb3. It shows no transaction at all while a statement of any
-        # session has a character of four bytes, as some of ours do.
+        # session has a character of four bytes, as some of the store's do.
         if ERRORS.code(error) != _CANNOT_CONVERT:
             raise
         return old, holders

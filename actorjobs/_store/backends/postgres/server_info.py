@@ -17,7 +17,7 @@ VERY_MANY_TRANSACTIONS: Final = 1_000_000
 """The same for a replication slot. PostgreSQL does not say since when it keeps them: at a thousand a second this is a
 quarter of an hour."""
 
-# Of the sessions of others, a user without rights sees neither the kind nor the times.
+# An unprivileged user sees neither the type nor the times of other users' sessions.
 _CONNECTIONS = text("""
 SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
     - coalesce(current_setting('reserved_connections', true), '0')::int,
@@ -47,8 +47,8 @@ SELECT what, seconds::float8, remedy FROM (
 WHERE transactions >= many ORDER BY transactions DESC, seconds DESC
 """)
 
-# Workers skip locked keys and schedules, so nobody may be seen waiting for these. A transaction that waits itself is
-# not to blame.
+# Workers skip locked keys and schedules, so those locks may have no visible waiter.
+# A transaction that is itself waiting is not the cause.
 _HOLDERS = text("""
 SELECT format('process %s (%s, %s)', pid, coalesce(nullif(application_name, ''), 'without a name'), state),
   extract(epoch FROM clock_timestamp() - xact_start)::float8, format('SELECT pg_terminate_backend(%s)', pid)
