@@ -7,7 +7,6 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import astuple
 from pathlib import Path
 
 import pytest
@@ -25,7 +24,9 @@ NAMES = {
     *(scheme for backend in BACKENDS for scheme in backend.schemes),
     *(name for backend in BACKENDS for driver in backend.external_drivers.items() for name in driver),
 }
-CODES = {code for backend in BACKENDS for codes in astuple(backend.errors) if isinstance(codes, set) for code in codes}
+CODES: set[object] = {
+    code for backend in BACKENDS for codes in vars(backend.errors).values() if not callable(codes) for code in codes
+}
 NAME_OR_PREFIX = re.compile(rf"({'|'.join(NAMES)})([:+]/{{0,2}})?", re.IGNORECASE)
 
 ALLOWED = {

@@ -75,7 +75,7 @@ class _Supersede(NamedTuple):
 class _Replace(NamedTuple):
     """Overwrite a waiting duplicate with a new dispatch."""
 
-    twin: Row
+    duplicate: Row
     new: New
 
 
@@ -110,8 +110,8 @@ class _Result:
                     begin_at(self.core, self.connection, step, old_id, new_id)
                 case _Supersede(new):
                     supersede(self.core, self.connection, new)
-                case _Replace(twin, new):
-                    replace(self.core, self.connection, twin, new)
+                case _Replace(duplicate, new):
+                    replace(self.core, self.connection, duplicate, new)
         if self.dependents is not None:
             note_ties(self.core, self.connection, self.dependents)
 
