@@ -15,7 +15,6 @@ from sqlalchemy import Column, ColumnElement, Connection, Table, delete, select,
 
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._store.admin.data_subject import Person, parsed
-from actorjobs._store.backends.sqlite.database import SqliteDatabase
 from actorjobs._store.context import Duty, reads, writes
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
@@ -189,17 +188,16 @@ class PrivacyStore(Duty):
         more = ("job", "state", *_SOURCES) if kind == "run" else ()
         columns = [table.c[name] for name in dict.fromkeys((key.name, *names, *more))]
         query = select(*columns).where(table.c.namespace == self._core.namespace, *conditions).order_by(key).limit(PAGE)
-        rows = connection.execute(query.with_for_update() if lock else query).mappings().all()
+        rows = self._core.fetch_all(connection, query.with_for_update() if lock else query)
         theirs = defaultdict[str, list[tuple[str, str]]](list)
         for other, its in WITH_RUNS.items() if kind == "run" and rows else ():
             query = select(other.c.run_id, *other.c[*its]).where(among(other.c.run_id, [row["id"] for row in rows]))
-            for row in connection.execute(query).mappings():
+            for row in self._core.fetch_all(connection, query):
                 theirs[row["run_id"]] += self._texts(row, its, f"{other.name.removeprefix('actorjobs_')}.")
         return [(row, [*self._texts(row, names), *theirs[row[key.name]]]) for row in rows]
 
     def _texts(self, row: Row, names: Sequence[str], prefix: str = "") -> Iterator[tuple[str, str]]:
         """The texts in these columns. All that is searched is read here."""
-        row = self._core.cipher.decrypt_row(row)
         for name in names:
             if row[name]:
                 text = str(row[name])
@@ -248,9 +246,8 @@ class PrivacyStore(Duty):
         return None
 
     async def wipe(self, *, has_erased: bool) -> str | None:
-        """See `SqliteDatabase.wipe`. A server does this in its own time."""
-        database = self._core.database
-        return await database.wipe(has_erased=has_erased) if isinstance(database, SqliteDatabase) else None
+        """See `Database.wipe`."""
+        return await self._core.database.wipe(has_erased=has_erased)
 
 
 def _is_at(place: Place) -> ColumnElement[bool]:
