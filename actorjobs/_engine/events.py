@@ -25,6 +25,7 @@ from actorjobs._model.run import (
 from actorjobs._store import when_over
 from actorjobs._store.records import Mark
 from actorjobs._support.clock import Clock
+from actorjobs._support.text import blank_unprintable
 from actorjobs.errors import Cancel
 
 logger = logging.getLogger("actorjobs.runtime")
@@ -179,7 +180,7 @@ def _log_failure(settlement: Settlement, error: ErrorInfo, state: RunState, show
     level = logging.WARNING if is_serious else logging.INFO
     if not logger.isEnabledFor(level):
         return
-    problem = f"{error.name}: {_one_line(error.message)}"
+    problem = f"{error.name}: {blank_unprintable(error.message[:LONGEST_MESSAGE])}"
     if state is RunState.SUCCEEDED:
         ending = f"succeeded, but its result cannot be kept: {problem}"
     else:
@@ -200,7 +201,3 @@ def _log_failure(settlement: Settlement, error: ErrorInfo, state: RunState, show
         shown.add(frames)
         record.exc_text = error.stack.rstrip()
     logger.handle(record)
-
-
-def _one_line(text: str) -> str:
-    return "".join(character if character.isprintable() else " " for character in text[:LONGEST_MESSAGE])

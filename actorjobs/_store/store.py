@@ -81,7 +81,7 @@ class Store:
         self.attempts = Attempts(
             core,
             callers,
-            strategy=LaneClaims(core, key_locks),
+            claimer=LaneClaims(core, key_locks),
             hooks=[BreakerHook(core, key_locks), EarlyMessages(core)],
             resolve_conflict=give_way,
         )

@@ -14,7 +14,7 @@ from actorjobs._model.claims import Claim, ClaimedBatch, ClaimRequest, Fence, Se
 from actorjobs._model.run import RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreCore, holds, set_aside
-from actorjobs._store.engine.extensions import ClaimStrategy, ConflictResolver, SettleHook
+from actorjobs._store.engine.extensions import Claimer, ConflictResolver, SettleHook
 from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL, as_indexed, attempts, runs, workers
 from actorjobs._store.sql.claim_by_id import ClaimById
 from actorjobs._store.sql.database import RestartTransaction, RowLocked
@@ -41,23 +41,23 @@ class Attempts:
         core: StoreCore,
         callers: CallerTransactions,
         *,
-        strategy: ClaimStrategy,
+        claimer: Claimer,
         hooks: Sequence[SettleHook],
         resolve_conflict: ConflictResolver,
     ) -> None:
         self._core = core
         self._callers = callers
-        self._strategy = strategy
+        self._claimer = claimer
         self._hooks = hooks
         self._resolve_conflict = resolve_conflict
 
     async def claim_due(self, requests: Sequence[ClaimRequest], owner: str) -> Sequence[ClaimedBatch]:
         """Find due runs and claim them for `owner`: highest priority first, then the longest due. Rows that another
-        transaction has locked are skipped. The `ClaimStrategy` must handle all of the requests or none."""
+        transaction has locked are skipped. The `Claimer` must handle all of the requests or none."""
         core = self._core
         try:
-            if self._strategy.handles(requests[0]):
-                found = await asyncio.gather(*(self._strategy.claim_due(request, owner) for request in requests))
+            if self._claimer.handles(requests[0]):
+                found = await asyncio.gather(*(self._claimer.claim_due(request, owner) for request in requests))
             else:
                 found = await core.database.write(
                     lambda c: [core.dialect.claim_due(c, core.namespace, one, owner) for one in requests],

@@ -3,7 +3,7 @@
 | phase    | protocol           | used when                                      |
 |----------|--------------------|------------------------------------------------|
 | dispatch | `AdmissionPolicy`  | `is_needed` returns `True` for the envelopes   |
-| claim    | `ClaimStrategy`    | `handles` returns `True` for the request       |
+| claim    | `Claimer`          | `handles` returns `True` for the request       |
 | settle   | `SettleHook`       | `select` returns some of the settlements       |
 | settle   | `ConflictResolver` | the database rejects a single settlement       |
 
@@ -55,7 +55,7 @@ class AdmissionPolicy(Protocol):
         ...
 
 
-class ClaimStrategy(Protocol):
+class Claimer(Protocol):
     """Claims runs by other rules than priority and due time alone."""
 
     def handles(self, request: ClaimRequest) -> bool:

@@ -73,7 +73,7 @@ class _Scan:
 
 
 class LaneClaims:
-    """The `ClaimStrategy` of queues that have limits or fair shares."""
+    """The `Claimer` of queues that have limits or fair shares."""
 
     def __init__(self, core: StoreCore, locks: KeyLocks) -> None:
         self._core = core
