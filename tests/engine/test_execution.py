@@ -244,6 +244,31 @@ async def test_a_thread_is_told_to_end(make_runtime: MakeRuntime) -> None:
         assert await outcome_of(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.TIMED_OUT])
 
 
+async def test_a_rejected_write_of_a_stale_attempt_does_not_cancel_its_successor(make_runtime: MakeRuntime) -> None:
+    started = asyncio.Event()
+    write_rejected = asyncio.Event()
+
+    @aj.job("test:rescued")
+    async def rescued(ctx: aj.JobContext) -> int:
+        if ctx.attempt == 1:
+            started.set()
+            try:
+                await asyncio.Event().wait()
+            finally:  # the second attempt has started in the same process
+                await ctx.progress(0.5)
+                write_rejected.set()
+        await write_rejected.wait()
+        return ctx.attempt
+
+    async with make_runtime(rescued) as runtime:
+        handle = await rescued.dispatch()
+        await started.wait()
+        async with runtime.store.engine.begin() as connection:  # what a rescue by another worker does
+            await connection.execute(text("UPDATE actorjobs_runs SET state = 'queued', claimed_by = NULL"))
+        runtime.broker.wake()
+        assert await handle.result(timeout=60) == 2
+
+
 async def test_work_resumes_from_its_checkpoint(make_runtime: MakeRuntime) -> None:
     steps: list[int] = []
 

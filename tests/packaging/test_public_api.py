@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import Counter
 from pathlib import Path
 
 import pytest
+
+from actorjobs import JobContext
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "actorjobs"
@@ -121,6 +124,20 @@ def test_the_public_modules_are_pinned() -> None:
 @pytest.mark.parametrize("module", PUBLIC_API)
 def test_the_exported_names_are_pinned(module: str) -> None:
     assert sorted(exported_names(public_modules()[module])) == sorted(PUBLIC_API[module].split())
+
+
+def test_job_context_offers_only_what_handlers_may_use() -> None:
+    expected = """
+        actor app attempt batch cancel_reason check_canceled checkpoint checkpoint_sync complete_in deadline dispatch
+        dispatch_sync failures idempotency_key is_last_attempt job log max_attempts meta progress progress_sync queue
+        record_step_in run_id sleep sleep_sync state step step_sync tenant trace_id traceparent wait_for wait_for_sync
+    """
+    assert [name for name in dir(JobContext) if not name.startswith("_")] == expected.split()
+
+
+def test_no_directory_has_more_than_15_modules() -> None:
+    sizes = Counter(path.parent for path in PACKAGE.rglob("*.py"))
+    assert [directory for directory, size in sizes.items() if size > 15] == []
 
 
 @pytest.mark.parametrize(
