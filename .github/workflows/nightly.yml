@@ -1,0 +1,31 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: nightly-${{ github.ref }}
+
+jobs:
+  all:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    # scripts/newest needs root on Debian, and mount namespaces. --init reaps the processes that the tests orphan.
+    container:
+      image: python:3.11-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v7.0.1
+        with:
+          persist-credentials: false
+      - name: Install the Python versions that Debian does not provide
+        run: pip install uv && uv python install 3.12 3.13
+        env:
+          UV_PYTHON_BIN_DIR: /usr/local/bin
+      - run: scripts/test --all

@@ -1,0 +1,47 @@
+"""Check the lock file and the configuration files in the repository's root."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+import yaml
+
+ROOT = Path(__file__).parents[2]
+LOCK = (ROOT / "uv.lock").read_text(encoding="utf-8")
+
+
+def test_the_lock_file_refers_only_to_pypi() -> None:
+    """Running `uv lock` with a private index configured writes its URLs to the file."""
+    sources = re.findall(r'\b(?:registry|url|path|directory|git) = "(.+?)"', LOCK)
+    assert sources
+    assert [
+        url for url in sources if not url.startswith(("https://pypi.org/", "https://files.pythonhosted.org/"))
+    ] == []
+
+
+def test_pre_commit_uses_the_locked_ruff() -> None:
+    [version] = [package["version"] for package in tomllib.loads(LOCK)["package"] if package["name"] == "ruff"]
+    config = yaml.safe_load((ROOT / ".pre-commit-config.yaml").read_text(encoding="utf-8"))
+    [revision] = [repo["rev"] for repo in config["repos"] if repo["repo"].endswith("/ruff-pre-commit")]
+    assert revision == f"v{version}"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("schema", "pattern"), [("github-workflows", ".github/workflows/*.yml"), ("compose-spec", "compose.yaml")]
+)
+def test_files_match_their_schema(schema: str, pattern: str) -> None:
+    paths = sorted(ROOT.glob(pattern))
+    assert paths
+    result = subprocess.run(
+        [sys.executable, "-m", "check_jsonschema", "--builtin-schema", f"vendor.{schema}", *paths],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
