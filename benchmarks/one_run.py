@@ -1,4 +1,6 @@
-"""The way of one run through the code: `python -m benchmarks.one_run` counts the functions and files that it enters.
+"""List the functions that one run enters: `python -m benchmarks.one_run`.
+
+The list is a guide to reading the code. Its length is not a target.
 
 An empty job is dispatched and performed, in one process, on the store at ACTORJOBS_STORE_URL and, if it is set, with
 the broker at ACTORJOBS_BROKER_URL. That is done twenty times: a function that is not entered each time belongs to
@@ -46,7 +48,6 @@ async def main() -> None:
         ways = [await way(runtime) for _ in range(20)]
     functions = [one for one in ways[0] if all(one in other for other in ways)]
     print("\n".join(functions))
-    print(f"{len(functions)} functions in {len({one.partition(':')[0] for one in functions})} files")
 
 
 if __name__ == "__main__":

@@ -37,12 +37,12 @@ _FRAMES: tuple[tuple[str, frozenset[str], str], ...] = tuple(
     (path, frozenset(names.split()), stage)
     for path, names, stage in (
         ("actorjobs/_brokers/rabbitmq/notifications.py", "put work _publish _unblocked", PUBLISH),
-        ("actorjobs/brokers/rabbitmq/", "", CONSUME),
+        ("actorjobs/_brokers/rabbitmq/", "", CONSUME),
         ("actorjobs/_brokers/notifier.py", "notify", PUBLISH),
         ("actorjobs/_brokers/notifier.py", "", CONSUME),
-        ("actorjobs/stores/", "insert _insert insert_all _insert_all _answers row_or_refusal insert_values", INSERT),
-        ("actorjobs/stores/", "claim_due claim_of", CLAIM),
-        ("actorjobs/stores/", "settle _settle_row", SETTLE),
+        ("actorjobs/_store/", "insert _insert insert_all _insert_all _answers row_or_refusal insert_values", INSERT),
+        ("actorjobs/_store/", "claim_due claim_of", CLAIM),
+        ("actorjobs/_store/", "settle _settle_row", SETTLE),
         ("actorjobs/_engine/group_commit.py", "_settle _without_content", SETTLE),
         ("actorjobs/_engine/group_commit.py", "_claim", CLAIM),
         ("actorjobs/_engine/group_commit.py", "insert _insert _insert_keyed", INSERT),
@@ -53,7 +53,9 @@ _FRAMES: tuple[tuple[str, frozenset[str], str], ...] = tuple(
         ("actorjobs/_engine/invoke.py", "", PERFORM),
         ("actorjobs/_engine/events.py", "", SETTLE),
         ("actorjobs/_engine/dispatch.py", "dispatched settled waits", PUBLISH),
-        ("actorjobs/runtime/", "", DISPATCH),
+        ("actorjobs/_engine/dispatch.py", "", DISPATCH),
+        ("actorjobs/_engine/envelope_validation.py", "", DISPATCH),
+        ("actorjobs/_runtime/", "", DISPATCH),
         ("actorjobs/_jobs/dispatch/request.py", "", DISPATCH),
         ("actorjobs/_jobs/declare/function.py", "", DISPATCH),
     )
