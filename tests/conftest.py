@@ -1,4 +1,12 @@
-"""Databases and a broker for tests: a SQLite file for each test, on each server one database for all of them."""
+"""Shared fixtures, and the markers that sort tests into tiers.
+
+    default   -m "not server and not long"   needs only Python
+    servers   -m "server and not long"       PostgreSQL, MariaDB, RabbitMQ and Chromium
+    long      -m long                        everything else
+
+`server` is derived from the fixtures of a test. SQLite tests get a file each. On a
+database server, all tests of a process share one database.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +15,16 @@ import gc
 import os
 import shutil
 import tempfile
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 import actorjobs as aj
+from tests.support.waiting import PATIENCE_SECONDS
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser
@@ -38,43 +48,80 @@ SERVERS = {name: os.environ.get(f"ACTORJOBS_TEST_{name.upper()}_URL") for name i
 PGBOUNCER = Path("/var/cache/actorjobs/newest/pgbouncer")
 NO_PGBOUNCER = "no PgBouncer to test with: run `scripts/newest pgbouncer true` as root on a Debian, then this again"
 NO_SERVER = 'no {} to test with: scripts/services up && eval "$(scripts/services env)", then run this again'
+CHROMIUM = os.environ.get("ACTORJOBS_TEST_BROWSER") or shutil.which("chromium")
+NO_BROWSER = "no browser to test with: install chromium, or set ACTORJOBS_TEST_BROWSER"
 ONLY_WHEN_ASKED = ("faults", "load", "repeats", "soak")
-ALWAYS_LONG = {"node", "cluster", "mysql"}
-"""Fixtures that start RabbitMQ nodes of the tests' own, and MySQL: it shares its dialect with MariaDB."""
+ALWAYS_LONG = {
+    "mysql",
+    "valkey",
+    "node",
+    "cluster",
+    "ctl",
+    "postgres_programs",
+    "prometheus_programs",
+    "pgbouncer_program",
+}
+"""Servers and server programs that the servers tier does not provide."""
 ONLY_CORE = {"mariadb"}
-"""On it `scripts/test` runs only what is marked `core`; everything is tested on SQLite and PostgreSQL."""
+"""Servers on which only the tests marked `core` are quick. All others are long."""
+SERVER_NEEDS = {*SERVERS, *ALWAYS_LONG, "browser"}
+LONG_TIMEOUT_SECONDS = 600
 SHARES_NOTHING = {"system", "test_pages.py"}
 """With `--dist loadgroup` the tests of a module run in one process, for which it starts its servers once. Only those in
 this folder and this file are spread."""
 LEFT_OUT = pytest.StashKey[dict[str, int]]()
 
+TIME_BUDGETS = (
+    "actorjobs._engine.executor.LOOK_BACK_SECONDS",
+    "actorjobs._store.schedules.LONGEST_SECONDS",
+    "actorjobs._worker.heartbeat.WARN_AFTER_SECONDS",
+    "actorjobs._worker.idle.BUSY_SECONDS",
+)
+"""Real durations after which the package cuts work short or logs a warning."""
+
 SHARED_MEMORY = Path("/dev/shm")
 SWITCHES = ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"]
 """For Chromium."""
 
+# By default, Hypothesis fails a test when an example is slow to generate or to run.
+settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("untimed")
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Some marks must be asked for by name. Without a server what needs one is left out at once; in CI it fails."""
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
+    """Mark the tests before `-m` selects them, then deselect what cannot run here."""
     for item in items:
-        if _is_long(item):
-            item.add_marker(pytest.mark.long)
-        if SHARES_NOTHING.isdisjoint(item.path.parts):
-            item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("[")[0].rpartition("::")[0]))
+        _add_markers(item)
+    yield
     for mark in ONLY_WHEN_ASKED:
         if mark not in config.option.markexpr:
             _leave_out(config, items, {item for item in items if item.get_closest_marker(mark)})
     if os.environ.get("CI") == "true":
-        return
-    missing = {name: NO_SERVER.format(name) for name, address in SERVERS.items() if address is None}
-    if find_programs() is None:
-        missing["prometheus_programs"] = NO_PROMETHEUS
-    if not PGBOUNCER.exists():
-        missing["pgbouncer_program"] = NO_PGBOUNCER
+        return  # The fixture of a missing server fails the test.
     left_out = config.stash.setdefault(LEFT_OUT, {})
-    for what, why in missing.items():
-        needy = {item for item in items if what in _needs(item)}
+    for need, reason in _find_missing_servers().items():
+        needy = {item for item in items if need in _needs(item)}
         _leave_out(config, items, needy)
-        left_out[why] = len(needy)
+        left_out[reason] = len(needy)
+    if hasattr(config, "workeroutput"):
+        config.workeroutput["left_out"] = left_out
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node: Any) -> None:
+    """Copy the counts from an xdist worker, because the controller collects no tests."""
+    if left_out := getattr(node, "workeroutput", {}).get("left_out"):
+        node.config.stash[LEFT_OUT] = left_out
+
+
+@pytest.fixture(scope="session", autouse=True)
+def generous_time_budgets() -> Iterator[None]:
+    """Keep a slow machine from changing results. Tests of a budget set it themselves."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name in TIME_BUDGETS:
+            patch.setattr(name, PATIENCE_SECONDS)
+        yield
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -96,16 +143,46 @@ def without_garbage(request: pytest.FixtureRequest) -> Iterator[None]:
     gc.collect()
 
 
-def _is_long(item: pytest.Item) -> bool:
+def _add_markers(item: pytest.Item) -> None:
     needs = _needs(item)
-    return bool(needs & ALWAYS_LONG) or (bool(needs & ONLY_CORE) and item.get_closest_marker("core") is None)
+    if needs & SERVER_NEEDS:
+        item.add_marker(pytest.mark.server)
+    if needs & ALWAYS_LONG or (needs & ONLY_CORE and not item.get_closest_marker("core")):
+        item.add_marker(pytest.mark.long)
+    markers = {marker.name for marker in item.iter_markers()}
+    if markers & {"long", *ONLY_WHEN_ASKED} and "timeout" not in markers:
+        item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_SECONDS))
+    if SHARES_NOTHING.isdisjoint(item.path.parts):
+        item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("[")[0].rpartition("::")[0]))
 
 
 def _needs(item: pytest.Item) -> set[str]:
-    """Its fixtures; in place of one named ..._server the name of the server that it is in this test."""
-    given: dict[str, str] = getattr(getattr(item, "callspec", None), "params", {})
-    fixtures: list[str] = getattr(item, "fixturenames", [])
-    return {given.get(name, name.removesuffix("_server")) if name.endswith("_server") else name for name in fixtures}
+    """Return the names of the fixtures and servers that a test uses."""
+    params: dict[str, Any] = getattr(getattr(item, "callspec", None), "params", {})
+    needs = {name for marker in item.iter_markers("server") for name in marker.args}
+    for fixture in getattr(item, "fixturenames", []):
+        if fixture.endswith("_server"):
+            needs.add(params.get(fixture, fixture.removesuffix("_server")))
+        # These two fixtures request their server at run time.
+        elif fixture == "url" and params.get("url") == "postgres_url":
+            needs.add("postgres")
+        elif fixture == "broker" and item.path.parent.name == "celery":
+            needs.add(params.get("broker", "rabbitmq"))
+        elif fixture not in SERVERS:
+            needs.add(fixture)
+    return needs
+
+
+def _find_missing_servers() -> dict[str, str]:
+    """Return installation advice for each server or program that is unavailable."""
+    missing = {name: NO_SERVER.format(name) for name, address in SERVERS.items() if address is None}
+    if CHROMIUM is None:
+        missing["browser"] = NO_BROWSER
+    if find_programs() is None:
+        missing["prometheus_programs"] = NO_PROMETHEUS
+    if not PGBOUNCER.exists():
+        missing["pgbouncer_program"] = NO_PGBOUNCER
+    return missing
 
 
 def _leave_out(config: pytest.Config, items: list[pytest.Item], some: set[pytest.Item]) -> None:
@@ -148,6 +225,17 @@ def runs_url(sqlite_template: Path, tmp_path: Path) -> str:
     """A fresh store in the folder of the test, for those that look at its file or leave it to other processes."""
     shutil.copy(sqlite_template, tmp_path / "runs.db")
     return f"sqlite:///{tmp_path}/runs.db"
+
+
+@pytest.fixture
+def clock() -> aj.VirtualClock:
+    return aj.VirtualClock()
+
+
+@pytest.fixture(params=["in_memory", pytest.param("postgres_url", marks=pytest.mark.long)])
+def url(request: pytest.FixtureRequest) -> str:
+    """Return the URL of an in-memory store or, in the long tier, of PostgreSQL."""
+    return "sqlite://" if request.param == "in_memory" else str(request.getfixturevalue(request.param))
 
 
 @pytest.fixture
@@ -288,13 +376,12 @@ def pgbouncer_program() -> list[str]:
 
 @pytest.fixture
 async def browser() -> AsyncGenerator[Browser]:
-    from playwright.async_api import async_playwright
+    from playwright.async_api import async_playwright, expect
 
-    program = os.environ.get("ACTORJOBS_TEST_BROWSER") or shutil.which("chromium")
-    if program is None:
-        assert os.environ.get("CI") != "true", "there is no browser: install chromium"
-        pytest.skip("there is no browser: install chromium")
+    if CHROMIUM is None:
+        pytest.fail(NO_BROWSER)
+    expect.set_options(timeout=PATIENCE_SECONDS * 1000)
     async with async_playwright() as tools:
-        browser = await tools.chromium.launch(executable_path=program, args=SWITCHES)
+        browser = await tools.chromium.launch(executable_path=CHROMIUM, args=SWITCHES)
         yield browser
         await browser.close()

@@ -97,6 +97,7 @@ async def test_handlers_that_hold_all_slots_for_long_are_named(
     monkeypatch.setattr(doctor, "LATE_SECONDS", 0.3)
     async with make_runtime(wait, hang, hang_in_thread, queues={"waiting": 2}) as runtime:
         hanging = [await hang.dispatch(), await hang_in_thread.dispatch()]
+        await until(lambda: runtime.statistics()["waiting"].busy == 2)
         await asyncio.sleep(0.6)
         assert not caplog.records  # nothing waits for the slots
         waiting = await wait.dispatch(Work())

@@ -14,7 +14,7 @@ import asyncio
 import math
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
@@ -31,8 +31,7 @@ from actorjobs._runtime import Runtime
 from actorjobs.errors import Snooze
 from tests.support.waiting import until
 
-SOON = 5.0
-"""When a run is due that is moved or canceled before: a busy machine needs some time for that."""
+SOON = 0.3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,6 +90,16 @@ async def newer(payload: Work, ctx: JobContext[Seen]) -> str:
 
 
 Open = Callable[..., Awaitable[Runtime]]
+
+
+@asynccontextmanager
+async def busy_worker(serve: Open, client: Runtime, seen: Seen) -> AsyncGenerator[None]:
+    """Start a worker whose only slot is occupied until the block ends."""
+    await serve(at_once=1)
+    blocker = await client.dispatch(work, Work(hangs=True))
+    await until(lambda: blocker.id in seen.starts)
+    yield
+    await blocker.cancel()
 
 
 class BrokerSuite:
@@ -203,22 +212,23 @@ class BrokerSuite:
         assert (await first.run()).state is RunState.SCHEDULED
 
     async def test_a_moment_may_be_given_and_moved(self, serve: Open, client: Runtime, seen: Seen) -> None:
-        await serve()
-        sooner = await client.dispatch(work, Work(), delay=600)
-        later = await client.dispatch(work, Work(), run_at=datetime.now(UTC) + timedelta(seconds=SOON))
-        await client.runs.reschedule(sooner.id, datetime.now(UTC) + timedelta(seconds=0.3))
-        await client.runs.reschedule(later.id, datetime.now(UTC) + timedelta(seconds=600))
+        async with busy_worker(serve, client, seen):
+            sooner = await client.dispatch(work, Work(), delay=600)
+            later = await client.dispatch(work, Work(), run_at=datetime.now(UTC) + timedelta(seconds=SOON))
+            await client.runs.reschedule(later.id, datetime.now(UTC) + timedelta(seconds=600))
+        # This is after the original time of `later`, which would therefore start first.
+        await client.runs.reschedule(sooner.id, datetime.now(UTC) + timedelta(seconds=SOON))
         assert await sooner.result(timeout=60) == "attempt 1"
-        await asyncio.sleep(SOON)
         assert later.id not in seen.starts
         await client.runs.reschedule(later.id, datetime.now(UTC))
         assert await later.result(timeout=60) == "attempt 1"
 
     async def test_what_is_canceled_while_it_waits_never_starts(self, serve: Open, client: Runtime, seen: Seen) -> None:
-        await serve()
-        handle = await client.dispatch(work, Work(), delay=SOON)
-        assert (await handle.cancel()).state is RunState.CANCELED
-        await asyncio.sleep(SOON + 0.5)
+        async with busy_worker(serve, client, seen):
+            handle = await client.dispatch(work, Work(), delay=SOON)
+            assert (await handle.cancel()).state is RunState.CANCELED
+        due_afterwards = await client.dispatch(work, Work(), delay=SOON)
+        await due_afterwards.result(timeout=60)
         assert handle.id not in seen.starts
         await client.runs.retry(handle.id)
         assert await handle.result(timeout=60) == "attempt 1"
@@ -234,14 +244,13 @@ class BrokerSuite:
     async def test_a_paused_queue_starts_nothing_until_it_is_resumed(
         self, serve: Open, client: Runtime, seen: Seen
     ) -> None:
-        await serve()
+        worker = await serve()
         await client.queues.pause("work", reason="maintenance")
-        await asyncio.sleep(0.6)
+        await until(lambda: worker.statistics()["work"].is_paused)
         handles = [await client.dispatch(work, Work()) for _ in range(5)]
-        await asyncio.sleep(0.8)
-        assert not seen.starts
         expiring = await client.dispatch(work, Work(), expires_in=0.2)
         assert (await client.runs.wait(expiring.id, timeout=60)).state is RunState.EXPIRED
+        assert not seen.starts
         await client.queues.resume("work")
         assert [await handle.result(timeout=60) for handle in handles] == ["attempt 1"] * 5
         assert expiring.id not in seen.starts
@@ -283,7 +292,6 @@ class BrokerSuite:
         handle = await client.dispatch(newer, Work())
         plain = await client.dispatch(work, Work())
         assert await plain.result(timeout=60) == "attempt 1"
-        await asyncio.sleep(0.5)
         run = await handle.run()
         assert run.state is RunState.QUEUED
         assert run.attempt == 0

@@ -19,7 +19,6 @@ from tests.support.rabbitmq.nodes import Node
 from tests.support.waiting import becomes, until
 
 __all__ = ["node", "node_of_module"]
-pytestmark = pytest.mark.timeout(600)
 
 
 @aj.job("brokers:flaky", queue="work", retry=aj.Retry(attempts=3, backoff=aj.Fixed(3)))

@@ -28,7 +28,6 @@ USERS = ("actorjobs-admin", "actorjobs-worker", "actorjobs-client", "actorjobs-o
 PASSWORD = "a-password"
 
 pytestmark = [
-    pytest.mark.timeout(600),
     pytest.mark.skipif(not has_programs(), reason="needs rabbitmq-server"),
 ]
 

@@ -18,7 +18,6 @@ from tests.support.rabbitmq.certificates import Authority, has_openssl
 from tests.support.rabbitmq.nodes import Node, has_programs
 
 pytestmark = [
-    pytest.mark.timeout(600),
     pytest.mark.skipif(not (has_programs() and has_openssl()), reason="needs rabbitmq-server and openssl"),
 ]
 

@@ -53,6 +53,7 @@ def broken(path: Path, folder: Path, old: str, new: str) -> Path:
     return copy
 
 
+@pytest.mark.long
 def test_compose(tmp_path: Path) -> None:
     schema = ("--builtin-schema", "vendor.compose-spec")
     passes("check-jsonschema", *schema, COMPOSE, ROOT / "examples" / "shop" / "compose.yaml")
@@ -61,6 +62,7 @@ def test_compose(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", KUBERNETES, ids=lambda path: path.name)
+@pytest.mark.long
 def test_kubernetes(path: Path, tmp_path: Path) -> None:
     passes("kubernetes-validate", "--strict", path)
     mistaken = broken(path, tmp_path, "maxUnavailable: 1", "maxUnavailabel: 1")
@@ -68,6 +70,7 @@ def test_kubernetes(path: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("kubectl") is None, reason=NO_KUBECTL)
+@pytest.mark.long
 def test_kustomize_builds_all_of_it() -> None:
     done = subprocess.run(
         ["kubectl", "kustomize", str(DEPLOY / "kubernetes")], capture_output=True, text=True, timeout=300, check=False
@@ -85,6 +88,7 @@ def images_of(deployment: Any) -> list[str]:
     return [container["image"] for container in deployment["spec"]["template"]["spec"]["containers"]]
 
 
+@pytest.mark.long
 def test_dockerfile(tmp_path: Path) -> None:
     passes("hadolint", DEPLOY / "Dockerfile")
     assert "DL3002" in finds("hadolint", broken(DEPLOY / "Dockerfile", tmp_path, "USER 10001", "USER root"))

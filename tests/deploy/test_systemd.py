@@ -41,6 +41,7 @@ def unit() -> configparser.ConfigParser:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason=NO_SYSTEMD)
+@pytest.mark.long
 def test_systemd_finds_nothing_to_say(tmp_path: Path) -> None:
     """It only warns of a key that it does not know, and exits with 0."""
     copy = tmp_path / UNIT.name
@@ -143,7 +144,7 @@ def told(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Told]:
         yield Told(line)
 
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="systemd requires Linux")]
 
 
 async def test_it_says_when_it_is_up_alive_and_about_to_end(told: Told, tmp_path: Path) -> None:
@@ -183,6 +184,7 @@ async def test_a_watchdog_of_another_process_is_not_fed(told: Told, tmp_path: Pa
         assert "WATCHDOG=1" not in told.hear()
 
 
+@pytest.mark.long
 async def test_of_several_processes_the_parent_speaks(told: Told, tmp_path: Path) -> None:
     async with service(tmp_path, told, "--processes", "2") as process:
         await told.until("WATCHDOG=1", times=5)

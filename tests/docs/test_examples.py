@@ -62,7 +62,7 @@ def perform(command: list[str], folder: Path, **variables: str) -> subprocess.Co
         env=environment | variables,
         capture_output=True,
         text=True,
-        timeout=1200,
+        timeout=500,
         check=False,
     )
 
@@ -102,7 +102,7 @@ def test_example_on_servers_gives_the_same_results(name: str, servers: dict[str,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("on", ["embedded", "servers"])
+@pytest.mark.parametrize("on", ["embedded", pytest.param("servers", marks=pytest.mark.server("postgres", "rabbitmq"))])
 def test_demo(on: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """It holds the record against what its servers received, and fails where they differ."""
     variables = request.getfixturevalue("servers") if on == "servers" else {}

@@ -7,11 +7,14 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import pytest
 from markdown_it import MarkdownIt
-from playwright.async_api import Browser, Route, expect
+
+if TYPE_CHECKING:
+    from playwright.async_api import Browser, Route
 
 ROOT = Path(__file__).parents[2]
 ADDRESS = "http://docs.example/"
@@ -60,6 +63,8 @@ def diagrams(site: Path) -> dict[str, int]:
 
 
 async def test_diagrams_are_drawn_without_the_internet(browser: Browser, site: Path, diagrams: dict[str, int]) -> None:
+    from playwright.async_api import expect
+
     elsewhere: list[str] = []
 
     async def answer(route: Route) -> None:

@@ -26,7 +26,6 @@ PATIENCE_SECONDS = 300.0
 
 @pytest.mark.system
 @pytest.mark.long  # so that all in this module run in one process: the tutorial has fixed ports
-@pytest.mark.timeout(600)
 def test_every_step_works(tmp_path: Path) -> None:
     perform("docs/tutorial", tmp_path, seconds=290)
 

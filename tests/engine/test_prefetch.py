@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from functools import partial
 
 import pytest
 
 import actorjobs as aj
+from actorjobs._engine import fetcher
 from actorjobs._engine import pool as pools
 from tests.conftest import MakeRuntime
+from tests.support.waiting import PATIENCE_SECONDS, becomes, until
 
 PLACES = 4
 QUICK_RUNS = 200
@@ -43,6 +46,15 @@ def _new_gate() -> None:
     gate = Gate()
 
 
+@pytest.fixture(autouse=True)
+def _scale_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make empty runs count as quick, and keep prefetched runs, on any machine."""
+    monkeypatch.setattr(fetcher, "QUICK_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr(fetcher, "SLOW_SECONDS", 20 * PATIENCE_SECONDS)
+    monkeypatch.setattr(pools, "SLOW_SECONDS", 20 * PATIENCE_SECONDS)
+    monkeypatch.setattr(pools, "AHEAD_SECONDS", PATIENCE_SECONDS)
+
+
 @aj.job("ahead:work", queue="work")
 async def work(ctx: aj.JobContext, is_slow: bool) -> None:
     if is_slow:
@@ -63,6 +75,7 @@ async def _until_running(runtime: aj.Runtime, count: int) -> None:
     async with asyncio.timeout(60):
         while len((await runtime.runs.list(state="running")).runs) < count:
             await asyncio.sleep(0.01)
+    await until(lambda: gate.inside >= PLACES)
 
 
 async def test_more_are_claimed_than_performed(make_runtime: MakeRuntime) -> None:
@@ -83,7 +96,9 @@ async def test_what_finds_no_place_is_handed_back_for_others(
     async with make_runtime(work, queues={"work": PLACES}) as runtime:
         await _made_quick(runtime)
         handles = await _slow(runtime, PLACES * 2)
-        await _until_running(runtime, PLACES * 2)
+        for handle in handles:  # A prefetched run may already have been released.
+            await becomes(partial(runtime.runs.attempts, handle.id))
+        await until(lambda: gate.inside >= PLACES)
         assert gate.inside == PLACES
         async with make_runtime(work, queues={"work": PLACES}):
             async with asyncio.timeout(60):

@@ -21,13 +21,6 @@ from tests.support.rabbitmq.proxy import Proxy
 __all__ = ["cluster", "cluster_of_module", "node", "node_of_module"]
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    here = Path(__file__).parent
-    for item in items:
-        if item.path.is_relative_to(here) and item.get_closest_marker("timeout") is None:
-            item.add_marker(pytest.mark.timeout(600))
-
-
 @pytest.fixture
 def namespace() -> str:
     return f"faults-{uuid4().hex[:12]}"

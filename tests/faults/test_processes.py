@@ -20,7 +20,6 @@ STEPS = ("claim_due:after:1", "settle:before:1", "settle:after:1", "_publish:aft
 
 
 @pytest.mark.long
-@pytest.mark.timeout(240)
 async def test_workers_may_die_at_any_step(bench: Bench) -> None:
     """One worker after the other dies, all on the same runs; none is lost, none is done twice."""
     for step in STEPS:
@@ -58,7 +57,6 @@ async def test_a_caller_may_die_at_any_step(bench: Bench, step: str) -> None:
 
 
 @pytest.mark.faults
-@pytest.mark.timeout(360)
 @pytest.mark.skipif(os.geteuid() != 0, reason="a host name of its own needs root")
 async def test_a_stopped_worker_is_a_zombie_when_it_comes_back(bench: Bench) -> None:
     first = await bench.process(*ELSEWHERE)

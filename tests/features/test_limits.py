@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections import Counter
 
 import pytest
@@ -44,7 +43,7 @@ async def stepwise(ctx: aj.JobContext) -> None:
     await ctx.step("seven", lambda: 7)
 
 
-@aj.job("test:api", queue="api", limits=[aj.Breaker(key="api", after=2, of=2, pause=0.5)], retry=aj.Retry(attempts=1))
+@aj.job("test:api", queue="api", limits=[aj.Breaker(key="api", after=2, of=2, pause=60)], retry=aj.Retry(attempts=1))
 async def call(fails: bool) -> None:
     if fails:
         raise ConnectionError("no answer")
@@ -117,32 +116,31 @@ async def test_every_process_follows_an_operator(make_runtime: MakeRuntime) -> N
             await operator.limits.set("two words", concurrency=1)
 
 
-async def test_a_limit_holds_on_another_queue_too(make_runtime: MakeRuntime) -> None:
+async def test_a_limit_holds_on_another_queue_too(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
     gates["a"] = asyncio.Event()
-    async with make_runtime(limited, free, queues={"other": 10}):
+    async with make_runtime(limited, free, queues={"other": 10}, clock=clock):
         handles = [await limited.options(queue="other", delay=delay).dispatch("a") for delay in (0, 0, 0, 0.1, 0.1)]
-        while working["a"] < 2:
-            await asyncio.sleep(0.01)
-        await asyncio.sleep(1.5)
+        await clock.advance(1.5)
         assert most["a"] == 2
         gates["a"].set()
-        for handle in handles:
-            await handle.result(timeout=60)
+        await clock.advance(5)
+        assert {(await handle.run()).state for handle in handles} == {aj.RunState.SUCCEEDED}
         assert most["a"] == 2
 
 
-async def test_a_breaker_waits_for_a_dependency(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(call) as runtime:
+async def test_a_breaker_waits_for_a_dependency(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
+    async with make_runtime(call, clock=clock) as runtime:
         for _ in range(2):
-            with pytest.raises(aj.RunFailed):
-                await (await call.dispatch(True)).result(timeout=60)
-        began = time.monotonic()
+            failing = await call.dispatch(True)
+            await clock.settle()
+            assert (await failing.run()).state is aj.RunState.DEAD_LETTERED
         handles = [await call.dispatch(False) for _ in range(5)]
+        await clock.advance(59)
         assert (await runtime.runs.explain(handles[0].id)).verdict == "limited"
-        for handle in handles:
-            await handle.result(timeout=60)
-        assert time.monotonic() - began > 0.4
-        assert {(await handle.run()).attempt for handle in handles} == {1}
+        assert {(await handle.run()).attempt for handle in handles} == {0}
+        await clock.advance(10)
+        runs = [await handle.run() for handle in handles]
+        assert {(run.state, run.attempt) for run in runs} == {(aj.RunState.SUCCEEDED, 1)}
 
 
 async def test_a_virtual_clock_passes_the_time_of_a_rate(make_runtime: MakeRuntime) -> None:

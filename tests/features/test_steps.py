@@ -816,10 +816,15 @@ async def test_a_step_that_the_handler_has_canceled_is_not_done_again(every_url:
         await do(name)
         await asyncio.Event().wait()
 
+    async def time_out(deadline: asyncio.Timeout) -> None:
+        deadline.reschedule(asyncio.get_running_loop().time())
+        await never("slow")
+
     async def handler(ctx: aj.JobContext) -> str:
         with suppress(TimeoutError):
-            async with asyncio.timeout(0.01):  # well before the virtual clock moves on
-                await ctx.step("slow", never, "slow")
+            # The first attempt times out only after the step has begun.
+            async with asyncio.timeout(None if ctx.attempt == 1 else 0.01) as deadline:
+                await ctx.step("slow", time_out, deadline)
         with suppress(ExceptionGroup):
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(ctx.step("beside", never, "beside"))
@@ -834,7 +839,7 @@ async def test_a_step_that_the_handler_has_canceled_is_not_done_again(every_url:
 async def test_a_step_that_was_canceled_as_it_began_keeps_no_slot(sqlite_url: str) -> None:
     async def handler(ctx: aj.JobContext) -> int:
         reminding = asyncio.create_task(ctx.sleep(2 * DAY, "remind"))
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.01)  # well before the virtual clock moves on
         step = asyncio.create_task(ctx.step("never", do, "never"))
         await asyncio.sleep(0)
         step.cancel()

@@ -15,8 +15,7 @@ from typing import Any
 import httpx
 
 from tests.support.ports import free_port
-
-PATIENCE_SECONDS = 300.0
+from tests.support.waiting import PATIENCE_SECONDS
 
 
 class Served:

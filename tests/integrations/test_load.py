@@ -33,14 +33,12 @@ async def test_every_answered_dispatch_is_on_record(framework: str, in_thread: b
 
 
 @pytest.mark.load
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_a_dispatch_adds_little_to_the_slowest_requests(framework: str, tmp_path: Path) -> None:
     await adds_little(framework, f"sqlite:///{tmp_path}/runs.db")
 
 
 @pytest.mark.load
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_a_dispatch_into_postgres_adds_little_too(framework: str, postgres_url: str) -> None:
     await adds_little(framework, postgres_url)

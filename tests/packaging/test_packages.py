@@ -28,6 +28,9 @@ ENVIRONMENT = {
 }
 
 
+pytestmark = pytest.mark.long  # Building downloads the build backend.
+
+
 def run(*command: str | Path, folder: Path | None = None, **variables: str) -> str:
     """What it writes. The repository is not on its path."""
     done = subprocess.run(
@@ -53,7 +56,7 @@ def test_they_have_all_files_and_no_others(packages: tuple[Path, Path]) -> None:
         installed = set(archive.namelist())
     information = f"actorjobs-{__version__}.dist-info"
     assert source >= {*IN_BOTH, "examples/signups.jsonl", "LICENSE", "README.md", "CHANGELOG.md", "pyproject.toml"}
-    assert installed >= {*IN_BOTH, "actorjobs/cli/demo/signups.jsonl", f"{information}/licenses/LICENSE"}
+    assert installed >= {*IN_BOTH, "actorjobs/_cli/demo/signups.jsonl", f"{information}/licenses/LICENSE"}
     assert {name.partition("/")[0] for name in installed} == {"actorjobs", information}
     assert {name.partition("/")[0] for name in source if "/" in name} == {"actorjobs", "examples"}
     assert not [name for name in source | installed if "__pycache__" in name or name.endswith((".db", ".pyc"))]
@@ -63,7 +66,6 @@ def test_an_index_accepts_them(packages: tuple[Path, Path]) -> None:
     run(sys.executable, "-m", "twine", "check", "--strict", *packages)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("resolution", ["highest", "lowest-direct"])
 def test_the_wheel_works_alone(packages: tuple[Path, Path], tmp_path: Path, resolution: str) -> None:
     programs = tmp_path / "venv" / "bin"
@@ -77,7 +79,6 @@ def test_the_wheel_works_alone(packages: tuple[Path, Path], tmp_path: Path, reso
     run(programs / "actorjobs", "worker", "first:runtime", "--burst", folder=tmp_path)
 
 
-@pytest.mark.long
 def test_pipx_runs_it(packages: tuple[Path, Path], tmp_path: Path) -> None:
     command = ("run", "--python", sys.executable, "--spec", packages[1], "actorjobs", "--version")
     output = run(sys.executable, "-m", "pipx", *command, PIPX_HOME=str(tmp_path), PIPX_BIN_DIR=str(tmp_path / "bin"))

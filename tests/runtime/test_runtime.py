@@ -22,7 +22,7 @@ from actorjobs._admin import runs
 from actorjobs._model.run import is_run_id, new_id
 from actorjobs._store.search import pagination as pages
 from tests.conftest import MakeRuntime
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_SECONDS, until
 
 
 class Work(BaseModel):
@@ -216,7 +216,7 @@ def test_a_client_without_a_loop(make_runtime: MakeRuntime) -> None:
 
 
 async def test_perform_envelope_executes_here_and_now(make_runtime: MakeRuntime) -> None:
-    @aj.job("test:tenant", timeout=0.05)
+    @aj.job("test:tenant")
     async def whose(payload: Work) -> str | None:
         await asyncio.sleep(payload.n)
         return aj.current_tenant()
@@ -224,7 +224,7 @@ async def test_perform_envelope_executes_here_and_now(make_runtime: MakeRuntime)
     runtime = make_runtime(whose)
     assert await runtime.perform_envelope(whose.envelope(Work(), tenant="acme")) == "acme"
     with pytest.raises(TimeoutError):
-        await runtime.perform_envelope(whose.envelope(Work(n=5)))
+        await runtime.perform_envelope(whose.envelope(Work(n=3600), timeout=0.05))
     with pytest.raises(aj.PayloadInvalid):
         await runtime.perform_envelope(whose.envelope(Work()).model_copy(update={"payload": {"n": "x"}}))
     with pytest.raises(aj.UnknownJob):
@@ -233,18 +233,19 @@ async def test_perform_envelope_executes_here_and_now(make_runtime: MakeRuntime)
 
 async def test_delays_and_run_at_are_never_early(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo):
-        delayed = await echo.dispatch(Work(n=1), delay=1)
-        at = datetime.now(UTC) + timedelta(seconds=1.1)
+        delayed = await echo.dispatch(Work(n=1), delay=0.3)
+        at = datetime.now(UTC) + timedelta(seconds=0.4)
         timed = await echo.dispatch(Work(n=2), run_at=at)
         past = await echo.dispatch(Work(n=3), run_at=datetime.now(UTC) - timedelta(days=1))
-        assert (await delayed.run()).state is aj.RunState.SCHEDULED
+        distant = await echo.dispatch(Work(n=4), delay=3600)
+        assert (await distant.run()).state is aj.RunState.SCHEDULED
         assert await past.result(timeout=60) == 3
         await delayed.result(timeout=60)
         await timed.result(timeout=60)
         first, second = await delayed.run(), await timed.run()
     assert first.claimed_at is not None
     assert second.claimed_at is not None
-    assert first.claimed_at - first.inserted_at >= timedelta(seconds=1)
+    assert first.claimed_at - first.inserted_at >= timedelta(seconds=0.3)
     assert second.claimed_at >= at
 
 
@@ -278,7 +279,7 @@ async def test_pause_resume_and_scale_are_followed(make_runtime: MakeRuntime) ->
     async with make_runtime(wait_long, queues={"waiting": 1}) as runtime:
         await runtime.queues.pause("waiting", reason="maintenance")
         handle = await wait_long.dispatch(Work())
-        await asyncio.sleep(1.0)
+        await until(lambda: runtime.statistics()["waiting"].is_paused)
         explained = await runtime.runs.explain(handle.id)
         assert (explained.run.state, explained.verdict) == (aj.RunState.QUEUED, "paused")
         with pytest.raises(aj.UnknownQueue, match="'waiting'"):
@@ -296,21 +297,32 @@ async def test_pause_resume_and_scale_are_followed(make_runtime: MakeRuntime) ->
 
 async def test_leaving_lets_work_end_and_hands_back_what_does_not(make_runtime: MakeRuntime) -> None:
     reasons: list[Any] = []
+    started: list[str] = []
+    may_end = asyncio.Event()
+
+    @aj.job("test:gated")
+    async def gated(ctx: aj.JobContext) -> None:
+        started.append(ctx.run_id)
+        await may_end.wait()
 
     @aj.job("test:endless")
-    async def endless(payload: Work, ctx: aj.JobContext) -> None:
+    async def endless(ctx: aj.JobContext) -> None:
+        started.append(ctx.run_id)
         try:
-            await asyncio.sleep(60)
+            await asyncio.Event().wait()
         finally:
             reasons.append(ctx.cancel_reason)
 
-    runtime = make_runtime(endless, wait_long, grace=2)
+    async with make_runtime(gated, grace=PATIENCE_SECONDS):
+        short = await gated.dispatch()
+        await until(lambda: short.id in started)
+        asyncio.get_running_loop().call_later(0.2, may_end.set)
+    runtime = make_runtime(endless, grace=0.3)
     async with runtime:
-        short = await wait_long.dispatch(Work(n=1))
-        long = await endless.dispatch(Work())
-        await until(lambda: all(runtime.statistics()[queue].busy for queue in ("waiting", "default")))
+        long = await endless.dispatch()
+        await until(lambda: long.id in started)
         began = time.monotonic()
-    assert time.monotonic() - began > 1.9
+    assert time.monotonic() - began > 0.29
     assert reasons == [aj.CancelReason.SHUTDOWN]
     async with runtime.client():
         assert (await runtime.runs.get(short.id)).state is aj.RunState.SUCCEEDED
@@ -405,16 +417,22 @@ async def test_managing_runs(make_runtime: MakeRuntime) -> None:
 
 
 async def test_events_follow_a_run_to_its_end(make_runtime: MakeRuntime) -> None:
+    progress_seen = asyncio.Event()
+
     @aj.job("test:steps", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0.05)))
     async def steps(payload: Work, ctx: aj.JobContext) -> None:
         await ctx.progress(0.5, "half")
-        await asyncio.sleep(0.3)
+        await progress_seen.wait()
         if ctx.attempt == 1:
             raise ValueError
 
     async with make_runtime(steps):
         handle = await steps.dispatch(Work())
-        events = [entry.event async for entry in handle.events()]
+        events: list[str] = []
+        async for entry in handle.events():
+            events.append(entry.event)
+            if entry.event == "progress":
+                progress_seen.set()
     assert [event for event in events if event != "progress"] == [
         "accepted",
         "started",
@@ -511,8 +529,7 @@ async def test_nothing_is_left_behind(make_runtime: MakeRuntime) -> None:
     for _ in range(3):
         async with make_runtime(echo, wait_long):
             await (await echo.dispatch(Work())).result(timeout=60)
-    await asyncio.sleep(0.1)
-    assert len(asyncio.all_tasks()) == tasks
+    await until(lambda: len(asyncio.all_tasks()) == tasks)
     left = {thread.name for thread in threading.enumerate()} - threads
     assert not {name for name in left if name.startswith("actorjobs-heartbeat")}
 

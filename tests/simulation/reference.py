@@ -15,7 +15,7 @@ State: TypeAlias = Literal["waits", "due", "succeeded", "failed", "canceled", "j
 
 HOUR = 3600.0
 RATE_SECONDS = 60.05
-"""`slow` starts once a minute. A start counts a moment longer: see `stores/gates.py`."""
+"""`slow` starts once a minute. A start counts a moment longer: see `_store/limits/limiter.py`."""
 CALLBACK_SECONDS = 4.9
 """The pause before the second attempt of a callback. No program stops after one or two of them."""
 PAUSE_SECONDS = 657.5

@@ -34,7 +34,7 @@ from tests.store.databases import (
     write_limit,
     write_schedule,
 )
-from tests.support.waiting import until
+from tests.support.waiting import becomes, until
 
 KEEPALIVE = (socket.SOL_SOCKET, socket.SO_KEEPALIVE)
 
@@ -179,8 +179,11 @@ async def test_an_open_connection_shows_that_a_silent_worker_lives(any_url: str)
         long_ago = [replace(one, beat_at=datetime.now(UTC) - timedelta(minutes=2)) for one in seen]
         assert await ours.workers.without_connection(long_ago) == long_ago
         await theirs.close()
-        await asyncio.sleep(0.2)
-        assert await ours.workers.without_connection(seen) == seen
+
+        async def are_all_disconnected() -> bool:
+            return await ours.workers.without_connection(seen) == seen
+
+        await becomes(are_all_disconnected)
 
 
 async def test_a_server_that_refuses_is_not_called_silent(stores: Stores, any_url: str) -> None:

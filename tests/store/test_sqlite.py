@@ -34,6 +34,7 @@ from actorjobs._support.clock import SystemClock
 from actorjobs.errors import InvalidOption, SchemaOutdated, StoreUnavailable
 from tests.store.conformance.support import EVERYTHING, accepted, brought_to, envelope, take
 from tests.store.databases import SECRET, Stores
+from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[2]
 
@@ -323,6 +324,7 @@ async def test_a_damaged_database_is_unavailable(stores: Stores, store: Store, s
     await _is_unavailable(stores, path)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc, where even root cannot create files")
 async def test_a_file_that_cannot_be_made_is_unavailable(stores: Stores) -> None:
     await _is_unavailable(stores, Path("/proc/self/store.db"))
 
@@ -463,7 +465,7 @@ async def test_another_processs_commit_is_noticed(store: Store, sqlite_url: str)
 async def test_ones_own_commits_are_no_news(store: Store) -> None:
     noticed: list[str] = []
     async with store.listen(lambda _: noticed.append("!")):
-        await asyncio.sleep(0.1)
+        await until(lambda: noticed)  # The first poll always notifies.
         noticed.clear()
         for _ in range(3):
             await accepted(store, envelope())
@@ -478,7 +480,6 @@ async def test_a_watch_outlives_trouble(store: Store) -> None:
 
 
 async def test_a_closed_store_keeps_no_connection(stores: Stores, sqlite_url: str) -> None:
-    file = str(path_of(sqlite_url))
     for _ in range(20):
         store = await stores.opened(sqlite_url)
         async with store.listen(lambda _: None):
@@ -486,13 +487,15 @@ async def test_a_closed_store_keeps_no_connection(stores: Stores, sqlite_url: st
             await asyncio.sleep(0)
             await store.close()
             await asyncio.gather(*reads, return_exceptions=True)
-        assert not any(target.startswith(file) for target in _open_files())
+        database = path_of(sqlite_url)
+        files = [path.stat() for path in database.parent.glob(f"{database.name}*")]
+        assert not any(os.path.samestat(opened, file) for opened in _open_files() for file in files)
 
 
-def _open_files() -> Iterator[str]:
-    for descriptor in Path("/proc/self/fd").iterdir():
+def _open_files() -> Iterator[os.stat_result]:
+    for descriptor in os.listdir("/dev/fd"):
         with suppress(OSError):
-            yield os.readlink(descriptor)
+            yield os.fstat(int(descriptor))
 
 
 async def test_of_many_at_once_each_gets_its_answer(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,8 +10,8 @@ import actorjobs as aj
 
 T = TypeVar("T")
 
-PATIENCE_SECONDS = 180.0
-"""Only ends a test that hangs. No test may say how fast something is: benchmarks do."""
+PATIENCE_SECONDS = 100.0
+"""Ends a hung wait shortly before pytest-timeout would, with a better traceback."""
 
 
 async def until(is_so: Callable[[], object]) -> None:

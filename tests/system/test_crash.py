@@ -22,15 +22,15 @@ from tests.system.support.fleet import Fleet, seed_of_test
 WORKERS = 4
 KILL_EVERY_SECONDS = 1.5
 LEAST_KILLS = 3
+KILLERS = 2
 DISPATCHES_PER_SECOND = 60
 SECONDS = float(os.environ.get("ACTORJOBS_CRASH_SECONDS", "10"))
 QUIET_SECONDS = float(os.environ.get("ACTORJOBS_CRASH_QUIET", "400"))
 """Runs of which none ends for so long stand still. A slow machine takes long for all of them, but not for one."""
 
 
-async def produce(told: dict[str, Told], dice: random.Random, until: float) -> None:
+async def produce(told: dict[str, Told], dice: random.Random, until: float, killers: int) -> None:
     """Dispatch a mix of work; now and then cancel what was just asked for."""
-    killers = 2
     while time.monotonic() < until:
         kind, options, payload = "plain", {}, crash_app.Work(kind="plain")
         roll = dice.random()
@@ -82,23 +82,29 @@ async def until_all_over(runtime: aj.Runtime, fleet: Fleet) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
 async def test_nothing_is_lost_when_workers_are_killed(system_store_url: str, tmp_path: Path) -> None:
     await crash(system_store_url, EMBEDDED, "default", tmp_path)
 
 
-@pytest.mark.long
 @pytest.mark.system
-@pytest.mark.timeout(1800)
-async def test_nothing_is_lost_on_rabbitmq(postgres_url: str, rabbitmq_server: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("seconds", "killers"),
+    # A run that kills its worker takes half a minute of backoff to become poison.
+    [pytest.param(3, 0, id="short"), pytest.param(SECONDS, KILLERS, id="full", marks=pytest.mark.long)],
+)
+async def test_nothing_is_lost_on_rabbitmq(
+    postgres_url: str, rabbitmq_server: str, tmp_path: Path, seconds: float, killers: int
+) -> None:
     namespace = f"crash-{uuid4().hex[:12]}"
     try:
-        await crash(postgres_url, rabbitmq_server, namespace, tmp_path)
+        await crash(postgres_url, rabbitmq_server, namespace, tmp_path, seconds=seconds, killers=killers)
     finally:
         await forget(rabbitmq_server, namespace)
 
 
-async def crash(store: str, broker: str, namespace: str, folder: Path) -> None:
+async def crash(
+    store: str, broker: str, namespace: str, folder: Path, *, seconds: float = SECONDS, killers: int = KILLERS
+) -> None:
     seed = seed_of_test()
     dice = random.Random(seed)
     effects = folder / "effects"
@@ -111,9 +117,9 @@ async def crash(store: str, broker: str, namespace: str, folder: Path) -> None:
     async with runtime.client():
         for _ in range(WORKERS):
             await fleet.start()
-        until = time.monotonic() + SECONDS
+        until = time.monotonic() + seconds
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(produce(told, dice, until))
+            tasks.create_task(produce(told, dice, until, killers))
             kills = tasks.create_task(kill(fleet, dice, until))
         try:
             await until_all_over(runtime, fleet)

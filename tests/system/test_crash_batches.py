@@ -63,7 +63,6 @@ async def broken(runtime: aj.Runtime, batch_id: str) -> Iterable[str]:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
 async def test_every_callback_comes_once_when_workers_are_killed(system_store_url: str, tmp_path: Path) -> None:
     seed = seed_of_test()
     dice = random.Random(seed)

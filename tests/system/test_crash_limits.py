@@ -72,7 +72,6 @@ async def most_ahead(runtime: aj.Runtime, began: datetime) -> float:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
 async def test_limits_hold_when_workers_are_killed(system_store_url: str, tmp_path: Path) -> None:
     seed = seed_of_test()
     dice = random.Random(seed)

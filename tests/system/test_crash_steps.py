@@ -98,7 +98,6 @@ def broken(
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
 async def test_steps_are_kept_when_workers_are_killed(system_store_url: str, tmp_path: Path) -> None:
     seed = seed_of_test()
     dice = random.Random(seed)

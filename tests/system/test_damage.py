@@ -184,7 +184,6 @@ on_two_stores = pytest.mark.parametrize(
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
 @on_two_stores
 async def test_runs(system_store_url: str, columns_of: ColumnsOf) -> None:
     """Due runs, each with one bad value. They are performed, or they are named as damaged; all can be deleted."""
@@ -206,7 +205,6 @@ async def test_runs(system_store_url: str, columns_of: ColumnsOf) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
 @on_two_stores
 async def test_lost_runs(system_store_url: str, columns_of: ColumnsOf) -> None:
     """Runs of a worker that is gone, each with one bad value. All others are taken back."""
@@ -252,7 +250,6 @@ async def filled(shop: Shop) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
 @on_two_stores
 async def test_other_tables(system_store_url: str, columns_of: ColumnsOf) -> None:
     async with opened(system_store_url) as shop:

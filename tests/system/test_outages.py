@@ -94,7 +94,6 @@ async def is_unwell(runtime: aj.Runtime, holds: Callable[[dict[str, str]], bool]
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 async def test_ten_restarts_cost_nothing(server: PostgresServer) -> None:
     async with at_work(server.url) as runtime:
         for number in range(10):

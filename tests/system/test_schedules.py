@@ -31,7 +31,6 @@ TIMES: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 async def test_the_clocks_change_while_workers_are_killed(tmp_path: Path) -> None:
     store, began, dice = f"sqlite:///{tmp_path}/runs.db", time.time(), random.Random(seed := time.time_ns() % 1_000_000)
     schedules = [aj.Schedule(name, job=work, misfire="all", **times) for name, times in TIMES.items()]

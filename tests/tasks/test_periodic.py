@@ -13,6 +13,7 @@ import pytest
 from actorjobs import _tasks as background
 from actorjobs._support.clock import VirtualClock
 from actorjobs._tasks import Periodic
+from tests.support.waiting import until
 
 
 class Duty:
@@ -90,7 +91,7 @@ async def test_a_rare_duty_that_fails_is_tried_again_soon(clock: VirtualClock) -
 async def test_a_call_that_takes_too_long_has_failed(clock: VirtualClock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(background, "LONGEST_CALL_SECONDS", 0.01)
     async with calling(Duty(clock, 3600.0), clock) as service:
-        await asyncio.sleep(0.03)
+        await until(lambda: service.problem)
         assert service.problem is not None
         assert "TimeoutError" in service.problem
 

@@ -17,7 +17,6 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import actorjobs as aj
-from actorjobs._engine import executor
 from tests.telemetry.conftest import Traces
 from tests.telemetry.support.trees import process_spans
 
@@ -40,7 +39,7 @@ async def life(ctx: aj.JobContext, ends: list[str]) -> None:
         case "exit":
             raise SystemExit
         case "hang":
-            await asyncio.sleep(1)
+            await asyncio.sleep(3600)
         case _:
             return
 
@@ -48,8 +47,7 @@ async def life(ctx: aj.JobContext, ends: list[str]) -> None:
 @given(lives=st.lists(st.tuples(st.lists(ENDS, min_size=1, max_size=4), st.booleans()), min_size=1, max_size=4))
 @settings(max_examples=15, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_spans_and_attempts_are_the_same(lives: list[tuple[list[str], bool]], sqlite_template: Path) -> None:
-    with tempfile.TemporaryDirectory(dir=sqlite_template.parent) as folder, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(executor, "LOOK_BACK_SECONDS", 20)  # a slow machine costs no link here
+    with tempfile.TemporaryDirectory(dir=sqlite_template.parent) as folder:
         shutil.copy(sqlite_template, Path(folder) / "store.db")
         asyncio.run(_live(lives, f"sqlite:///{folder}/store.db"))
 
@@ -88,7 +86,7 @@ async def test_on_mariadb_too(traces: Traces, mariadb_url: str) -> None:
 
 async def _ids_of_a_server(traces: Traces, url: str) -> None:
     async with traces.runtime(url, life) as runtime:
-        run = await life.options(delay=0.001).dispatch(["raise", "return"])
+        run = await life.options(delay=0.001, timeout=3600).dispatch(["raise", "return"])
         await runtime.runs.wait(run.id, timeout=60)
         attempts = await runtime.runs.attempts(run.id)
         accepted = await runtime.runs.get(run.id)

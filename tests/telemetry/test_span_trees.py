@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from opentelemetry import trace
@@ -17,6 +17,7 @@ from actorjobs._store.records import WorkerInfo
 from actorjobs._support.clock import VirtualClock
 from actorjobs.telemetry._tracing.attributes import Attributes, Describing
 from tests.store.databases import Stores
+from tests.support.waiting import until
 from tests.telemetry.conftest import Traces
 from tests.telemetry.support.trees import process_spans
 
@@ -42,8 +43,12 @@ async def broken(payload: Mail, ctx: aj.JobContext) -> None:
     raise ValueError("always")
 
 
+sleeping: set[str] = set()
+
+
 @aj.job("sleepy", retry=aj.Retry(1))
 async def sleepy(payload: Mail, ctx: aj.JobContext) -> None:
+    sleeping.add(ctx.run_id)
     await asyncio.sleep(60)
 
 
@@ -59,7 +64,7 @@ async def family(payload: Mail, ctx: aj.JobContext) -> None:
     await child.result(timeout=60)
 
 
-@aj.job("late", retry=aj.Retry(3, aj.Fixed(0.5)))
+@aj.job("late", retry=aj.Retry(3, aj.Fixed(3600)))
 async def late(payload: Mail, ctx: aj.JobContext) -> None:
     if ctx.attempt == 1:
         raise ConnectionError("not yet")
@@ -192,8 +197,7 @@ async def test_dead_letter(traces: Traces, sqlite_url: str) -> None:
 async def test_cancel_is_no_error(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, sleepy) as runtime:
         run = await sleepy.dispatch(Mail())
-        while (await run.run()).state is not aj.RunState.RUNNING:
-            await asyncio.sleep(0.01)
+        await until(lambda: run.id in sleeping)
         await runtime.runs.cancel(run.id)
         with pytest.raises(aj.RunFailed):
             await run.result(timeout=60)
@@ -203,8 +207,7 @@ async def test_cancel_is_no_error(traces: Traces, sqlite_url: str) -> None:
 async def test_a_shutdown_is_no_error(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, sleepy, grace=0.01):
         run = await sleepy.dispatch(Mail())
-        while (await run.run()).state is not aj.RunState.RUNNING:
-            await asyncio.sleep(0.01)
+        await until(lambda: run.id in sleeping)
     assert traces.tree == ["send sleepy", "  process sleepy #1 interrupted/queued [creation: send sleepy]"]
 
 
@@ -379,6 +382,8 @@ async def test_a_worker_lost_later_on(traces: Traces, sqlite_url: str, stores: S
         run = await late.dispatch(Mail(), tenant="acme")
         while (await runtime.runs.get(run.id)).state is not aj.RunState.RETRYING:
             await asyncio.sleep(0.01)
+    async with traces.runtime(sqlite_url, late).client() as client:
+        await client.runs.reschedule(run.id, datetime.now(UTC))
     store = await stores.opened(sqlite_url)
     dead = WorkerInfo(id="w-dead", host="gone", boot_id="b", pid=1)
     await store.workers.join(dead)

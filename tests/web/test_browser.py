@@ -7,20 +7,26 @@ import asyncio
 import re
 from collections.abc import AsyncGenerator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import httpx
 import pytest
 import uvicorn
-from axe_playwright_python.async_playwright import Axe
-from playwright.async_api import Browser, Page, Route, expect
 
 import actorjobs as aj
 from actorjobs.web import Dashboard
 from actorjobs.web._auth.permissions import local_user
 from tests.web.conftest import Order, Shop, order, slow
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+if TYPE_CHECKING:
+    from playwright.async_api import Browser, Page, Route
+
+
+def expect(actual: Any) -> Any:
+    """Call Playwright's `expect`. The default tier collects this module without Playwright."""
+    from playwright import async_api
+
+    return async_api.expect(actual)
 
 
 @pytest.fixture
@@ -71,6 +77,7 @@ async def test_a_dead_letter_is_found_corrected_and_replayed(page: Page, site: t
     assert (len(icons), len(set(icons))) == (2, 1)  # one below the other
 
 
+@pytest.mark.long
 async def test_a_colleague_finds_the_mail_of_an_order_by_three_keys(page: Page, site: tuple[Shop, str]) -> None:
     """From the first page: the key of the search, what she knows, and Enter."""
     runs = [await site[0].over(number) for number in (1042, 1043)]
@@ -81,6 +88,7 @@ async def test_a_colleague_finds_the_mail_of_an_order_by_three_keys(page: Page, 
     await expect(page.locator(f"#row-{runs[0].id}")).to_contain_text("succeeded")
 
 
+@pytest.mark.long
 async def test_failed_runs_are_replayed_on_a_phone(browser: Browser, site: tuple[Shop, str]) -> None:
     for number in (-1, -2, -3):
         await site[0].over(number, tenant="acme")
@@ -93,6 +101,7 @@ async def test_failed_runs_are_replayed_on_a_phone(browser: Browser, site: tuple
     await context.close()
 
 
+@pytest.mark.long
 async def test_a_queue_is_paused_and_resumed(page: Page, site: tuple[Shop, str]) -> None:
     await page.get_by_role("button", name="Pause orders").click()
     dialog = page.get_by_role("dialog", name="Pause orders?")
@@ -105,6 +114,7 @@ async def test_a_queue_is_paused_and_resumed(page: Page, site: tuple[Shop, str])
     await expect(page.locator("#queue-orders")).not_to_contain_text("paused")
 
 
+@pytest.mark.long
 async def test_pages_follow_what_happens_until_they_are_told_not_to(page: Page, site: tuple[Shop, str]) -> None:
     await page.goto(f"{site[1]}/runs")
     run = await order.dispatch(Order(id=1))
@@ -133,6 +143,7 @@ async def test_pages_follow_what_happens_until_they_are_told_not_to(page: Page, 
         ((200, "<p>The sign-in page of a proxy</p>"), "Sign in again"),
     ],
 )
+@pytest.mark.long
 async def test_a_page_that_gets_no_news_says_so(
     browser: Browser, site: tuple[Shop, str], answer: tuple[int, str] | None, says: str
 ) -> None:
@@ -158,6 +169,7 @@ async def test_a_page_that_gets_no_news_says_so(
     await context.close()
 
 
+@pytest.mark.long
 async def test_everything_can_be_done_by_keyboard(page: Page, site: tuple[Shop, str]) -> None:
     waiting = [await order.dispatch(Order(id=number), delay=3600) for number in (1, 2)]
     await page.goto(f"{site[1]}/runs")
@@ -179,6 +191,7 @@ async def test_everything_can_be_done_by_keyboard(page: Page, site: tuple[Shop, 
     await page.keyboard.press("Escape")
 
 
+@pytest.mark.long
 async def test_an_id_is_copied_without_https(page: Page, site: tuple[Shop, str]) -> None:
     run = await site[0].over(1)
     await page.add_init_script("Object.defineProperty(Navigator.prototype, 'clipboard', { value: undefined })")
@@ -189,6 +202,7 @@ async def test_an_id_is_copied_without_https(page: Page, site: tuple[Shop, str])
     await expect(page.get_by_role("searchbox")).to_have_value(run.id)
 
 
+@pytest.mark.long
 async def test_long_names_and_messages_widen_no_page(browser: Browser, site: tuple[Shop, str]) -> None:
     @aj.job("j" * 128, queue="orders", retry=aj.Retry(attempts=1))
     async def long() -> None:
@@ -207,9 +221,12 @@ async def test_long_names_and_messages_widen_no_page(browser: Browser, site: tup
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.long
 async def test_everybody_can_use_the_pages(browser: Browser, site: tuple[Shop, str], scheme: Any) -> None:
     """axe finds nothing in either theme, on a computer and at 320 pixels, which is 1280 at 400 %. There nothing scrolls
     sideways."""
+    from axe_playwright_python.async_playwright import Axe
+
     failed = await site[0].over(-1)
     async with site[0].runtime.batch("letters") as batch:
         await batch.dispatch(order, Order(id=-2))

@@ -24,7 +24,7 @@ from actorjobs.web._auth.permissions import local_user
 from actorjobs.web._live_updates import Pulse
 from actorjobs.web._pages.fleet import success
 from tests.store.conformance.support import envelope
-from tests.support.waiting import becomes
+from tests.support.waiting import PATIENCE_SECONDS, becomes, until
 from tests.web.conftest import MARKUP, PAYLOAD, SECRET, TOKENS, Account, Order, Shop, approve, order, slow
 
 PAGES = (
@@ -63,13 +63,12 @@ async def test_what_takes_long_to_answer_is_asked_less_often(monkeypatch: pytest
 
 async def done(shop: Shop, answer: str) -> str:
     """The page of an operation once it is over."""
-    text = ""
-    for _ in range(100):
-        text = await shop.text(answer.removeprefix("/ops/jobs"))
-        if "Done:" in text or "has ended early" in text:
-            return text
-        await asyncio.sleep(0.05)
-    raise AssertionError(text)
+    async with asyncio.timeout(PATIENCE_SECONDS):
+        while True:
+            text = await shop.text(answer.removeprefix("/ops/jobs"))
+            if "Done:" in text or "has ended early" in text:
+                return text
+            await asyncio.sleep(0.05)
 
 
 @pytest.mark.parametrize("path", PAGES)
@@ -434,7 +433,7 @@ async def test_a_group_of_errors_is_replayed(shop: Shop) -> None:
 async def test_limits_are_set_and_set_back(shop: Shop) -> None:
     await shop.post("/limits/set", key="job=shop:order", concurrency="0", reason="the bank is closed")
     assert "the bank is closed" in await shop.text("/limits")
-    await asyncio.sleep(0.6)
+    await until(lambda: shop.runtime.store.limits.lanes.settings)
     held = await order.dispatch(Order(id=1))
     assert "job=shop:order is paused by an operator: the bank is closed" in await shop.text(f"/runs/{held.id}")
     await shop.post("/limits/set", 422, key="job=shop:order", concurrency="many")

@@ -83,7 +83,7 @@ def facts(ctx: aj.JobContext[Any]) -> dict[str, Any]:
         "attempt": ctx.attempt,
         "app": None if ctx.app is None else ctx.app.pid,
         "deadline": ctx.deadline is not None,
-        "fds": len(os.listdir("/proc/self/fd")),
+        "fds": len(os.listdir("/dev/fd")),
         "stdin": sys.stdin.read(),
     }
 
@@ -333,13 +333,14 @@ async def dispatch(payload: Work, ctx: aj.JobContext[Any]) -> dict[str, Any]:
     linked = await ctx.dispatch(echo, "linked")
     loose = await echo.options(idempotency_key="k1", delay=0.001).dispatch("loose")
     again = await echo.options(idempotency_key="k1").dispatch("loose")
+    distant = await echo.options(delay=3600).dispatch("x")
     errors: list[str] = []
     for wrong in (
         echo.options(idempotency_key="k1").dispatch("other"),
         echo.options(queue="nowhere").dispatch("x"),
         ctx.progress(7),
         echo.handle("no-such-run").run(),
-        linked.result(timeout=0.001),
+        distant.result(timeout=0.001),
     ):
         try:
             await wrong
@@ -353,7 +354,7 @@ async def dispatch(payload: Work, ctx: aj.JobContext[Any]) -> dict[str, Any]:
         "again": [again.id, again.existing],
         "result": await linked.result(timeout=60),
         "run": (await linked.run()).parent,
-        "canceled": str((await (await echo.options(delay=60).dispatch("x")).cancel()).state),
+        "canceled": str((await distant.cancel()).state),
         "replay": (await (await linked.replay()).run()).replay_of,
         "errors": errors,
     }

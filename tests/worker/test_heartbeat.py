@@ -7,6 +7,7 @@ import logging
 import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -30,6 +31,7 @@ from actorjobs._worker.maintenance import sweeps
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import claim_of, taken
 from tests.support.services import core_on
+from tests.support.waiting import PATIENCE_SECONDS, until
 
 
 class Work(BaseModel):
@@ -151,8 +153,7 @@ import os, time
 from actorjobs._worker.lease import LockFile
 lock = LockFile("tests-owner-5")
 if os.fork() == 0:
-    time.sleep(60)
-time.sleep(0.2)
+    time.sleep(3600)
 os._exit(0)
 """
     path = lock_folder() / "tests-owner-5.lock"
@@ -160,7 +161,7 @@ os._exit(0)
     process = await asyncio.create_subprocess_exec(sys.executable, "-W", "ignore", "-c", script, start_new_session=True)
     try:
         await process.wait()
-        assert has_died(worker)
+        await until(lambda: has_died(worker))  # The fork needs a moment to close its copy of the lock.
     finally:
         os.killpg(process.pid, signal.SIGKILL)
         path.unlink()
@@ -274,17 +275,22 @@ async def test_a_job_that_blocks_the_loop_is_named_and_keeps_its_lease(
     lags: list[float] = []
 
     send = Workers.beat
+    is_blocking = threading.Event()
+    lag_reported = threading.Event()
 
     async def beat(workers: Workers, owner: str, *, loop_lag: float) -> object:
         lags.append(loop_lag)
+        if is_blocking.is_set() and loop_lag > 0.5 and "test:block" in caplog.text:
+            lag_reported.set()
         return await send(workers, owner, loop_lag=loop_lag)
 
     monkeypatch.setattr(Workers, "beat", beat)
 
     @aj.job("test:block")
-    async def block(payload: Work) -> str:
+    async def block() -> str:
         async def deep_inside() -> None:
-            time.sleep(payload.seconds)
+            is_blocking.set()
+            lag_reported.wait(PATIENCE_SECONDS)
 
         await asyncio.create_task(deep_inside())
         return "done"
@@ -292,15 +298,15 @@ async def test_a_job_that_blocks_the_loop_is_named_and_keeps_its_lease(
     with caplog.at_level(logging.WARNING, "actorjobs.worker"):
         async with make_runtime(block) as runtime:
             before = await runtime.store.workers.list()
-            handle = await block.dispatch(Work(seconds=1.5))
+            handle = await block.dispatch()
             assert await handle.result(timeout=60) == "done"
             after = await runtime.store.workers.list()
             run = await handle.run()
     warnings = [record.getMessage() for record in caplog.records if "blocked the event loop" in record.getMessage()]
-    assert warnings
-    assert handle.id in warnings[0]
-    assert "test:block" in warnings[0]
-    assert "time.sleep(payload.seconds)" in warnings[0]
+    # On a slow machine, other code may block the loop too.
+    warning = next(warning for warning in warnings if handle.id in warning)
+    assert "test:block" in warning
+    assert "lag_reported.wait(PATIENCE_SECONDS)" in warning
     assert [worker.id for worker in before] == [worker.id for worker in after] == [run.claimed_by]
     assert max(lags) > 0.5
     assert run.attempt == 1

@@ -25,19 +25,24 @@ from actorjobs._isolation.parent import pool as process_pool
 from actorjobs._isolation.parent import process
 from tests.conftest import MakeRuntime
 from tests.features.test_batches import ended
-from tests.support.processes import is_alive
+from tests.support.processes import children_of, is_alive
 from tests.support.waiting import until
 from tests.worker import isolated_jobs as jobs
 from tests.worker.isolated_jobs import Odd, Services, Work
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
-
 ROOT = Path(__file__).parents[2]
+
+unrelated_children: set[int] = set()
+
+
+@pytest.fixture(autouse=True)
+def ignore_unrelated_children() -> None:
+    """Ignore processes that outlive earlier tests, such as a fork server."""
+    unrelated_children.update(children_of(os.getpid()))
 
 
 def children() -> set[int]:
-    listed = Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()
-    return {int(pid) for pid in listed if is_alive(int(pid))}
+    return {pid for pid in children_of(os.getpid()) if is_alive(pid)} - unrelated_children
 
 
 async def ends_as(handle: aj.RunHandle[Any]) -> tuple[aj.Run, list[aj.Outcome]]:
@@ -408,6 +413,7 @@ async def test_a_child_is_replaced_after_so_many_runs(make_runtime: MakeRuntime)
     assert len(set(pids)) == 3
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="memory limits require Linux")
 async def test_a_child_that_takes_more_than_its_memory_does_not_start(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.tight, context=jobs.spacious):
         [error] = (await ends_as(await jobs.tight.dispatch(Work())))[0].errors

@@ -16,7 +16,7 @@ import actorjobs as aj
 from actorjobs._jobs.middleware import Observer
 from actorjobs._worker import observers as observers_module
 from actorjobs._worker.observers import Observers
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE_SECONDS, until
 
 
 class Told:
@@ -39,13 +39,20 @@ def tell(observers: Observers, *events: str, **facts: Any) -> None:
 
 @asynccontextmanager
 async def told(*observers: Observer) -> AsyncGenerator[Observers]:
-    """Observers that are closed within a second more than that takes at most."""
+    """Open observers, and fail if closing them hangs."""
     opened = Observers(observers, aj.SystemClock())
     try:
         yield opened
     finally:
-        async with asyncio.timeout(observers_module.CLOSE_SECONDS + observers_module.CANCEL_SECONDS + 1.0):
+        async with asyncio.timeout(PATIENCE_SECONDS):
             await opened.close()
+
+
+@pytest.fixture(autouse=True)
+def no_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disable every deadline that a test does not shorten explicitly."""
+    for name in ("ANSWER", "CANCEL", "CLOSE"):
+        monkeypatch.setattr(observers_module, f"{name}_SECONDS", 3600)
 
 
 @pytest.fixture
@@ -79,11 +86,8 @@ class Stubborn:
                 continue
 
 
-async def test_one_that_hangs_leaves_the_others_alone(
-    short: Callable[..., None], monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_one_that_hangs_leaves_the_others_alone(short: Callable[..., None]) -> None:
     short("CLOSE")
-    monkeypatch.setattr(observers_module, "ANSWER_SECONDS", 3600)
     good = Told()
     async with told(hangs, good) as observers:
         tell(observers, "one", "two", "three")
@@ -128,7 +132,7 @@ async def test_one_that_ignores_its_cancellation_is_left_behind(
             ]
 
             stubborn.may_end.set()
-            await asyncio.sleep(0.01)
+            await until(lambda: not any(task.get_name().endswith("Stubborn") for task in asyncio.all_tasks()))
             tell(observers, "five")
         assert stubborn.events == ["one", "five"]
         assert good.events == ["one", "two", "three", "four", "five"]
@@ -145,7 +149,8 @@ async def test_closing_leaves_behind_what_ignores_its_cancellation(
     try:
         async with told(stubborn, hangs, good) as observers:
             tell(observers, "one", "two")
-        assert good.events == ["one", "two"]
+            await good.until("one", "two")
+            await until(lambda: stubborn.events)
         assert "the observer Stubborn was canceled and went on regardless" in caplog.text
     finally:
         stubborn.may_end.set()

@@ -23,6 +23,8 @@ APP = """
 
     @aj.job("fleet:where", queue="work")
     async def where(seconds: float) -> int:
+        while os.path.exists("hold"):
+            await asyncio.sleep(0.01)
         await asyncio.sleep(seconds)
         return os.getpid()
 
@@ -63,9 +65,11 @@ def test_both_processes_perform_and_drain(served: Shell, here: Here) -> None:
     try:
         dispatch(here, 20, 0.5)
         wait_for(lambda: len(runs(here, "succeeded")) == 20)
-        dispatch(here, 6, 6.0)
+        Path("hold").touch()
+        dispatch(here, 6, 1.0)
         wait_for(lambda: len(runs(here, "running")) == 6)
         parent.send_signal(signal.SIGTERM)
+        Path("hold").unlink()
         output, _ = parent.communicate(timeout=300)
     finally:
         parent.kill()

@@ -17,9 +17,9 @@ from tasks import test_dummy_backend, test_immediate_backend, test_tasks
 
 from actorjobs.integrations.django.backend import TaskBackend
 from actorjobs.integrations.django.runtime import runtime
+from tests.support.waiting import PATIENCE_SECONDS
 
 HERE = __name__
-PATIENCE_SECONDS = 300
 
 
 class Listing(TaskBackend):

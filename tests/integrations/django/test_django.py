@@ -85,6 +85,7 @@ def test_jobs_on_a_server(server_url: str) -> None:
 
 
 @needs_tasks
+@pytest.mark.long
 def test_djangos_own_cases(tmp_path: Path, djangos_tests: Path) -> None:
     # They call the backend's plain methods in async tests, too, where Django forbids the use of its databases.
     run_own = {"MORE_APPS": "tasks", "DJANGO_ALLOW_ASYNC_UNSAFE": "1"}

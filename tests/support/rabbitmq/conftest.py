@@ -28,18 +28,9 @@ from tests.support.rabbitmq.proxy import Proxy
 P = TypeVar("P", bound=Private)
 
 VARIABLE = "ACTORJOBS_TEST_RABBITMQ_URL"
-NO_SERVER = 'no rabbitmq to test with: scripts/services up && eval "$(scripts/services env)", then run this again'
 NO_PROGRAMS = "no rabbitmq-server here to start nodes of: Debian has it in the package of that name"
 SERVICES = Path(__file__).parents[3] / ".services"
 SERVICE = SERVICES / "newest" / "rabbitmq" if IS_NEWEST else SERVICES / "rabbitmq"
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Nodes take seconds to boot, many on a busy machine."""
-    for item in items:
-        starts_nodes = {"node", "cluster"} & set(getattr(item, "fixturenames", []))
-        if item.path.is_relative_to(Path(__file__).parent) and starts_nodes and not item.get_closest_marker("timeout"):
-            item.add_marker(pytest.mark.timeout(600))
 
 
 def _missing(reason: str) -> None:
@@ -49,12 +40,9 @@ def _missing(reason: str) -> None:
 
 
 @pytest.fixture(scope="session")
-def rabbitmq_url() -> str:
+def rabbitmq_url(rabbitmq_server: str) -> str:
     """The address of the shared server."""
-    address = os.environ.get(VARIABLE)
-    if not address:
-        _missing(NO_SERVER)
-    return str(address)
+    return rabbitmq_server
 
 
 def _ctl_of(url: str) -> Ctl | None:

@@ -105,7 +105,6 @@ def answers(port: int) -> bool:
 
 @pytest.mark.long
 @pytest.mark.system
-@pytest.mark.timeout(600)
 def test_every_panel_has_data(fleet: Fleet, prometheus_programs: Programs, tmp_path: Path) -> None:
     with running(prometheus_programs, tmp_path, fleet.ports, RULES) as prometheus:
         empty = {(name, expression) for name in NAMES for expression in expressions(name)}

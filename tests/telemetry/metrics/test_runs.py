@@ -46,7 +46,7 @@ async def work(payload: Work, ctx: aj.JobContext) -> int:
 
 @aj.job("test:slow", queue="work", timeout=0.05, retry=aj.Retry(attempts=1))
 async def slow(payload: Work) -> None:
-    await asyncio.sleep(10)
+    await asyncio.sleep(3600)
 
 
 @aj.job("test:endless", queue="work")

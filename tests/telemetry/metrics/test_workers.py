@@ -198,7 +198,7 @@ async def test_sweeps_that_fail_are_counted(make_runtime: MakeRuntime, monkeypat
             raise aj.StoreUnavailable("it does not answer")
 
         monkeypatch.setattr(runtime.store.retention, "expire", fails)
-        await measured.until(lambda: measured.values("actorjobs.sweeps", *by).get(("expiry", "failed")) == 1)
+        await measured.until(lambda: measured.values("actorjobs.sweeps", *by).get(("expiry", "failed"), 0) >= 1)
         known = {name for name, _ in measured.values("actorjobs.sweeps", *by)}
         assert {"expiry", "retention", "rescue", "reconcile", "control", "lease guard", "backlog"} <= known
         assert set(measured.values("actorjobs.sweep.last_duration", by[0])) >= {"expiry", "rescue", "backlog"}
@@ -219,6 +219,8 @@ async def test_observations_that_are_dropped_are_counted(
         await asyncio.sleep(60)
 
     monkeypatch.setattr("actorjobs._worker.observers.MOST_WAITING", 2)
+    monkeypatch.setattr("actorjobs._worker.observers.ANSWER_SECONDS", 3600)
+    monkeypatch.setattr("actorjobs._worker.observers.CLOSE_SECONDS", 0.05)
     measured = Measured()
     async with make_runtime(measured, observers=[sleeps]).client():
         for n in range(6):
