@@ -6,6 +6,7 @@ import asyncio
 import logging
 import sqlite3
 import subprocess
+import sys
 import threading
 from collections.abc import AsyncGenerator
 from contextlib import closing
@@ -345,7 +346,9 @@ async def test_a_job_that_erases_does_not_cancel_itself(runtime: aj.Runtime) -> 
 async def test_erased_text_is_not_in_the_files_of_sqlite(runtime: aj.Runtime, tmp_path: Path) -> None:
     def is_in_files() -> bool:
         # In a process of its own: who closes one of these files loses SQLite's locks.
-        return subprocess.run(["grep", "-rqi", ADA, str(tmp_path)], check=False).returncode == 0
+        script = "import pathlib, sys; sys.stdout.buffer.writelines(pathlib.Path(p).read_bytes() for p in sys.argv[1:])"
+        files = [path for path in tmp_path.rglob("*") if path.is_file()]
+        return ADA.lower().encode() in subprocess.check_output([sys.executable, "-c", script, *files]).lower()
 
     await runtime.accept_many([note.envelope(text=f"{one} {'x' * 90 * n}") for n in range(50) for one in (ADA, BOB)])
     await spread(runtime)

@@ -29,6 +29,8 @@ APP = """
 
     @aj.job("test:sleep", queue="slow")
     async def sleep(seconds: float) -> str:
+        while os.path.exists("hold"):  # Lets a test decide when the run ends.
+            await asyncio.sleep(0.01)
         await asyncio.sleep(seconds)
         return "slept"
 

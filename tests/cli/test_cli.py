@@ -145,6 +145,7 @@ def test_the_version(here: Here) -> None:
     assert here("--version")[:2] == (0, f"actorjobs {__version__}\n")
 
 
+@pytest.mark.long
 def test_a_shell_completes_commands(shell: Shell) -> None:
     asked = {"_ACTORJOBS_COMPLETE": "complete_bash", "COMP_WORDS": "actorjobs runs l", "COMP_CWORD": "2"}
     assert shell(**asked).stdout.split() == ["list"]
@@ -282,6 +283,12 @@ def start_performing(shell: Shell, here: Here, job: str, seconds: float) -> tupl
     return worker, run_id
 
 
+def wait_until_stopping(worker: subprocess.Popen[str]) -> None:
+    """Read the worker's output until it reports that it has received a stop signal."""
+    assert worker.stdout is not None
+    assert any("stopping: running work has" in line for line in worker.stdout)
+
+
 @pytest.mark.long
 def test_a_handler_that_ignores_its_cancellation_does_not_keep_the_process(shell: Shell, here: Here) -> None:
     stuck = """
@@ -299,7 +306,7 @@ def test_a_handler_that_ignores_its_cancellation_does_not_keep_the_process(shell
         app.write(textwrap.dedent(stuck))
     worker, _ = start_performing(shell, here, "test:stuck", 1)
     worker.send_signal(signal.SIGTERM)
-    time.sleep(0.1)
+    wait_until_stopping(worker)
     worker.send_signal(signal.SIGTERM)
     output, _ = worker.communicate(timeout=300)
     assert worker.returncode == 3, output
@@ -337,8 +344,11 @@ def test_programs_of_handlers_end_with_the_worker(shell: Shell, here: Here) -> N
 
 
 def test_sigterm_drains_and_exits_with_0(shell: Shell, here: Here) -> None:
-    worker, run_id = start_performing(shell, here, "test:sleep", 3)
+    Path("hold").touch()
+    worker, run_id = start_performing(shell, here, "test:sleep", 0)
     worker.send_signal(signal.SIGTERM)
+    wait_until_stopping(worker)
+    Path("hold").unlink()
     output, _ = worker.communicate(timeout=300)
     assert worker.returncode == 0, output
     assert here.json("runs", "show", run_id)["run"]["state"] == "succeeded"
@@ -348,7 +358,7 @@ def test_sigterm_drains_and_exits_with_0(shell: Shell, here: Here) -> None:
 def test_a_second_signal_exits_at_once_and_hands_back(shell: Shell, here: Here) -> None:
     worker, run_id = start_performing(shell, here, "test:sleep", 60)
     worker.send_signal(signal.SIGTERM)
-    time.sleep(2)  # two signals at once would be one
+    wait_until_stopping(worker)  # two signals at once would be one
     worker.send_signal(signal.SIGTERM)
     output, _ = worker.communicate(timeout=300)
     assert worker.returncode == 3, output

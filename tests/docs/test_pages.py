@@ -18,8 +18,8 @@ from tests.docs.command_line import check_mention
 
 ROOT = Path(__file__).parents[2]
 PAGES = [str(path.relative_to(ROOT)) for path in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]]
-QUICK = {"README.md", "docs/guide.md", "docs/django.md"}
-"""The other pages are performed by `scripts/test --all`."""
+QUICK = {"docs/guide.md"}
+"""Pages with only Python blocks. The others run under `scripts/test --all`."""
 NEEDS_PYTHON = {"docs/django.md": (3, 12)}  # for Django 6
 
 

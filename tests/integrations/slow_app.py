@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+from pathlib import Path
 
 import uvicorn
 from aiohttp import web
@@ -18,6 +19,8 @@ from actorjobs.integrations.aiohttp import cleanup_ctx
 from actorjobs.integrations.starlette import lifespan
 
 PORT = int(os.environ.get("PORT", "8000"))
+UNDER_WAY = Path("under-way")
+HOLD = Path("hold")
 
 
 @aj.job("slow:echo")
@@ -26,6 +29,9 @@ async def echo(text: str) -> str:
 
 
 async def dispatched(seconds: str) -> str:
+    UNDER_WAY.touch()
+    while HOLD.exists():
+        await asyncio.sleep(0.01)
     await asyncio.sleep(float(seconds))
     return (await echo.dispatch("late")).id
 

@@ -10,6 +10,7 @@ import pytest
 
 import actorjobs as aj
 from tests.integrations.serving import serving
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.system
 
@@ -18,9 +19,11 @@ pytestmark = pytest.mark.system
 @pytest.mark.parametrize("framework", ["starlette", "aiohttp"])
 async def test_a_request_under_way_still_dispatches(framework: str, tmp_path: Path) -> None:
     async with serving(["-m", "tests.integrations.slow_app", framework], tmp_path, {}) as served:
+        (tmp_path / "hold").touch()
         asked = asyncio.create_task(served.http.get("/slow", params={"seconds": "1"}))
-        await asyncio.sleep(0.3)  # it is under way
+        await until((tmp_path / "under-way").exists)
         assert not asked.done()
+        (tmp_path / "hold").unlink()
         assert await served.stop() in (0, -signal.SIGTERM), served.said
         answer = await asked
     assert answer.status_code == 200, served.said

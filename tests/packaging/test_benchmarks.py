@@ -7,6 +7,7 @@ import math
 import os
 import socket
 import string
+import sys
 import threading
 import xml.etree.ElementTree as ElementTree
 from collections.abc import Sequence
@@ -164,6 +165,7 @@ def test_a_line_of_proc_is_read_whatever_the_command_is_called() -> None:
     assert math.isclose(found.cpu, 6 * found.children)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks read /proc")
 def test_a_tree_is_a_process_and_all_below_it() -> None:
     def process(parent: int) -> Process:
         return Process("python", parent, 0.0, 0.0)
@@ -178,6 +180,7 @@ def test_what_a_tree_has_spent_has_its_dead_children() -> None:
     assert spent(None, found) == spent(9, found) == 0.0
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks read /proc")
 def test_a_listener_is_found_by_its_port() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         assert listener(server.getsockname()[1]) == os.getpid()

@@ -151,6 +151,7 @@ async def test_an_envelope_made_by_hand_is_held_to_the_same(runtime: aj.Runtime,
     await none_was_written(runtime)
 
 
+@pytest.mark.long
 async def test_one_bad_one_among_a_hundred_thousand(runtime: aj.Runtime) -> None:
     envelopes = [aj.Envelope(job="bad:work", queue="work", payload={"n": 1}) for _ in range(99_999)]
     envelopes.insert(77_777, aj.Envelope(job="bad:work", queue="work", payload={"n": "x"}))

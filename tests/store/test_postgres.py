@@ -203,6 +203,7 @@ async def test_of_several_hosts_the_one_that_takes_writes_is_found(
         await (await stores.made(standby)).open()
 
 
+@pytest.mark.long
 async def test_a_host_that_has_vanished_is_waited_for_once(
     stores: Stores, postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -220,6 +221,7 @@ async def test_a_host_that_has_vanished_is_waited_for_once(
             vanished.accept()
 
 
+@pytest.mark.long
 async def test_a_server_that_freezes_is_left_for_the_next_one(
     stores: Stores, postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -898,6 +900,7 @@ async def test_where_searches_are_slow_what_was_long_in_committing_is_found_a_li
     store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scan_cursor, "SLOW_SECONDS", 0.0)
+    monkeypatch.setattr(scan_cursor, "WHOLE_EVERY_SECONDS", 3600.0)
     async with admin.connect() as connection, connection.begin():
         [late] = await store.dispatches.insert_all([envelope()], connection)
         await asyncio.sleep(0.5)
@@ -905,6 +908,13 @@ async def test_where_searches_are_slow_what_was_long_in_committing_is_found_a_li
         assert [claim.run_id for claim in await take(store)] == [newer]
     [another] = await accepted(store, envelope())
     assert [claim.run_id for claim in await take(store)] == [another]
+    begin = scan_cursor.ScanCursor.begin
+
+    def begin_an_hour_later(cursor: scan_cursor.ScanCursor, **options: bool) -> scan_cursor.Search:
+        cursor._next_whole -= 3600.0
+        return begin(cursor, **options)
+
+    monkeypatch.setattr(scan_cursor.ScanCursor, "begin", begin_an_hour_later)
     async with asyncio.timeout(60):
         while not (claims := await take(store)):
             await asyncio.sleep(0.05)

@@ -117,6 +117,7 @@ async def test_a_process_that_starts_waits_for_who_makes_the_tables(sqlite_url: 
     await store.close()
 
 
+@pytest.mark.long
 async def test_processes_that_write_all_the_time_take_turns(sqlite_url: str) -> None:
     """SQLite alone lets one of them write for as long as it likes."""
     databases = [SqliteDatabase(parse_url(sqlite_url), lock_timeout=60) for _ in range(4)]

@@ -76,6 +76,7 @@ def test_only_what_the_environment_asks_for(variables: dict[str, str], expected:
         ({"OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf", "OTEL_EXPORTER_OTLP_TRACES_PROTOCOL": "grpc"}, "grpc"),
     ],
 )
+@pytest.mark.long
 def test_the_protocol(variables: dict[str, str], exporter: str) -> None:
     [module] = look(**ENDPOINT, **variables, OTEL_METRICS_EXPORTER="none")["exporters"]
     assert module.startswith(f"opentelemetry.exporter.otlp.proto.{exporter}.")
@@ -92,6 +93,7 @@ def test_a_provider_that_is_there_stays() -> None:
     assert told["log"] == []
 
 
+@pytest.mark.long
 def test_who_reports() -> None:
     own = look(**ENDPOINT, OTEL_METRICS_EXPORTER="none")["resource"]
     assert own["service.name"] == "shop"
@@ -112,6 +114,7 @@ def test_a_reader_of_metrics_needs_no_exporter() -> None:
 
 
 @pytest.mark.parametrize("blocked", ["opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.grpc.trace_exporter"])
+@pytest.mark.long
 def test_a_missing_extra_is_one_line(blocked: str) -> None:
     told = look(f"sys.modules[{blocked!r}] = None", **ENDPOINT)
     assert not told["is_ours"]
@@ -127,6 +130,7 @@ def test_a_missing_extra_is_one_line(blocked: str) -> None:
         ({"OTEL_METRICS_EXPORTER": "otlp", "OTEL_EXPORTER_OTLP_PROTOCOL": "http/json"}, "grpc or http/protobuf"),
     ],
 )
+@pytest.mark.long
 def test_an_exporter_that_cannot_be_had_takes_no_other_along(variables: dict[str, str], words: str) -> None:
     reader = ", readers=[__import__('opentelemetry.sdk.metrics.export', fromlist=['x']).InMemoryMetricReader()]"
     told = look(arguments=reader, **variables)

@@ -61,6 +61,7 @@ def test_it_stops_quietly_under_an_open_page(shell: Shell, here: Here) -> None:
 
 
 @pytest.mark.system
+@pytest.mark.long
 def test_it_may_be_below_a_path_that_a_proxy_strips_or_not(shell: Shell) -> None:
     dashboard = shell.start(
         "dashboard", "--app", "shop:runtime", "--no-token", "--port", "0", "--root-path", "/ops/jobs"

@@ -78,6 +78,7 @@ async def test_a_handler_sees_all_it_would_see_here(make_runtime: MakeRuntime) -
     assert not children()
 
 
+@pytest.mark.long
 async def test_a_class_with_arguments_and_its_own_backoff(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.Report):
         handle = await jobs.Report.build(language="fr").dispatch(Work(what="sales"))
@@ -101,6 +102,7 @@ async def test_the_job_and_the_defaults_say_what_is_retried(make_runtime: MakeRu
             assert (outcomes, run.reason) == ([aj.Outcome.FAILED] * attempts, reason)
 
 
+@pytest.mark.long
 async def test_signals_from_threads_and_task_groups_of_the_child(make_runtime: MakeRuntime) -> None:
     expected = {
         "snooze": (aj.RunState.SUCCEEDED, [aj.Outcome.SNOOZED, aj.Outcome.SUCCEEDED], 0),
@@ -120,6 +122,7 @@ async def test_signals_from_threads_and_task_groups_of_the_child(make_runtime: M
         assert len(children()) == 2  # one for each kind of handler
 
 
+@pytest.mark.long
 async def test_large_values_and_invalid_ones(make_runtime: MakeRuntime) -> None:
     value = "ab\u20ac\n" * 33_000
     async with make_runtime(jobs.echo, jobs.bad_result, jobs.self_canceled):
@@ -137,6 +140,7 @@ async def test_large_values_and_invalid_ones(make_runtime: MakeRuntime) -> None:
 # what it may do
 
 
+@pytest.mark.long
 async def test_progress_and_checkpoints_reach_the_record(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.resume, jobs.resume_sync):
         handle = await jobs.resume.dispatch(Work())
@@ -175,6 +179,7 @@ async def test_dispatches_go_through_the_worker(make_runtime: MakeRuntime) -> No
         assert [(await runtime.runs.get(new)).parent for new in (one, two)] == [handle.id] * 2
 
 
+@pytest.mark.long
 async def test_a_callback_in_a_child_reads_its_batch(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.echo, jobs.join) as runtime:
         async with runtime.batch("texts", then=jobs.join) as batch:
@@ -185,6 +190,7 @@ async def test_a_callback_in_a_child_reads_its_batch(make_runtime: MakeRuntime) 
         assert then.result == [["one", "two"], 2, "a chain"]
 
 
+@pytest.mark.long
 async def test_the_next_attempt_in_a_child_adds_to_its_batch_only_what_is_new(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.echo, jobs.add) as runtime:
         async with runtime.batch("texts") as batch:
@@ -201,6 +207,7 @@ async def test_a_child_may_open_a_client_but_no_pools(make_runtime: MakeRuntime)
         assert "cannot start pools" in refusal
 
 
+@pytest.mark.long
 async def test_what_a_run_leaves_behind_speaks_for_no_other(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     async with make_runtime(jobs.leave, jobs.following, jobs.echo) as runtime:
         await (await jobs.leave.dispatch(str(tmp_path / "said"))).result(timeout=60)
@@ -210,6 +217,7 @@ async def test_what_a_run_leaves_behind_speaks_for_no_other(make_runtime: MakeRu
         assert sum((await runtime.runs.count_by_state()).values()) == 2
 
 
+@pytest.mark.long
 async def test_a_stored_payload_is_validated_in_the_child(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.echo) as runtime:
         handle = await jobs.echo.options(delay=3600).dispatch("x")
@@ -281,6 +289,7 @@ def go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "go"
 
 
+@pytest.mark.long
 async def test_the_time_out_begins_with_the_handler(make_runtime: MakeRuntime, go: Path) -> None:
     async with make_runtime(jobs.deadline, context=jobs.slow_services):
         os.unlink(go)
@@ -291,6 +300,7 @@ async def test_the_time_out_begins_with_the_handler(make_runtime: MakeRuntime, g
         assert await handle.result(timeout=60) >= before + timedelta(seconds=600)
 
 
+@pytest.mark.long
 async def test_a_cancellation_during_the_start_keeps_the_child(make_runtime: MakeRuntime, go: Path) -> None:
     async with make_runtime(jobs.pid, context=jobs.slow_services) as runtime:
         os.unlink(go)
@@ -420,6 +430,7 @@ async def test_a_child_that_takes_more_than_its_memory_does_not_start(make_runti
     assert error.message.startswith("the child process did not start: InvalidOption: memory=268,435,456 bytes is less")
 
 
+@pytest.mark.long
 async def test_a_start_that_fails_is_a_failed_attempt(make_runtime: MakeRuntime, monkeypatch: Any) -> None:
     async with make_runtime(jobs.pid, context=entered_here_only):
         run, outcomes = await ends_as(await jobs.pid.dispatch())

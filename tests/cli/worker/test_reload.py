@@ -143,10 +143,12 @@ def test_a_signal_while_the_worker_is_down_ends_with_its_status(reloading: Reloa
 @pytest.mark.long
 @pytest.mark.system
 def test_running_work_ends_first_and_a_change_meanwhile_is_not_lost(here: Here, reloading: Reloading) -> None:
-    run = start_sleeping(here, 8)
+    Path("hold").touch()
+    run = start_sleeping(here, 1)
     reloading.add_queue("second")
     reloading.wait_for("'shop.py' changed")
     reloading.add_queue("third")
+    Path("hold").unlink()
     reloading.wait_for("performing runs of emails, slow, third")
     shown = here.json("runs", "show", run)
     assert (shown["run"]["state"], shown["run"]["attempt"]) == ("succeeded", 1)
@@ -156,10 +158,12 @@ def test_running_work_ends_first_and_a_change_meanwhile_is_not_lost(here: Here, 
 @pytest.mark.long
 @pytest.mark.system
 def test_one_signal_while_it_reloads_does_not_hurry(here: Here, reloading: Reloading) -> None:
-    run = start_sleeping(here, 8)
+    Path("hold").touch()
+    run = start_sleeping(here, 1)
     reloading.add_queue("late")
     reloading.wait_for("stopping: running work has")
     reloading.signal(signal.SIGTERM)
+    Path("hold").unlink()
     assert reloading.status() == 0
     assert here.json("runs", "show", run)["run"]["state"] == "succeeded"
     assert not reloading.says("late, slow")
@@ -177,6 +181,7 @@ def test_a_second_signal_hurries(here: Here, reloading: Reloading) -> None:
 
 
 @pytest.mark.system
+@pytest.mark.long
 def test_the_worker_does_not_outlive_its_parent(reloading: Reloading) -> None:
     child = reloading.child()
     reloading.signal(signal.SIGKILL)

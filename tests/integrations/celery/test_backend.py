@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.waiting import PATIENCE_SECONDS
 
 # In a process of its own: `call_task` changes Celery for good.
@@ -46,11 +48,13 @@ print(*log[:2], sep=", ")
 """
 
 
+@pytest.mark.long
 def test_no_thread_makes_its_backend_before_the_first_one_is_there(sqlite_url: str) -> None:
     command = [sys.executable, "-c", PROGRAM, sqlite_url]
     assert subprocess.check_output(command, text=True, timeout=PATIENCE_SECONDS) == "begins, is made\n"
 
 
+@pytest.mark.long
 def test_the_observer_imports_the_orm_before_a_store_could_stumble_over_it() -> None:
     program = """
 import sys

@@ -118,6 +118,7 @@ print(json.dumps(options))
         assert line in source
 
 
+@pytest.mark.long
 def test_how_workers_stop_and_renew_their_children_is_carried_over(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOP_SETTINGS", '{"worker_max_tasks_per_child": 3, "worker_max_memory_per_child": 200000}')
     source = run("actorjobs", "migrate", "celery", "shop")
@@ -125,6 +126,7 @@ def test_how_workers_stop_and_renew_their_children_is_carried_over(run: Run, mon
         assert words in source
 
 
+@pytest.mark.long
 def test_priorities_on_redis_are_turned_round(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOP_BROKER", "redis://localhost")
     jobs = {one.split('"')[1]: one for one in run("actorjobs", "migrate", "celery", "shop").split("@aj.job(")[1:]}
@@ -155,6 +157,7 @@ def test_a_file_elsewhere_a_class_as_scheduler_and_the_jobs_are_named_as_people_
     assert f'"observers": "{tmp_path.name}_jobs.OBSERVERS"' in output
 
 
+@pytest.mark.long
 def test_an_error_of_the_application_is_one_line(run: Run, tmp_path: Path) -> None:
     source = "from celery import Celery\napp = Celery()\napp.autodiscover_tasks(['tasks'], related_name=None)\n"
     (tmp_path / "broken.py").write_text(f"{source}import logging\nlogging.basicConfig()\n")

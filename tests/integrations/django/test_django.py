@@ -62,6 +62,7 @@ def run_cases(url: str, *modules: str, **environment: str) -> None:
     manage(url, "test", "--keepdb", "--noinput", *(f"{HERE}.{module}" for module in modules), **environment)
 
 
+@pytest.mark.long
 def test_an_option_that_is_none_is_unset() -> None:
     code = """
 from django.conf import settings
@@ -108,6 +109,7 @@ def test_tasks_with_encryption(tmp_path: Path) -> None:
     run_cases(f"sqlite:///{tmp_path}/django.db", "task_cases", ACTORJOBS_ENCRYPTION_KEYS=aj.Keys.generate())
 
 
+@pytest.mark.long
 def test_mistakes_in_settings_are_named(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/django.db"
     with pytest.raises(AssertionError, match="unknown setting 'quees': did you mean 'queues'"):
