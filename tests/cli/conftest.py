@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import functools
 import json
 import os
 import subprocess
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import typer.main
 
 from actorjobs._cli.main import main
 
@@ -98,6 +100,10 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
     shell.close()
 
 
+get_command_cached = functools.cache(typer.main.get_command)
+"""Typer rebuilds the command tree on each call, which takes longer than most commands."""
+
+
 class Here:
     """Runs `actorjobs` in the process of the test, which is much faster, with the same folder as `shell`."""
 
@@ -120,6 +126,7 @@ class Here:
 
 @pytest.fixture
 def here(shell: Shell, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Here:
+    monkeypatch.setattr(typer.main, "get_command", get_command_cached)
     monkeypatch.chdir(shell.folder)
     monkeypatch.syspath_prepend(str(shell.folder))
     for module in ("shop", "other"):  # those of the tests before

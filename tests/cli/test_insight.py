@@ -114,6 +114,7 @@ UNSERVED = """
 """
 
 
+@pytest.mark.long
 def test_what_cannot_be_served(shell: Shell, here: Here) -> None:
     (shell.folder / "other.py").write_text(textwrap.dedent(UNSERVED), encoding="utf-8")
     assert here.json("check", "other:runtime", status=1)["unserved"].keys() == {"job build", "schedule elsewhere"}
@@ -148,6 +149,7 @@ def test_tail_shows_what_happens_elsewhere(shell: Shell, here: Here) -> None:
     assert "canceled -> canceled" in filtered
 
 
+@pytest.mark.long
 def test_tail_ends_with_its_reader(shell: Shell, here: Here) -> None:
     dispatched(here)
     piped = shell.start("runs", "tail", "--since", "1h")
@@ -159,7 +161,8 @@ def test_tail_ends_with_its_reader(shell: Shell, here: Here) -> None:
 
 
 @pytest.mark.parametrize("gap", [None, 0.0, 0.01])
-@pytest.mark.parametrize("at", [0.0, pytest.param(0.05, marks=pytest.mark.long)])
+@pytest.mark.parametrize("at", [0.0, 0.05])
+@pytest.mark.long
 def test_tail_ends_at_once_however_often_it_is_interrupted(
     shell: Shell, here: Here, gap: float | None, at: float
 ) -> None:
@@ -348,6 +351,7 @@ def test_dead_letters_by_error(shell: Shell, here: Here) -> None:
     assert here.json("runs", "show", run["id"])["run"]["replayed_as"]
 
 
+@pytest.mark.long
 def test_runs_of_a_dead_worker_are_taken_back(shell: Shell, here: Here) -> None:
     worker, run_id = start_performing(shell, here, "test:sleep", 60)
     worker.kill()

@@ -29,8 +29,8 @@ async def echo(text: str) -> str:
 
 
 async def dispatched(seconds: str) -> str:
-    UNDER_WAY.touch()
-    while HOLD.exists():
+    await asyncio.to_thread(UNDER_WAY.touch)
+    while await asyncio.to_thread(HOLD.exists):
         await asyncio.sleep(0.01)
     await asyncio.sleep(float(seconds))
     return (await echo.dispatch("late")).id

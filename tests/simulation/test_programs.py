@@ -259,13 +259,12 @@ def _settings(examples: int) -> settings:
     return settings(max_examples=examples, phases=phases, database=None, deadline=None, suppress_health_check=checks)
 
 
-PARTS = [
-    pytest.param(part, marks=[pytest.mark.long] if part > 1 else [])  # the first on a file, the second in memory
-    for part in range(-(-PROGRAMS // AT_ONCE))
-]
+def test_a_few_programs_do_what_the_reference_does(sqlite_url: str) -> None:
+    _play(sqlite_url, 0, 10)
 
 
-@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.long
+@pytest.mark.parametrize("part", range(-(-PROGRAMS // AT_ONCE)))
 def test_programs_do_what_the_reference_does(part: int, sqlite_url: str) -> None:
     _play(IN_MEMORY if part else sqlite_url, part, AT_ONCE)
 

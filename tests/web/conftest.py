@@ -4,9 +4,10 @@ import asyncio
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from datetime import date
-from typing import Annotated
+from typing import Annotated, Any
 
 import httpx
+import jinja2
 import pytest
 from pydantic import BaseModel, Field
 from starlette.applications import Starlette
@@ -100,6 +101,22 @@ class Shop:
     def as_user(self, name: str) -> None:
         """Make all further requests as this user of `TOKENS`."""
         self.browser.headers["authorization"] = f"Bearer token-of-{name}-0123"
+
+
+compiled_templates: dict[tuple[Any, ...], Any] = {}
+
+
+@pytest.fixture(autouse=True)
+def compile_templates_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Share compiled templates between the dashboards of different tests."""
+    compile_template = jinja2.Environment.compile
+
+    def compile_cached(environment: jinja2.Environment, *arguments: Any) -> Any:
+        if arguments not in compiled_templates:
+            compiled_templates[arguments] = compile_template(environment, *arguments)
+        return compiled_templates[arguments]
+
+    monkeypatch.setattr(jinja2.Environment, "compile", compile_cached)
 
 
 @pytest.fixture
