@@ -59,7 +59,7 @@ def test_a_job_is_made_tested_registered_and_performed(shell: Shell, here: Here,
         "tests",
         "tests/__init__.py",
         "tests/jobs",
-        "tests/unit/jobs/__init__.py",
+        "tests/jobs/__init__.py",
         "tests/jobs/test_generate_reports.py",
     }
     for words in (
@@ -120,7 +120,7 @@ def test_json(here: Here, shell: Shell) -> None:
         "files": [
             "market/jobs/__init__.py",
             "tests/__init__.py",
-            "tests/unit/jobs/__init__.py",
+            "tests/jobs/__init__.py",
             "market/jobs/send_welcome_email.py",
             "tests/jobs/test_send_welcome_email.py",
         ],
@@ -179,7 +179,7 @@ def test_tests_that_are_no_package_stay_none(here: Here, shell: Shell, listing: 
     (shell.folder / "tests").mkdir()
     assert here("make", "job", "reports:generate")[0] == 0
     assert "tests/jobs/test_generate_reports.py" in listing()
-    assert not {"tests/__init__.py", "tests/unit/jobs/__init__.py"} & listing()
+    assert not {"tests/__init__.py", "tests/jobs/__init__.py"} & listing()
 
 
 @pytest.mark.parametrize("there", ["jobs/generate_reports.py", "tests/jobs/test_generate_reports.py"])

@@ -116,15 +116,17 @@ async def test_every_process_follows_an_operator(make_runtime: MakeRuntime) -> N
             await operator.limits.set("two words", concurrency=1)
 
 
-async def test_a_limit_holds_on_another_queue_too(make_runtime: MakeRuntime, clock: aj.VirtualClock) -> None:
+async def test_a_limit_holds_on_another_queue_too(make_runtime: MakeRuntime) -> None:
     gates["a"] = asyncio.Event()
-    async with make_runtime(limited, free, queues={"other": 10}, clock=clock):
+    async with make_runtime(limited, free, queues={"other": 10}):
         handles = [await limited.options(queue="other", delay=delay).dispatch("a") for delay in (0, 0, 0, 0.1, 0.1)]
-        await clock.advance(1.5)
+        await until(lambda: working["a"] >= 2)
+        # This run is due last, so the worker has considered all others when it ends.
+        await (await free.options(queue="other", delay=0.1).dispatch()).result(timeout=60)
         assert most["a"] == 2
         gates["a"].set()
-        await clock.advance(5)
-        assert {(await handle.run()).state for handle in handles} == {aj.RunState.SUCCEEDED}
+        for handle in handles:
+            await handle.result(timeout=60)
         assert most["a"] == 2
 
 
