@@ -237,7 +237,12 @@ async def test_an_actor_that_takes_long_to_start_holds_up_its_own_queue_alone(ma
 
 
 @pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt(), ValueError("smtp://user:hunter2@mail is down")])
-async def test_whatever_a_start_raises_ends_that_actor_alone(make_runtime: MakeRuntime, error: BaseException) -> None:
+async def test_whatever_a_start_raises_ends_that_actor_alone(
+    make_runtime: MakeRuntime, error: BaseException, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Closing raises after several failed starts, and their number depends on the test's duration.
+    monkeypatch.setattr(pool, "MOST_FAILED_STARTS", 1_000_000)
+
     class Broken(aj.Actor):
         async def on_start(self) -> None:
             raise error

@@ -198,7 +198,8 @@ def late_in_thread(ctx: aj.JobContext) -> None:
 @pytest.mark.parametrize("job", [awaits_a_task, late, late_in_thread], ids=lambda job: job.name)
 async def test_a_failed_task_and_time_outs(make_runtime: MakeRuntime, job: Any) -> None:
     async with make_runtime(job) as runtime:
-        await runtime.runs.wait((await job.dispatch()).id, timeout=60)
+        while not held:  # The attempt can time out before its thread has started.
+            await runtime.runs.wait((await job.dispatch()).id, timeout=60)
         await all_gone()
 
 
@@ -213,8 +214,9 @@ def late_and_obedient(ctx: aj.JobContext) -> None:
 
 @pytest.mark.parametrize("job", [late, late_and_obedient], ids=["async def", "def"])
 async def test_a_time_out_of_what_is_performed_here(make_runtime: MakeRuntime, job: Any) -> None:
-    with pytest.raises(TimeoutError):
-        await make_runtime(job).perform_envelope(job.envelope())
+    while not held:  # The attempt can time out before its thread has started.
+        with pytest.raises(TimeoutError):
+            await make_runtime(job).perform_envelope(job.envelope())
     await all_gone()
 
 
