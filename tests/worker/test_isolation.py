@@ -25,19 +25,24 @@ from actorjobs._isolation.parent import pool as process_pool
 from actorjobs._isolation.parent import process
 from tests.conftest import MakeRuntime
 from tests.features.test_batches import ended
-from tests.support.processes import is_alive
+from tests.support.processes import children_of, is_alive
 from tests.support.waiting import until
 from tests.worker import isolated_jobs as jobs
 from tests.worker.isolated_jobs import Odd, Services, Work
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
-
 ROOT = Path(__file__).parents[2]
+
+unrelated_children: set[int] = set()
+
+
+@pytest.fixture(autouse=True)
+def ignore_unrelated_children() -> None:
+    """Ignore processes that outlive earlier tests, such as a fork server."""
+    unrelated_children.update(children_of(os.getpid()))
 
 
 def children() -> set[int]:
-    listed = Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()
-    return {int(pid) for pid in listed if is_alive(int(pid))}
+    return {pid for pid in children_of(os.getpid()) if is_alive(pid)} - unrelated_children
 
 
 async def ends_as(handle: aj.RunHandle[Any]) -> tuple[aj.Run, list[aj.Outcome]]:
@@ -73,6 +78,7 @@ async def test_a_handler_sees_all_it_would_see_here(make_runtime: MakeRuntime) -
     assert not children()
 
 
+@pytest.mark.long
 async def test_a_class_with_arguments_and_its_own_backoff(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.Report):
         handle = await jobs.Report.build(language="fr").dispatch(Work(what="sales"))
@@ -96,6 +102,7 @@ async def test_the_job_and_the_defaults_say_what_is_retried(make_runtime: MakeRu
             assert (outcomes, run.reason) == ([aj.Outcome.FAILED] * attempts, reason)
 
 
+@pytest.mark.long
 async def test_signals_from_threads_and_task_groups_of_the_child(make_runtime: MakeRuntime) -> None:
     expected = {
         "snooze": (aj.RunState.SUCCEEDED, [aj.Outcome.SNOOZED, aj.Outcome.SUCCEEDED], 0),
@@ -115,6 +122,7 @@ async def test_signals_from_threads_and_task_groups_of_the_child(make_runtime: M
         assert len(children()) == 2  # one for each kind of handler
 
 
+@pytest.mark.long
 async def test_large_values_and_invalid_ones(make_runtime: MakeRuntime) -> None:
     value = "ab\u20ac\n" * 33_000
     async with make_runtime(jobs.echo, jobs.bad_result, jobs.self_canceled):
@@ -132,6 +140,7 @@ async def test_large_values_and_invalid_ones(make_runtime: MakeRuntime) -> None:
 # what it may do
 
 
+@pytest.mark.long
 async def test_progress_and_checkpoints_reach_the_record(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.resume, jobs.resume_sync):
         handle = await jobs.resume.dispatch(Work())
@@ -170,6 +179,7 @@ async def test_dispatches_go_through_the_worker(make_runtime: MakeRuntime) -> No
         assert [(await runtime.runs.get(new)).parent for new in (one, two)] == [handle.id] * 2
 
 
+@pytest.mark.long
 async def test_a_callback_in_a_child_reads_its_batch(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.echo, jobs.join) as runtime:
         async with runtime.batch("texts", then=jobs.join) as batch:
@@ -180,6 +190,7 @@ async def test_a_callback_in_a_child_reads_its_batch(make_runtime: MakeRuntime) 
         assert then.result == [["one", "two"], 2, "a chain"]
 
 
+@pytest.mark.long
 async def test_the_next_attempt_in_a_child_adds_to_its_batch_only_what_is_new(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.echo, jobs.add) as runtime:
         async with runtime.batch("texts") as batch:
@@ -196,6 +207,7 @@ async def test_a_child_may_open_a_client_but_no_pools(make_runtime: MakeRuntime)
         assert "cannot start pools" in refusal
 
 
+@pytest.mark.long
 async def test_what_a_run_leaves_behind_speaks_for_no_other(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     async with make_runtime(jobs.leave, jobs.following, jobs.echo) as runtime:
         await (await jobs.leave.dispatch(str(tmp_path / "said"))).result(timeout=60)
@@ -205,6 +217,7 @@ async def test_what_a_run_leaves_behind_speaks_for_no_other(make_runtime: MakeRu
         assert sum((await runtime.runs.count_by_state()).values()) == 2
 
 
+@pytest.mark.long
 async def test_a_stored_payload_is_validated_in_the_child(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.echo) as runtime:
         handle = await jobs.echo.options(delay=3600).dispatch("x")
@@ -276,6 +289,7 @@ def go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "go"
 
 
+@pytest.mark.long
 async def test_the_time_out_begins_with_the_handler(make_runtime: MakeRuntime, go: Path) -> None:
     async with make_runtime(jobs.deadline, context=jobs.slow_services):
         os.unlink(go)
@@ -286,6 +300,7 @@ async def test_the_time_out_begins_with_the_handler(make_runtime: MakeRuntime, g
         assert await handle.result(timeout=60) >= before + timedelta(seconds=600)
 
 
+@pytest.mark.long
 async def test_a_cancellation_during_the_start_keeps_the_child(make_runtime: MakeRuntime, go: Path) -> None:
     async with make_runtime(jobs.pid, context=jobs.slow_services) as runtime:
         os.unlink(go)
@@ -408,12 +423,14 @@ async def test_a_child_is_replaced_after_so_many_runs(make_runtime: MakeRuntime)
     assert len(set(pids)) == 3
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="memory limits require Linux")
 async def test_a_child_that_takes_more_than_its_memory_does_not_start(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.tight, context=jobs.spacious):
         [error] = (await ends_as(await jobs.tight.dispatch(Work())))[0].errors
     assert error.message.startswith("the child process did not start: InvalidOption: memory=268,435,456 bytes is less")
 
 
+@pytest.mark.long
 async def test_a_start_that_fails_is_a_failed_attempt(make_runtime: MakeRuntime, monkeypatch: Any) -> None:
     async with make_runtime(jobs.pid, context=entered_here_only):
         run, outcomes = await ends_as(await jobs.pid.dispatch())

@@ -14,8 +14,8 @@ import pytest
 
 from tests.cli.conftest import Here, Shell
 from tests.support.processes import children_of, is_alive
+from tests.support.waiting import PATIENCE_SECONDS
 
-SECONDS = 300.0
 QUEUE = """
 @aj.job("test:{name}", queue="{name}")
 async def job_{name}(number: int) -> None: ...
@@ -45,7 +45,7 @@ class Reloading:
 
     def wait_for(self, words: str, times: int = 1) -> None:
         with self._more:
-            found = self._more.wait_for(lambda: self._said.count(words) >= times, SECONDS)
+            found = self._more.wait_for(lambda: self._said.count(words) >= times, PATIENCE_SECONDS)
             assert found, f"{words!r} was not said {times} times:\n{self._said}"
 
     def says(self, words: str) -> bool:
@@ -59,8 +59,8 @@ class Reloading:
         self.process.send_signal(number)
 
     def status(self) -> int:
-        status = self.process.wait(SECONDS)
-        self._reader.join(SECONDS)
+        status = self.process.wait(PATIENCE_SECONDS)
+        self._reader.join(PATIENCE_SECONDS)
         return status
 
     def child(self) -> int:
@@ -89,7 +89,7 @@ def reloading(shell: Shell) -> Iterator[Reloading]:
 
 
 def wait_until(check: Callable[[], object]) -> None:
-    deadline = time.monotonic() + SECONDS
+    deadline = time.monotonic() + PATIENCE_SECONDS
     while not check():
         assert time.monotonic() < deadline, "it did not happen in time"
         time.sleep(0.05)
@@ -143,10 +143,12 @@ def test_a_signal_while_the_worker_is_down_ends_with_its_status(reloading: Reloa
 @pytest.mark.long
 @pytest.mark.system
 def test_running_work_ends_first_and_a_change_meanwhile_is_not_lost(here: Here, reloading: Reloading) -> None:
-    run = start_sleeping(here, 8)
+    Path("hold").touch()
+    run = start_sleeping(here, 1)
     reloading.add_queue("second")
     reloading.wait_for("'shop.py' changed")
     reloading.add_queue("third")
+    Path("hold").unlink()
     reloading.wait_for("performing runs of emails, slow, third")
     shown = here.json("runs", "show", run)
     assert (shown["run"]["state"], shown["run"]["attempt"]) == ("succeeded", 1)
@@ -156,10 +158,12 @@ def test_running_work_ends_first_and_a_change_meanwhile_is_not_lost(here: Here, 
 @pytest.mark.long
 @pytest.mark.system
 def test_one_signal_while_it_reloads_does_not_hurry(here: Here, reloading: Reloading) -> None:
-    run = start_sleeping(here, 8)
+    Path("hold").touch()
+    run = start_sleeping(here, 1)
     reloading.add_queue("late")
     reloading.wait_for("stopping: running work has")
     reloading.signal(signal.SIGTERM)
+    Path("hold").unlink()
     assert reloading.status() == 0
     assert here.json("runs", "show", run)["run"]["state"] == "succeeded"
     assert not reloading.says("late, slow")
@@ -177,6 +181,7 @@ def test_a_second_signal_hurries(here: Here, reloading: Reloading) -> None:
 
 
 @pytest.mark.system
+@pytest.mark.long
 def test_the_worker_does_not_outlive_its_parent(reloading: Reloading) -> None:
     child = reloading.child()
     reloading.signal(signal.SIGKILL)

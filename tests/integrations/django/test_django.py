@@ -62,6 +62,7 @@ def run_cases(url: str, *modules: str, **environment: str) -> None:
     manage(url, "test", "--keepdb", "--noinput", *(f"{HERE}.{module}" for module in modules), **environment)
 
 
+@pytest.mark.long
 def test_an_option_that_is_none_is_unset() -> None:
     code = """
 from django.conf import settings
@@ -85,6 +86,7 @@ def test_jobs_on_a_server(server_url: str) -> None:
 
 
 @needs_tasks
+@pytest.mark.long
 def test_djangos_own_cases(tmp_path: Path, djangos_tests: Path) -> None:
     # They call the backend's plain methods in async tests, too, where Django forbids the use of its databases.
     run_own = {"MORE_APPS": "tasks", "DJANGO_ALLOW_ASYNC_UNSAFE": "1"}
@@ -107,6 +109,7 @@ def test_tasks_with_encryption(tmp_path: Path) -> None:
     run_cases(f"sqlite:///{tmp_path}/django.db", "task_cases", ACTORJOBS_ENCRYPTION_KEYS=aj.Keys.generate())
 
 
+@pytest.mark.long
 def test_mistakes_in_settings_are_named(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/django.db"
     with pytest.raises(AssertionError, match="unknown setting 'quees': did you mean 'queues'"):
