@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from actorjobs._admin.filters import check_words, moment
-from actorjobs._engine.group_commit import Batcher
+from actorjobs._engine.group_commit import GroupCommit
 from actorjobs._engine.services import Core
 from actorjobs._jobs.context import running_context
 from actorjobs._jobs.options.spec import check_text
@@ -41,7 +41,7 @@ class Audit:
     def __init__(self, core: Core) -> None:
         self._acts = core.store.acts
         self._guard = core.guard
-        self._writes = Batcher[Mapping[str, Any], None]("audit trail", self._acts.add)
+        self._writes = GroupCommit[Mapping[str, Any], None]("audit trail", self._acts.add)
         """Changes that are made at the same time share a commit."""
 
     async def list(

@@ -22,7 +22,7 @@ from actorjobs._admin.tail import Change, Reported, Tail, new_entries
 from actorjobs._codec import LIMITS, TypeCodec, clip
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.events import Events
-from actorjobs._engine.group_commit import Batcher
+from actorjobs._engine.group_commit import GroupCommit
 from actorjobs._engine.services import Core
 from actorjobs._jobs import RunHandle
 from actorjobs._jobs.dispatch.request import failure_of
@@ -117,7 +117,7 @@ class Runs:
         self._explaining = 0
         self._held = set[str]()
         """Batches whose runs are being retried."""
-        self._reads = Batcher[str, Run]("reads of runs", partial(core.store.runs.get_each, for_all=True))
+        self._reads = GroupCommit[str, Run]("reads of runs", partial(core.store.runs.get_each, for_all=True))
         """One query for all who ask at the same time. Thousands of waiters would otherwise take all connections."""
         self._send = send
         self._results = results

@@ -9,7 +9,7 @@ from functools import partial
 
 from actorjobs._engine.envelope_validation import check_made_by_hand
 from actorjobs._engine.extensions import Authorizer
-from actorjobs._engine.group_commit import BatchWriter
+from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Core
 from actorjobs._jobs.dispatch.envelopes import Envelopes, changed, outline
 from actorjobs._jobs.dispatch.routing import inherited
@@ -29,7 +29,7 @@ class Acceptance:
     of the caller's transaction."""
 
     def __init__(
-        self, core: Core, *, writer: BatchWriter, metrics: RunMetrics | None, authorize: Authorizer | None
+        self, core: Core, *, writer: GroupCommitWriter, metrics: RunMetrics | None, authorize: Authorizer | None
     ) -> None:
         self._authorize = authorize
         self._core = core

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs import Definition, JobContext
-from actorjobs._model.claims import Claim, ClaimedBatch, ClaimRequest
+from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 from actorjobs._model.run import Envelope
 
 
@@ -33,9 +33,7 @@ class ClaimStrategy(Protocol):
         """Whether claims are slow enough that the pool should prefetch more runs."""
         ...
 
-    async def claim(
-        self, request: ClaimRequest, send: Callable[[ClaimRequest], Awaitable[ClaimedBatch]]
-    ) -> ClaimedBatch:
+    async def claim(self, request: ClaimRequest, send: Callable[[ClaimRequest], Awaitable[ClaimResult]]) -> ClaimResult:
         """Claim up to `request.limit` runs by passing one or more requests to `send`."""
         ...
 

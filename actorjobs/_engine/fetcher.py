@@ -10,7 +10,7 @@ from functools import partial
 
 from actorjobs._engine.extensions import ClaimStrategy
 from actorjobs._engine.services import Core
-from actorjobs._model.claims import Claim, ClaimedBatch, ClaimRequest
+from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 from actorjobs._tasks import Background, ProblemLog
 
 logger = logging.getLogger("actorjobs.worker")
@@ -27,7 +27,7 @@ VERY_QUICK_SECONDS = 0.005
 SLOW_SECONDS = 1.0
 """The expected duration before any run has ended."""
 
-ClaimDue = Callable[[tuple[ClaimRequest, str]], Awaitable[ClaimedBatch]]
+ClaimDue = Callable[[tuple[ClaimRequest, str]], Awaitable[ClaimResult]]
 """Claims due runs for an owner. `StoreUnavailable`."""
 
 
@@ -84,7 +84,7 @@ class PoisonCandidates:
         self._candidate: str | None = None
         self._asking = asyncio.Lock()
 
-    async def claim(self, request: ClaimRequest, owner: str) -> ClaimedBatch | None:
+    async def claim(self, request: ClaimRequest, owner: str) -> ClaimResult | None:
         """Claim one. None if this process has one, or if other workers were faster."""
         async with self._asking:
             if self._candidate is not None:
@@ -165,24 +165,24 @@ class Fetcher:
             elif left > 0:
                 notifier.notify(self._queue, left)  # other workers may have free slots
 
-    async def _claim(self, slots: int) -> ClaimedBatch:
+    async def _claim(self, slots: int) -> ClaimResult:
         """Claim up to `slots` runs. On failure, return no claims and a delay before the retry."""
         owner = self._owner()
         if owner is None:
-            return ClaimedBatch(claims=(), next_due=NO_LEASE_SECONDS)
+            return ClaimResult(claims=(), next_due=NO_LEASE_SECONDS)
         asks_next = not self._core.notifier.tells(self._queue)
         request = ClaimRequest(queue=self._queue, jobs=self._jobs, limit=slots, asks_next=asks_next)
         try:
             result = await self._strategy.claim(request, partial(self._send, owner))
         except Exception as error:  # whatever the error, the pool must keep trying
             self._log.note(error)
-            return ClaimedBatch(claims=(), next_due=STORE_DOWN_SECONDS)
+            return ClaimResult(claims=(), next_due=STORE_DOWN_SECONDS)
         self._load.has_expensive_claims = self._strategy.is_expensive
         if self._log.problem is not None:
             self._log.over()
         return result
 
-    async def _send(self, owner: str, request: ClaimRequest) -> ClaimedBatch:
+    async def _send(self, owner: str, request: ClaimRequest) -> ClaimResult:
         result = await self._claim_due((request, owner))
         if result.has_poison_candidates and not result.claims:
             return await self._candidates.claim(request, owner) or result

@@ -23,7 +23,7 @@ from dataclasses import replace
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from actorjobs._engine.services import Core
-from actorjobs._model.claims import ClaimedBatch, ClaimRequest, Fence, Settlement
+from actorjobs._model.claims import ClaimRequest, ClaimResult, Fence, Settlement
 from actorjobs._model.lifecycle import RESULT_REFUSED
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, RunState
 from actorjobs._store.engine.attempts import Note
@@ -56,7 +56,7 @@ class TryApart(Exception):
     """Raised by a commit that fails because of some items: each half of the group is then tried alone."""
 
 
-class Batcher(Generic[I, O]):
+class GroupCommit(Generic[I, O]):
     """Commits one group at a time."""
 
     def __init__(
@@ -161,7 +161,7 @@ class Batcher(Generic[I, O]):
                 await asyncio.sleep(AGAIN_SECONDS / 10)
 
 
-class BatchWriter:
+class GroupCommitWriter:
     """The group commits of one process."""
 
     def __init__(self, core: Core) -> None:
@@ -178,19 +178,19 @@ class BatchWriter:
             failed="outcomes cannot be written, they are kept",
             recovered="every outcome that was kept has been written",
         )
-        self._dispatches = Batcher[Envelope, Accepted]("dispatches", self._accept)
-        self._keyed = Batcher[Envelope, Accepted]("keyed dispatches", self._accept_keyed)
-        self._claims = Batcher[tuple[ClaimRequest, str], ClaimedBatch]("claims", self._claim)
-        self._lane_claims = defaultdict[str, Batcher[tuple[ClaimRequest, str], ClaimedBatch]](
-            lambda: Batcher("claims with limits", self._claim)
+        self._dispatches = GroupCommit[Envelope, Accepted]("dispatches", self._accept)
+        self._keyed = GroupCommit[Envelope, Accepted]("keyed dispatches", self._accept_keyed)
+        self._claims = GroupCommit[tuple[ClaimRequest, str], ClaimResult]("claims", self._claim)
+        self._lane_claims = defaultdict[str, GroupCommit[tuple[ClaimRequest, str], ClaimResult]](
+            lambda: GroupCommit("claims with limits", self._claim)
         )
         """By queue, because such a claim may wait for the lock of a key."""
-        self.settlements = Batcher[Settlement, RunState | None]("settlements", self._settle)
+        self.settlements = GroupCommit[Settlement, RunState | None]("settlements", self._settle)
         """Records the ends of attempts. The answer is the run's new state, or None if another worker owns the run by
         then."""
-        self.notes = Batcher[Note, bool]("checkpoints", self._store.attempts.save_notes, LOCKED_SECONDS)
+        self.notes = GroupCommit[Note, bool]("checkpoints", self._store.attempts.save_notes, LOCKED_SECONDS)
         """Saves the progress and the checkpoints of running attempts."""
-        self._registered: list[Batcher[Any, Any]] = []
+        self._registered: list[GroupCommit[Any, Any]] = []
 
     @property
     def problem(self) -> str | None:
@@ -219,15 +219,15 @@ class BatchWriter:
         return not any(map(len, self._groups))
 
     @property
-    def _groups(self) -> Sequence[Batcher[Any, Any]]:
+    def _groups(self) -> Sequence[GroupCommit[Any, Any]]:
         claims = (self._claims, *self._lane_claims.values())
         return *claims, *self._registered, self.notes, self.settlements, self._keyed, self._dispatches
 
-    def register(self, *groups: Batcher[Any, Any]) -> None:
+    def register(self, *groups: GroupCommit[Any, Any]) -> None:
         """Drain and stop a feature's group commits together with the engine's."""
         self._registered += groups
 
-    def claim(self, asked: tuple[ClaimRequest, str]) -> asyncio.Future[ClaimedBatch]:
+    def claim(self, asked: tuple[ClaimRequest, str]) -> asyncio.Future[ClaimResult]:
         """Claim due runs for an owner. Claims that take locks do not delay the others."""
         return (self._lane_claims[asked[0].queue] if asked[0].in_lanes else self._claims).put(asked)
 
@@ -270,7 +270,7 @@ class BatchWriter:
         answers = dict(zip(order, await self._accept([envelopes[index] for index in order]), strict=True))
         return [answers[index] for index in range(len(envelopes))]
 
-    async def _claim(self, asked: Sequence[tuple[ClaimRequest, str]]) -> Sequence[ClaimedBatch]:
+    async def _claim(self, asked: Sequence[tuple[ClaimRequest, str]]) -> Sequence[ClaimResult]:
         owner, sent_at = asked[-1][1], self._clock.monotonic()  # a new lease replaces the one before
         results = await self._store.attempts.claim_due([request for request, _ in asked], owner)
         if self._clock.monotonic() - sent_at <= LATE_ANSWER_SECONDS:

@@ -82,7 +82,7 @@ class ClaimRequest:
 
 
 @frozen
-class ClaimedBatch:
+class ClaimResult:
     """The claimed runs.
 
     `next_due` is the number of seconds until the next run of the queue is due, or None if none waits. After runs were

@@ -27,7 +27,7 @@ from actorjobs._codec.encryption import Keys
 from actorjobs._engine.dispatch import Acceptance
 from actorjobs._engine.events import Dispatched, Events, Subscriber
 from actorjobs._engine.executor import Executor
-from actorjobs._engine.group_commit import BatchWriter
+from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Core
 from actorjobs._isolation.bootstrap import setup_for
 from actorjobs._isolation.parent.pool import ProcessPool
@@ -201,7 +201,7 @@ class RuntimeSession:
         closing.push_async_callback(self.broker.close)
         releases.start()
         closing.push_async_callback(releases.stop)
-        self._writer = BatchWriter(core)
+        self._writer = GroupCommitWriter(core)
         self._step_writer = StepWriter(store, self._writer)
         closing.push_async_callback(self._writer.stop)
         metrics = None if self._metering is None else self._metering.runs

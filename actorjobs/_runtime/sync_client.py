@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.dispatch import Acceptance, telling
-from actorjobs._engine.group_commit import BatchWriter
+from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._model.run import Accepted, Attempt, Envelope, Run
 from actorjobs._runtime.authorization import new_authorizer
@@ -43,7 +43,7 @@ class Guest:
         meters, destination = meters_of(options.meter_provider), destination_of(settings)
         self._acceptance = Acceptance(
             core,
-            writer=BatchWriter(core),
+            writer=GroupCommitWriter(core),
             authorize=new_authorizer(core),
             metrics=RunMetrics(meters, destination=destination, tenants=options.metric_tenants) if meters else None,
         )

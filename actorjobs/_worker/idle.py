@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from actorjobs._engine.group_commit import BatchWriter
+from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._worker.dependencies import Releases
 from actorjobs._worker.worker import Worker
@@ -25,7 +25,7 @@ CALM_TURNS = 8
 class IdleCheck:
     """Looks at what is claimed, performed and written."""
 
-    def __init__(self, worker: Worker, *, writer: BatchWriter, releases: Releases) -> None:
+    def __init__(self, worker: Worker, *, writer: GroupCommitWriter, releases: Releases) -> None:
         self._store = worker.core.store
         self._writer = writer
         self._releases = releases

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 
 from actorjobs._engine.services import Core
-from actorjobs._model.claims import Claim, ClaimedBatch, ClaimRequest
+from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 
 CHECK_INTERVAL = 1.0
 """Seconds between checks for limited runs in a queue that has no limits of its own.
@@ -29,9 +29,7 @@ class LimitAwareStrategy:
         self._next_check = 0.0
         self.is_expensive = False
 
-    async def claim(
-        self, request: ClaimRequest, send: Callable[[ClaimRequest], Awaitable[ClaimedBatch]]
-    ) -> ClaimedBatch:
+    async def claim(self, request: ClaimRequest, send: Callable[[ClaimRequest], Awaitable[ClaimResult]]) -> ClaimResult:
         # Operators can add and remove limits at any time.
         self.is_expensive = self._lanes.has_any and self._lanes.governs(self._queue)
         if self.is_expensive:

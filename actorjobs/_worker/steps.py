@@ -9,7 +9,7 @@ from datetime import datetime
 from weakref import WeakValueDictionary
 
 from actorjobs._engine.attempt import RunningAttempt
-from actorjobs._engine.group_commit import LOCKED_SECONDS, Batcher, BatchWriter, TryAgain
+from actorjobs._engine.group_commit import LOCKED_SECONDS, GroupCommit, GroupCommitWriter, TryAgain
 from actorjobs._engine.services import Core
 from actorjobs._jobs.steps.names import RUN_WAIT, run_waited_for
 from actorjobs._model.claims import Fence
@@ -25,14 +25,14 @@ from actorjobs.errors import StoreUnavailable
 class StepWriter:
     """The group commits for the steps and messages of one process."""
 
-    def __init__(self, store: Store, writer: BatchWriter) -> None:
+    def __init__(self, store: Store, writer: GroupCommitWriter) -> None:
         self._store = store
         self._writer = writer
-        self.saves = Batcher[tuple[Fence, StepRecord], bool]("steps", self._save)
+        self.saves = GroupCommit[tuple[Fence, StepRecord], bool]("steps", self._save)
         """See `store.steps.save`."""
-        self.loads = Batcher[str, Mapping[str, StepRecord]]("loads of steps", store.steps.of)
+        self.loads = GroupCommit[str, Mapping[str, StepRecord]]("loads of steps", store.steps.of)
         """Reads the steps of resumed runs."""
-        self.messages = Batcher[Message, str | None]("messages", self._send, LOCKED_SECONDS)
+        self.messages = GroupCommit[Message, str | None]("messages", self._send, LOCKED_SECONDS)
         """See `store.steps.send`."""
         self._next_messages = WeakValueDictionary[str, asyncio.Future[None]]()
         writer.register(self.saves, self.loads, self.messages)

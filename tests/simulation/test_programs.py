@@ -18,7 +18,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, seed, settings
 
 import actorjobs as aj
-from actorjobs._model.claims import ClaimedBatch, ClaimRequest
+from actorjobs._model.claims import ClaimRequest, ClaimResult
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._store.records import Released
 from actorjobs._worker.lease import LockFile, new_owner_id, new_worker
@@ -141,7 +141,7 @@ class Player:
         await self.runtime.store.workers.join(new_worker(lock.path))
         lock.close()
 
-        async def claim_due(requests: Sequence[ClaimRequest], _: str) -> Sequence[ClaimedBatch]:
+        async def claim_due(requests: Sequence[ClaimRequest], _: str) -> Sequence[ClaimResult]:
             return [replace(claimed, claims=()) for claimed in await claim(requests, lock.path.stem)]
 
         vars(attempts)["claim_due"] = claim_due

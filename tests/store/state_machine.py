@@ -21,7 +21,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.fetcher import Fetcher, Load, PoisonCandidates
-from actorjobs._model.claims import Claim, ClaimedBatch, ClaimRequest, Settlement
+from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.lifecycle import REOPENABLE, TABLE, AttemptResult, Standing, decide
 from actorjobs._model.run import Envelope, Outcome, RunState
 from actorjobs._store import Store, open_store
@@ -80,7 +80,7 @@ class Process:
         self._claiming = 0
         self.in_hand, self.candidate = [], None
 
-    async def _claim_due(self, asked: tuple[ClaimRequest, str]) -> ClaimedBatch:
+    async def _claim_due(self, asked: tuple[ClaimRequest, str]) -> ClaimResult:
         request, owner = asked
         self._claiming += 1
         try:

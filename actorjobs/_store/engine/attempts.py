@@ -10,7 +10,7 @@ from typing import Literal, TypeAlias, overload
 from sqlalchemy import Connection, literal, or_, select, update
 from sqlalchemy.exc import DBAPIError
 
-from actorjobs._model.claims import Claim, ClaimedBatch, ClaimRequest, Fence, Settlement
+from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Fence, Settlement
 from actorjobs._model.run import RunState
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreCore, holds, set_aside
@@ -51,7 +51,7 @@ class Attempts:
         self._hooks = hooks
         self._resolve_conflict = resolve_conflict
 
-    async def claim_due(self, requests: Sequence[ClaimRequest], owner: str) -> Sequence[ClaimedBatch]:
+    async def claim_due(self, requests: Sequence[ClaimRequest], owner: str) -> Sequence[ClaimResult]:
         """Find due runs and claim them for `owner`: highest priority first, then the longest due. Rows that another
         transaction has locked are skipped. The `Claimer` must handle all of the requests or none."""
         core = self._core

@@ -19,7 +19,7 @@ from typing import Protocol
 
 from sqlalchemy import Connection
 
-from actorjobs._model.claims import ClaimedBatch, ClaimRequest, Fence, Settlement
+from actorjobs._model.claims import ClaimRequest, ClaimResult, Fence, Settlement
 from actorjobs._model.run import Accepted, Envelope
 from actorjobs._store.sql.new_rows import NewRows
 
@@ -62,7 +62,7 @@ class Claimer(Protocol):
         """Return `True` to replace the dialect's claim for this request."""
         ...
 
-    async def claim_due(self, request: ClaimRequest, owner: str) -> ClaimedBatch:
+    async def claim_due(self, request: ClaimRequest, owner: str) -> ClaimResult:
         """Claim runs for `owner` in a separate transaction."""
         ...
 

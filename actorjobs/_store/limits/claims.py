@@ -16,7 +16,7 @@ from typing import Any
 from sqlalchemy import Connection
 
 from actorjobs._jobs.partitions import keys_in, share_of
-from actorjobs._model.claims import Claim, ClaimedBatch, ClaimRequest
+from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 from actorjobs._model.run import Envelope
 from actorjobs._store.context import StoreCore
 from actorjobs._store.limits.cursor import MAX_LANES, Candidates, PartitionCursor
@@ -85,7 +85,7 @@ class LaneClaims:
     def handles(self, request: ClaimRequest) -> bool:
         return request.in_lanes
 
-    async def claim_due(self, request: ClaimRequest, owner: str) -> ClaimedBatch:
+    async def claim_due(self, request: ClaimRequest, owner: str) -> ClaimResult:
         candidates: Candidates = {}
         while True:
             try:
@@ -97,7 +97,7 @@ class LaneClaims:
             except KeysHeld:
                 candidates = {}
 
-    def claim(self, connection: Connection, request: ClaimRequest, owner: str, candidates: Candidates) -> ClaimedBatch:
+    def claim(self, connection: Connection, request: ClaimRequest, owner: str, candidates: Candidates) -> ClaimResult:
         """Find candidates unless some are passed, lock their keys, and claim those that fit.
 
         Raises:
@@ -106,7 +106,7 @@ class LaneClaims:
         """
         scan = self._scan(connection, request, candidates)
         if not scan.candidates and not self._core.lanes.governs(request.queue):
-            return ClaimedBatch(claims=())  # the claim without lanes reports the next due time
+            return ClaimResult(claims=())  # the claim without lanes reports the next due time
         locked = self._lock_keys(scan)
         capacity = Capacity(request.limit, {key: gate.room for key, gate in locked.gates.items()})
         claims = self._take(scan, capacity, owner, locked.now)
@@ -203,16 +203,16 @@ class LaneClaims:
 
     # --- after the claim ---------------------------------------------------------------------------------------------
 
-    def _finish(self, scan: _Scan, claims: Sequence[Claim], locked: LockedKeys, capacity: Capacity) -> ClaimedBatch:
+    def _finish(self, scan: _Scan, claims: Sequence[Claim], locked: LockedKeys, capacity: Capacity) -> ClaimResult:
         """Charge the claims to their limits, advance the cursor, and work out when to claim again."""
         kept = self._release_misplaced(scan, claims)
         self._count_starts(kept, locked)
         self._locks.save(scan.connection, locked)
         if claims and not kept:
-            return ClaimedBatch(claims=(), next_due=0.0)
+            return ClaimResult(claims=(), next_due=0.0)
         scan.queue.cursor.record(kept)
         if kept or scan.request.poison_candidates:
-            return ClaimedBatch(claims=kept, next_due=0.0 if kept else None)
+            return ClaimResult(claims=kept, next_due=0.0 if kept else None)
         return self._schedule_next(scan, locked, capacity)
 
     def _release_misplaced(self, scan: _Scan, claims: Sequence[Claim]) -> Sequence[Claim]:
@@ -236,12 +236,12 @@ class LaneClaims:
                 if key in locked.gates:
                     locked.gates[key].take(count, delay)
 
-    def _schedule_next(self, scan: _Scan, locked: LockedKeys, capacity: Capacity) -> ClaimedBatch:
+    def _schedule_next(self, scan: _Scan, locked: LockedKeys, capacity: Capacity) -> ClaimResult:
         """Return an empty result with the delay until another claim may succeed."""
         cursor = scan.queue.cursor
         tried_hot_lane = cursor.hot in scan.candidates and capacity.of_lane(cursor.hot) > 0
         if not cursor.finish_round(capacity.keys, tried_hot_lane=tried_hot_lane):
-            return ClaimedBatch(claims=(), next_due=0.0)
+            return ClaimResult(claims=(), next_due=0.0)
         later = self._core.dialect.later(scan.connection, self._core.namespace, scan.request.queue)
         now = to_micros(locked.now)
         delays = [(at - now) / 1e6 for gate in locked.gates.values() if (at := gate.opens_at) and not gate.room]

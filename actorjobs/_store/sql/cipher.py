@@ -18,7 +18,7 @@ import orjson
 
 from actorjobs._codec.encryption import Keys, is_encrypted
 from actorjobs._jobs.definition import Definition
-from actorjobs._model.claims import ClaimedBatch
+from actorjobs._model.claims import ClaimResult
 
 T = TypeVar("T", bound="str | None")
 R = TypeVar("R", bound=Mapping[str, Any])
@@ -78,7 +78,7 @@ class Cipher:
         owner = str(row.get("run_id") or row.get("id") or row.get("name"))
         return {**row, **{name: self.decrypt(owner, row[name]) for name in ENCRYPTABLE if row.get(name)}}
 
-    def decrypt_claims(self, batches: Sequence[ClaimedBatch]) -> None:
+    def decrypt_claims(self, batches: Sequence[ClaimResult]) -> None:
         """Decrypt claims in place, because a copy would take longer than the decryption."""
         claims: list[Any] = [claim for batch in batches for claim in batch.claims]
         for claim in claims:

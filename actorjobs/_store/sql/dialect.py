@@ -23,7 +23,7 @@ from sqlalchemy import (
     update,
 )
 
-from actorjobs._model.claims import ClaimedBatch, ClaimRequest, Settlement
+from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import RunState
 from actorjobs._store.schema.columns import EPOCH, MICROSECOND, UtcDateTime, among
 from actorjobs._store.schema.tables import SENT, runs, steps
@@ -65,11 +65,11 @@ class Dialect(ABC):
         `Envelopes`."""
 
     @abstractmethod
-    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimedBatch:
+    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
         """Find due runs and claim them, skipping rows that another transaction has locked."""
 
     @abstractmethod
-    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimedBatch:
+    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
         """When the next run of the queue is due, without claiming any."""
 
     @abstractmethod

@@ -16,7 +16,7 @@ from typing import Any, TypeAlias, cast
 import pytest
 
 from actorjobs._jobs import Unique
-from actorjobs._model.claims import Claim, ClaimedBatch, ClaimRequest, Settlement
+from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import Envelope, ErrorInfo, Outcome, RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs._store.records import RunPage, WorkerInfo
@@ -81,9 +81,9 @@ def comparable(answer: Any) -> Any:
             return (type(answer).__name__, str(answer))
         case Envelope():
             return answer.model_copy(update={"id": "new"})
-        case ClaimedBatch(next_due=float(seconds)):
+        case ClaimResult(next_due=float(seconds)):
             return comparable(replace(answer, next_due=None)), round(seconds, 5)
-        case ClaimedBatch() | RunPage():
+        case ClaimResult() | RunPage():
             return [comparable(getattr(answer, name)) for name in answer.__dataclass_fields__]
         case str():
             return answer
@@ -164,7 +164,7 @@ class StoreMachine:
         items = cast("Sequence[object]", answer if isinstance(answer, list | tuple) else [answer])
         for item in items:
             match item:
-                case ClaimedBatch():
+                case ClaimResult():
                     self._claims += item.claims
                 case Claim():
                     self._claims.append(item)

@@ -17,7 +17,7 @@ from sqlalchemy import ColumnElement, Connection, Table, func, text
 from sqlalchemy.dialects import mysql
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
-from actorjobs._model.claims import ClaimedBatch, ClaimRequest, Settlement
+from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import RunState
 from actorjobs._store.backends.mysql import statements as sql
 from actorjobs._store.backends.mysql.errors import ERRORS
@@ -102,11 +102,11 @@ class MysqlDialect(Dialect):
                 went_in[index] = True
         return went_in
 
-    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimedBatch:
+    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
         where = (namespace, request.queue)
         bands = [_readable(band) for band in connection.exec_driver_sql(sql.EARLIEST, where * 4)]
         if not bands or not request.jobs:
-            return ClaimedBatch(claims=())
+            return ClaimResult(claims=())
         now = to_naive(self._clock.now()) if self._clock.is_virtual else bands[0][0]
         if request.poison_candidates:
             query = sql.DUE_POISON_CANDIDATES.format(jobs=_marks(request.jobs))
@@ -123,12 +123,12 @@ class MysqlDialect(Dialect):
             connection.exec_driver_sql(sql.CLAIM.format(ids=_marks(ids)), (now, owner, *ids))
         claims = [claim_of_waiting(row, owner, from_naive(now), from_naive) for row in found]
         if claims or request.poison_candidates:
-            return ClaimedBatch(claims=claims, next_due=0.0 if claims else None)
+            return ClaimResult(claims=claims, next_due=0.0 if claims else None)
         if any(at is not None and at <= now for band in bands for at in band[2:]):
             return _later(connection, where, now)
-        return ClaimedBatch(claims=claims, next_due=_next_due(bands, now))
+        return ClaimResult(claims=claims, next_due=_next_due(bands, now))
 
-    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimedBatch:
+    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
         return _later(connection, (namespace, queue), to_naive(self.now(connection)))
 
     def settle(
@@ -291,11 +291,11 @@ def _parts(items: Sequence[T], size: Callable[[T], int]) -> Iterator[list[T]]:
         yield part
 
 
-def _later(connection: Connection, where: tuple[str, str], now: datetime) -> ClaimedBatch:
+def _later(connection: Connection, where: tuple[str, str], now: datetime) -> ClaimResult:
     """When the next run is due, and whether one is due that was lost twice. `now` is naive."""
     bands = [_readable(band) for band in connection.exec_driver_sql(sql.LATER, (*(*where, now) * 3, *where))]
     has_poison_candidates = connection.exec_driver_sql(sql.POISON_CANDIDATE_DUE, (*where, now)).first() is not None
-    return ClaimedBatch(claims=(), next_due=_next_due(bands, now), has_poison_candidates=has_poison_candidates)
+    return ClaimResult(claims=(), next_due=_next_due(bands, now), has_poison_candidates=has_poison_candidates)
 
 
 def _readable(band: Sequence[Any]) -> Sequence[Any]:

@@ -28,7 +28,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.exc import IntegrityError
 
-from actorjobs._model.claims import ClaimedBatch, ClaimRequest, Settlement
+from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import RunState
 from actorjobs._store.schema.columns import UtcDateTime
 from actorjobs._store.schema.tables import (
@@ -337,7 +337,7 @@ class PostgresDialect(Dialect):
             added.discard(row["id"])  # of two envelopes with one id in one group the first is the one
         return answers
 
-    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimedBatch:
+    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
         where = {"ns": namespace, "queue": request.queue} | self._time()
         statement = self._claim_poison_candidates if request.poison_candidates else self._claim
         versions = orjson.dumps(dict(request.jobs)).decode()
@@ -350,7 +350,7 @@ class PostgresDialect(Dialect):
         pause = self._pauses.pop(request.queue, FIRST_PAUSE_SECONDS)
         if len(rows) == 1 and not any(rows[0]):
             self._pauses[request.queue] = min(2 * pause, LONGEST_PAUSE_SECONDS)
-            return ClaimedBatch(claims=(), next_due=pause * random.uniform(0.2, 1.0))
+            return ClaimResult(claims=(), next_due=pause * random.uniform(0.2, 1.0))
         claims = [claim_of(row) for row in rows]
         if claims or request.poison_candidates:
             now = claims[0].claimed_at if 0 < len(claims) < request.limit else None
@@ -358,17 +358,17 @@ class PostgresDialect(Dialect):
             claims.sort(key=lambda claim: (-claim.priority, claim.available_at, claim.run_id))
             # After a single run nothing more is to be expected. More may have come while several were claimed.
             goes_on = len(claims) > (0 if request.asks_next or request.poison_candidates else 1)
-            return ClaimedBatch(claims=claims, next_due=0.0 if goes_on else None)
+            return ClaimResult(claims=claims, next_due=0.0 if goes_on else None)
         if not cursor.end(search, ()) and not request.asks_next:  # a slow cursor needs the time, to move on
-            return ClaimedBatch(claims=())
+            return ClaimResult(claims=())
         [(next_due, has_poison_candidates, now)] = connection.execute(self._next, where)
         cursor.end(search, (), now)
-        return ClaimedBatch(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
+        return ClaimResult(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
 
-    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimedBatch:
+    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
         where = {"ns": namespace, "queue": queue} | self._time()
         [(next_due, has_poison_candidates, _)] = connection.execute(self._next, where)
-        return ClaimedBatch(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
+        return ClaimResult(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
 
     def settle(
         self, connection: Connection, settlements: Sequence[Settlement], *, skips_locked: bool = False

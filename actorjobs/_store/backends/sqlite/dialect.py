@@ -10,7 +10,7 @@ import orjson
 from sqlalchemy import ColumnElement, Connection, Text, case, cast, func
 from sqlalchemy.dialects import sqlite
 
-from actorjobs._model.claims import ClaimedBatch, ClaimRequest, Settlement
+from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import RunState
 from actorjobs._store.schema.columns import from_micros, to_micros
 from actorjobs._store.schema.tables import (
@@ -146,11 +146,11 @@ class SqliteDialect(Dialect):
         cursor.execute("RELEASE many")
         return [True] * len(rows)
 
-    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimedBatch:
+    def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
         now, jobs = to_micros(self._clock.now()), orjson.dumps(dict(request.jobs)).decode()
         where = {"ns": namespace, "queue": request.queue, "now": now, "limit": request.limit, "jobs": jobs}
         if connection.exec_driver_sql(_IS_PAUSED, (namespace, request.queue)).first() is not None:
-            return ClaimedBatch(claims=())
+            return ClaimResult(claims=())
         query = _DUE_POISON_CANDIDATES if request.poison_candidates else _DUE
         cursor = self._due[namespace, request.queue, request.poison_candidates]
         search = cursor.begin()
@@ -163,14 +163,14 @@ class SqliteDialect(Dialect):
         all_before = moment if len(claims) < request.limit else None
         cursor.end(search, ((claim.priority, claim.available_at) for claim in claims), all_before)
         if claims or request.poison_candidates:
-            return ClaimedBatch(claims=claims, next_due=0.0 if claims else None)
+            return ClaimResult(claims=claims, next_due=0.0 if claims else None)
         return self.later(connection, namespace, request.queue)
 
-    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimedBatch:
+    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
         now = to_micros(self._clock.now())
         where = {"ns": namespace, "queue": queue, "now": now}
         due = connection.exec_driver_sql(_NEXT, where).scalar()
-        return ClaimedBatch(
+        return ClaimResult(
             claims=(),
             next_due=None if due is None else (from_micros(due) - from_micros(now)).total_seconds(),
             has_poison_candidates=connection.exec_driver_sql(_POISON_CANDIDATE_DUE, where).first() is not None,
