@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import os
 import shutil
 import tempfile
@@ -151,6 +152,15 @@ def without_garbage(request: pytest.FixtureRequest) -> Iterator[None]:
     yield
     request.node.funcargs.clear()  # pytest would keep the test's fixtures until the next test
     gc.collect()
+
+
+@pytest.fixture(autouse=True)
+def restore_log_level() -> Iterator[None]:
+    """Undo the log level that a command sets when it runs in the test process."""
+    logger = logging.getLogger("actorjobs")
+    level = logger.level
+    yield
+    logger.setLevel(level)
 
 
 def _add_markers(item: pytest.Item) -> None:
