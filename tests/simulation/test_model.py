@@ -14,7 +14,7 @@ from tests.simulation.protocol import Flaw, World
     [
         (World(left=4), 10_000),
         (World(left=4, loses_all_notifications=True), 4_000),
-        (World(runs=2, left=2), 30_000),
+        pytest.param(World(runs=2, left=2), 30_000, marks=pytest.mark.long),
     ],
     ids=["one run, four faults", "notifications are lost altogether", "two runs"],
 )

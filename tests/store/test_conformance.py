@@ -86,6 +86,7 @@ class TestSqlite(OnSqlite, StoreSuite):
     pass
 
 
+@pytest.mark.long
 class TestSqliteInRealTime(InRealTime, OnSqlite, Accepting, Delivering, Owning, virtual_time=False):
     pass
 

@@ -45,7 +45,9 @@ async def to_the_end(store: Store, where: RunFilter, **options: Any) -> tuple[li
     raise AssertionError("the pages have no end")
 
 
-@pytest.mark.parametrize("patience", [0.0, 60.0], ids=["gives up at once", "has time"])
+@pytest.mark.parametrize(
+    "patience", [pytest.param(0.0, marks=pytest.mark.long), 60.0], ids=["gives up at once", "has time"]
+)
 @pytest.mark.parametrize("few", [0, 5000], ids=["many", "few"])
 async def test_no_run_is_left_out_or_doubled(
     store: Store, monkeypatch: pytest.MonkeyPatch, patience: float, few: int

@@ -85,6 +85,7 @@ async def test_no_attempt_sees_the_span_in_which_the_runtime_was_opened(traces: 
     assert seen[1] == f"{process.context.span_id:016x}"
 
 
+@pytest.mark.long
 async def test_in_a_child_process(traces: Traces, sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.handler.addFilter(AttemptFilter())
     jobs = (isolated_app.inside, isolated_app.inside_thread, isolated_app.outside)

@@ -90,6 +90,7 @@ async def test_a_class_with_arguments_and_its_own_backoff(make_runtime: MakeRunt
     assert "in perform" in run.errors[0].stack
 
 
+@pytest.mark.long
 async def test_the_job_and_the_defaults_say_what_is_retried(make_runtime: MakeRuntime) -> None:
     defaults = aj.JobDefaults(retry=aj.Retry(attempts=7, never=(Odd,)))
     async with make_runtime(jobs.never, jobs.only_on, jobs.undeclared, defaults=defaults):
@@ -379,6 +380,7 @@ async def test_an_idle_child_that_dies_is_replaced(make_runtime: MakeRuntime) ->
         assert (second != first, outcomes) == (True, [aj.Outcome.SUCCEEDED])
 
 
+@pytest.mark.long
 async def test_idle_children_leave_the_context_and_end(
     make_runtime: MakeRuntime, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -582,6 +584,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
+@pytest.mark.long
 async def test_children_die_with_their_worker(tmp_path: Path) -> None:
     marks = [tmp_path / "spin", tmp_path / "family"]  # one never lets go of the interpreter, one has a child itself
     command = [sys.executable, "-c", WORKER, f"sqlite:///{tmp_path}/runs.db", *map(str, marks)]
