@@ -26,19 +26,21 @@ from actorjobs.telemetry._tracing.tracer import AttemptSpan
 logger = logging.getLogger("actorjobs.worker")
 
 CANCEL_GRACE_SECONDS = 5.0
-"""How long a canceled handler may clean up before its slot is given to the next run."""
+"""The time that a canceled handler has to clean up before it loses its slot."""
 
 
 @dataclass(slots=True)
 class SlotLoan:
-    """The slot of one run. It is lent as long as its handler waits for at least one other run. Otherwise parents that
-    wait for their children could take all slots of a queue, and the children would never start."""
+    """Lends a slot to other runs while its handler waits for at least one of them.
+
+    Otherwise, parents that wait for their children could occupy every slot of a queue.
+    """
 
     lend: Callable[[int], None]
     """`lend(1)` lends a slot, `lend(-1)` takes it back."""
     waits: int = 0
     is_over: bool = False
-    """Whether the run is over. Tasks that its handler left behind may still wait."""
+    """Whether the attempt has ended. Tasks that its handler leaked may still be waiting."""
 
     def __enter__(self) -> None:
         self.waits += 1
@@ -57,8 +59,7 @@ slot_loan: ContextVar[AbstractContextManager[None]] = ContextVar("actorjobs_slot
 
 @dataclass(slots=True)
 class Slot:
-    """The actor that performs a run: its name, the application's own actor, whether to renew that or all of the queue,
-    and the loan of its slot."""
+    """The actor that performs an attempt, and whether it must be replaced afterwards."""
 
     name: str
     own: Actor | None = None
@@ -68,8 +69,10 @@ class Slot:
 
 
 class RunningAttempt:
-    """Calls a handler, cancels it, and gives it up if it goes on after `CANCEL_GRACE_SECONDS`. Knows what the trace and
-    the record say about the attempt."""
+    """One attempt, from the call of its handler to its settlement.
+
+    A handler that ignores cancellation is abandoned after `CANCEL_GRACE_SECONDS`.
+    """
 
     ctx: JobContext[Any]
     """Set before the handler starts."""
@@ -95,7 +98,7 @@ class RunningAttempt:
 
     @property
     def seconds(self) -> float:
-        """How long it has taken so far."""
+        """The duration of the attempt so far."""
         return self._clock.monotonic() - self._began
 
     @property
@@ -104,7 +107,7 @@ class RunningAttempt:
 
     @property
     def coroutine(self) -> Any:
-        """What its task runs."""
+        """The coroutine that runs the handler, for stack traces."""
         return None if self._task is None else self._task.get_coro()
 
     @property
@@ -153,7 +156,7 @@ class RunningAttempt:
         return result
 
     def child_started(self) -> None:
-        """The handler starts only now, because a child process had to take the run."""
+        """Start the timeout, now that a child process has taken the run."""
         self._started_after = self._clock.monotonic() - self._claimed
         self._limit_time()
 
@@ -173,7 +176,7 @@ class RunningAttempt:
         self._timers.append(self._clock.call_later(CANCEL_GRACE_SECONDS, self.abandon))
 
     def now(self) -> datetime:
-        """The time by the store's clock."""
+        """Return the current time by the store's clock."""
         return self.claim.claimed_at + timedelta(seconds=self._clock.monotonic() - self._claimed)
 
     def suspend(self, result: AttemptResult) -> None:
@@ -182,7 +185,7 @@ class RunningAttempt:
         self.cancel(CancelReason.SLEEPING)
 
     def abandon(self) -> None:
-        """Give the handler up. It may go on, but its run and its slot are free for others."""
+        """Stop waiting for the handler, which frees its run and its slot."""
         if self._end.done():
             return
         logger.error(
@@ -203,14 +206,19 @@ class RunningAttempt:
             codec.forget_frames(result)  # the handler was given up before
 
     def success(self, definition: Definition, value: Any) -> Settlement:
-        """What to record if the handler returned this value now. `ResultInvalid`. From then on, the run may be over in
-        the record before the handler has ended."""
+        """Return the settlement for a success that the handler commits itself.
+
+        The run may then finish before its handler does, so a lost lease no longer cancels it.
+
+        Raises:
+            ResultInvalid: The value cannot be stored.
+        """
         self._survives_lease = True
         self._completion = AttemptResult(outcome=Outcome.SUCCEEDED, value=definition.encode_result(value))
         return self.settlement(self._completion)
 
     def settlement(self, result: AttemptResult) -> Settlement:
-        """What to record."""
+        """Return the settlement for a result, with the decision about the run's next state."""
         claim, ctx, trace_id = self.claim, getattr(self, "ctx", None), None
         standing: Standing = claim
         if ctx is not None and ctx.failures != claim.failures:  # progress resets the count

@@ -63,7 +63,10 @@ class Subscriber:
 
 
 class Events:
-    """Call its methods on the event loop, once the fact is on record. Subscribers are told last, in their order."""
+    """Announces committed changes. Call its methods on the event loop.
+
+    Subscribers are called last, in the order in which they subscribed.
+    """
 
     def __init__(self, *, clock: Clock, notifier: Notifier) -> None:
         self._clock = clock
@@ -99,7 +102,7 @@ class Events:
             call(dispatches, in_tx=in_tx)
 
     def accepted_in(self, tx: Any, dispatches: Sequence[Dispatched]) -> None:
-        """The same once the caller has committed."""
+        """Report dispatches once the caller's transaction has committed."""
         self._after_commit(tx, partial(self.accepted, dispatches, in_tx=True))
 
     def due_in(self, tx: Any, queue: str) -> None:
@@ -107,8 +110,11 @@ class Events:
         self._after_commit(tx, partial(self._notifier.notify, queue))
 
     def _after_commit(self, tx: Any, call: Callable[[], object]) -> None:
-        """In whatever thread that happens. Workers find by polling what nobody tells them: plain connections do not say
-        that they have committed, and the runtime may be closed by then."""
+        """Schedule `call` on the event loop once `tx` commits, in whichever thread.
+
+        Plain connections do not report commits, and the runtime may have closed by then.
+        Workers find those runs by polling.
+        """
         loop = self._loop
         if loop is None:
             return

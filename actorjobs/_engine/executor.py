@@ -37,7 +37,7 @@ from actorjobs.telemetry._tracing.tracer import AttemptSpan, Tracer
 logger = logging.getLogger("actorjobs.worker")
 
 LOOK_BACK_SECONDS = 1.0
-"""How long an attempt may wait for the list of earlier attempts."""
+"""The timeout for reading the earlier attempts of a run."""
 
 LARGE_PAYLOAD = 20_000
 """With more characters than this, the secrets of a payload are searched in a thread and not on the event loop."""
@@ -156,7 +156,7 @@ class Executor:
         try:
             previous = await attempt_before(self._core.store, claim)
             return tracer.attempt(claim, actor=slot.name, previous=previous)
-        except Exception:  # a damaged row: the attempt itself finds that too, and ends the run
+        except Exception:  # a corrupt row, which will also fail the attempt itself
             logger.exception("run %s (%s) cannot be traced", claim.run_id, claim.job)
             return None
 
@@ -188,13 +188,15 @@ def _cannot_perform(claim: Claim, error: Exception) -> AttemptResult:
 
 
 async def attempt_before(store: Store, claim: Claim) -> Attempt | None:
-    """The attempt that a span links to. None if there was none, or if the store does not answer in time."""
+    """Return the previous attempt, or `None` if there is none or the store is unavailable."""
     return next(iter(await _attempts_before(store, claim)), None)
 
 
 async def has_restarted_actor(store: Store, claim: Claim) -> bool:
-    """Whether the attempt before was interrupted by an error, as by `RestartActor`. Leaves out those that never began.
-    False if the store does not answer in time."""
+    """Return whether the last attempt that started ended with `RestartActor`.
+
+    Return `False` if the store is unavailable.
+    """
     before = await _attempts_before(store, claim)
     began = (one for one in before if one.outcome is not Outcome.INTERRUPTED or one.error is not None)
     last = next(began, None)

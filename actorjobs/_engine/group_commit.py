@@ -42,7 +42,7 @@ _Entry: TypeAlias = tuple[I, asyncio.Future[O], float]
 MAX_GROUP_SIZE = 500
 AGAIN_SECONDS = 0.5
 LOCKED_SECONDS = 30.0
-"""How long a handler's write is retried while its run is locked. The handler itself may hold the lock."""
+"""The time limit for retrying a handler's write to a locked run. The handler itself may hold the lock."""
 LAST_CHANCE_SECONDS = 5.0
 LATE_ANSWER_SECONDS = 5.0
 """A claim that was answered later than this is checked again before its runs start."""

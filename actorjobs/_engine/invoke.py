@@ -111,8 +111,10 @@ async def _in_thread(work: Callable[[], Any], threads: CapacityLimiter | Executo
 
 
 def _result_of(work: Callable[[], Any]) -> tuple[Any, BaseException | None]:
-    """What a function returns, or the error that it raises, as a value. If the thread raised the error, a future would
-    hold it, its traceback would hold the future, and both would stay until the next garbage collection."""
+    """Return the function's result and its error as a pair.
+
+    An error raised in the thread would form a reference cycle with its future.
+    """
     try:
         with ExitStack() as surroundings:
             for around in around_threads:
@@ -123,7 +125,7 @@ def _result_of(work: Callable[[], Any]) -> tuple[Any, BaseException | None]:
 
 
 def frames_in_thread(ctx: JobContext[Any]) -> list[FrameType]:
-    """Where a plain handler is in its thread, the innermost frame last. Empty for other handlers."""
+    """Return the stack of a `def` handler, innermost frame last. Empty for other handlers."""
     for frame in sys._current_frames().values():  # pyright: ignore[reportPrivateUsage]
         frames = [one for one, _ in traceback.walk_stack(frame)]
         for depth, one in enumerate(frames):

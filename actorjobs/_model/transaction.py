@@ -7,6 +7,6 @@ from typing import Protocol, runtime_checkable
 
 @runtime_checkable
 class Transaction(Protocol):
-    """What `tx=` accepts: SQLAlchemy's Session, AsyncSession, Connection and AsyncConnection."""
+    """A SQLAlchemy `Session`, `AsyncSession`, `Connection` or `AsyncConnection`, for `tx=`."""
 
     def in_transaction(self) -> bool: ...

@@ -26,10 +26,10 @@ LONGEST_REST_SECONDS = 0.25
 
 
 class Releases(Subscriber):
-    """Lets runs start that have waited for what ends in this process.
+    """Unblocks the dependents of the runs that finish in this process.
 
-    It looks for them after the commit of the ends, for all runs that have ended since the last look. The next sweep
-    finds what it misses, because the process dies or the store does not answer.
+    One query covers all runs that have finished since the previous query. The sweep
+    recovers whatever is missed because of a crash or an outage.
     """
 
     def __init__(self, core: Core) -> None:
@@ -103,7 +103,7 @@ class Releases(Subscriber):
             self._is_looking = False
         if released.has_more:
             self.look_after(run_ids, [*batch_ids])
-        elif released.untold and self._background.is_running:  # the last look leaves them to a sweep
+        elif released.untold and self._background.is_running:  # at shutdown, leave them to the sweep
             self.look_after(released.untold)
         return self._publish(released)
 

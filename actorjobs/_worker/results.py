@@ -19,8 +19,10 @@ LAST_POLL_SECONDS = 0.25
 
 
 class Results(Subscriber):
-    """Callers in this process that wait for the end of a run. For runs that end here no query is needed. One query asks
-    for all others."""
+    """The callers in this process that wait for runs to finish.
+
+    Runs that finish here need no query. A single poll covers all the others.
+    """
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
@@ -45,9 +47,13 @@ class Results(Subscriber):
                 future.set_result(None)
 
     async def until_over(self, run_id: str, timeout: float | None) -> bool:
-        """Wait until the run is over, or cannot go on because it waits for one that has failed. False after `timeout`
-        seconds, by the runtime's clock or in real time.
-        `NoRuntime` if the runtime was closed."""
+        """Wait until the run finishes, or is blocked by a dependency that has failed.
+
+        Return `False` after `timeout` seconds, on the runtime's clock or in real time.
+
+        Raises:
+            NoRuntime: The runtime was closed.
+        """
         if self._is_closed:
             raise _closed()
         loop = asyncio.get_running_loop()
@@ -56,7 +62,7 @@ class Results(Subscriber):
         waiting.add(future)
         self._is_needed.set()
         timers = [] if timeout is None else [self._clock.call_later(timeout, future.cancel)]
-        if timeout is not None and self._clock.is_virtual:  # which stands still unless somebody moves it
+        if timeout is not None and self._clock.is_virtual:  # a virtual clock may never advance
             timers.append(loop.call_later(timeout, future.cancel))
         try:
             await asyncio.wait({future})

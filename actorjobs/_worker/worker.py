@@ -83,7 +83,7 @@ class Worker:
                 await self._started.aclose()
 
     async def _all_idle(self, seconds: float, hurry: asyncio.Event) -> None:
-        """Return when no pool has a run in hand, after so many seconds, or when `hurry` is set."""
+        """Wait until all pools are idle, `seconds` have passed, or `hurry` is set."""
         timed_out = asyncio.Event()
         timer = self.core.clock.call_later(seconds, timed_out.set)
         ends: list[asyncio.Future[Any]] = [

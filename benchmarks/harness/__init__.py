@@ -1,1 +1,1 @@
-"""What runs a benchmark: processes, servers, workloads and trials."""
+"""The benchmark harness: processes, servers, workloads and trials."""

@@ -1,1 +1,1 @@
-"""What one feature adds to a run."""
+"""The overhead that a single feature adds to a run."""

@@ -1,1 +1,1 @@
-"""What is measured and how it is shown."""
+"""Sampling, reports and plots."""

@@ -1,4 +1,4 @@
-"""Which workers run a maintenance task, and when."""
+"""Test the scheduling of maintenance tasks on both clocks."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What operators change: runs, the audit log, personal data, keys, sessions."""
+"""Administration: runs, the audit log, personal data, keys and sessions."""

@@ -16,7 +16,7 @@ from actorjobs._store.schema.tables import WAITING_SQL
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Words:
-    """Where databases differ."""
+    """The SQL fragments of one database."""
 
     now: str
     in_list: str
@@ -32,7 +32,7 @@ class Words:
     is_waiting: tuple[str, ...] = (WAITING_SQL,)
     """The condition for runs that wait, in the parts that the index of due runs has."""
     seconds: str = "INTERVAL '{}' SECOND"
-    """So many seconds, to add to a time."""
+    """An interval of `{}` seconds."""
     as_text: str = "{}"
     """A name, `{}`, in a column of a UNION that also has long texts."""
     by_index: str = ""
@@ -43,7 +43,7 @@ class Words:
     expands: bool = False
     """Whether a list is written out as so many parameters."""
     seeks: Literal["by value", "by row", "never"] = "by value"
-    """How a recursive query can seek from one lane to the next."""
+    """The way a recursive query seeks from one lane to the next."""
     returns: bool = False
     """Whether UPDATE returns what it has changed."""
 

@@ -36,9 +36,9 @@ from actorjobs._store.workflows.uniqueness import (
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, StoreUnavailable
 
 KEY_WAIT_SECONDS = 5.0
-"""How long a group of keyed dispatches waits for another open transaction that holds one of their keys."""
+"""The timeout for an idempotency key or unique key that another transaction holds."""
 CONFLICT_TRIES = 10
-"""How often a dispatch is tried again, when the run that kept it out has gone before it could be read."""
+"""The maximum number of inserts when the conflicting run keeps disappearing."""
 Successors: TypeAlias = list[tuple[str, str]]
 """Ids of runs that have ended, each with that of a new run that does its work."""
 
@@ -249,15 +249,16 @@ class Admission:
         if envelope.unique is None:
             return None
         unique = Unique.from_json(envelope.unique)
-        twin = twin_of(self._core, connection, new, lock=unique.on_conflict == "replace")
-        if twin is None:
+        duplicate = twin_of(self._core, connection, new, lock=unique.on_conflict == "replace")
+        if duplicate is None:
             return None
         if unique.on_conflict == "raise":
             return DuplicateRun(
-                f"run {twin['id']} of {envelope.job} is {twin['state']} and unique: wait for it, or cancel it",
-                run_id=twin["id"],
+                f"run {duplicate['id']} of {envelope.job} is {duplicate['state']} and unique: "
+                "wait for it, or cancel it",
+                run_id=duplicate["id"],
             )
-        if unique.on_conflict != "replace" or not is_replaceable(connection, twin):
-            return Accepted(run_id=twin["id"], existing=True)
-        result.changes.append(_Replace(twin, new))
-        return Accepted(run_id=twin["id"], existing=True, replaced=True)
+        if unique.on_conflict != "replace" or not is_replaceable(connection, duplicate):
+            return Accepted(run_id=duplicate["id"], existing=True)
+        result.changes.append(_Replace(duplicate, new))
+        return Accepted(run_id=duplicate["id"], existing=True, replaced=True)

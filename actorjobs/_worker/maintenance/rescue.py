@@ -128,7 +128,7 @@ async def _start_spans(core: Core, lost: Sequence[Claim]) -> dict[str, AttemptSp
 
 
 async def _settled(store: Store, settlements: Sequence[Settlement]) -> Sequence[RunState | RowLocked | None]:
-    """The new states. A run whose row is damaged becomes a dead letter, and keeps no others from being taken back."""
+    """Settle the attempts and return the new states, dead-lettering any corrupt run."""
     try:
         return await store.attempts.settle(settlements, skips_locked=True)
     except ValueRefused as error:
@@ -145,7 +145,10 @@ def _in_span(settlement: Settlement, span: AttemptSpan) -> Settlement:
 
 
 def rescue_settlements(lost: Sequence[Claim], blamed: Mapping[str, str | None]) -> list[Settlement]:
-    """What becomes of lost runs. `blamed` maps a worker to the run that its watchdog named."""
+    """Return the settlements of lost attempts.
+
+    `blamed` maps a worker to the run that was blocking its event loop.
+    """
     settlements: list[Settlement] = []
     for owner, group in groupby(sorted(lost, key=lambda claim: claim.owner), key=lambda claim: claim.owner):
         claims = list(group)

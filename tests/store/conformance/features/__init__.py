@@ -1,1 +1,1 @@
-"""What every store must do for the features."""
+"""The conformance tests for optional features."""
