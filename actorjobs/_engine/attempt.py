@@ -14,7 +14,9 @@ from typing import Any
 
 from actorjobs import _codec as codec
 from actorjobs._engine.outcome import CallResult
-from actorjobs._jobs import Actor, Definition, JobContext
+from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.options.queue import Actor
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult, Standing, decide
 from actorjobs._model.run import CancelReason, Outcome, new_traceparent, trace_id_of

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
 
-from actorjobs._engine.envelope_validation import check_made_by_hand
 from actorjobs._engine.extensions import Authorizer
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Core
 from actorjobs._jobs.dispatch.envelopes import Envelopes, changed, outline
 from actorjobs._jobs.dispatch.routing import inherited
+from actorjobs._jobs.envelope_validation import check_made_by_hand
 from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Accepted, Envelope, in_trace, new_traceparent

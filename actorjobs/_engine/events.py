@@ -23,7 +23,7 @@ from actorjobs._model.run import (
     trace_id_of,
 )
 from actorjobs._store import when_over
-from actorjobs._store.records import Mark
+from actorjobs._store.records import Mark, observation_of
 from actorjobs._support.clock import Clock
 from actorjobs._support.text import blank_unprintable
 from actorjobs.errors import Cancel
@@ -152,20 +152,7 @@ class Events:
         """`event` is one of `Observation.event`. A detail of None is left out."""
         if isinstance(run, Run) and event in ("reopened", "rescheduled") and not run.waits_for_others:
             self._notifier.notify(run.queue, delay=max((run.available_at - self._clock.now()).total_seconds(), 0.0))
-        self.changed(
-            Observation(
-                event=event,
-                at=self._clock.now(),
-                run_id=run.id if isinstance(run, Run) else run.run_id,
-                job=run.job,
-                queue=run.queue,
-                tenant=run.tenant,
-                batch=run.batch,
-                state=run.state,
-                attempt=run.attempt,
-                detail=_given(detail),
-            )
-        )
+        self.changed(observation_of(run, event, self._clock.now(), _given(detail)))
 
     def setting_changed(self, event: str, queue: str | None = None, **detail: Any) -> None:
         """Report an operator's change as an `Observation`, omitting details that are `None`."""

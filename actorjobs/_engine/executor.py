@@ -24,8 +24,8 @@ from actorjobs._engine.extensions import ContextFactory, Runner
 from actorjobs._engine.invoke import InProcessRunner
 from actorjobs._engine.outcome import RetryBudget, classify, failed
 from actorjobs._engine.services import Core
-from actorjobs._jobs import Definition
 from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import sole_error

@@ -12,7 +12,8 @@ from typing import Any, Protocol
 
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.outcome import CallResult
-from actorjobs._jobs import Definition, JobContext
+from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 from actorjobs._model.run import Envelope
 

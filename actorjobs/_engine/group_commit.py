@@ -25,7 +25,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from actorjobs._engine.services import Core
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Fence, Settlement
 from actorjobs._model.lifecycle import RESULT_REFUSED
-from actorjobs._model.run import Accepted, Envelope, ErrorInfo, RunState
+from actorjobs._model.run import Accepted, Envelope, ErrorInfo, RunState, has_exclusive_key
 from actorjobs._store.engine.attempts import Note
 from actorjobs._store.sql.database import LockHeld, RowLocked
 from actorjobs._tasks import ProblemLog, start_task
@@ -181,10 +181,10 @@ class GroupCommitWriter:
         self._dispatches = GroupCommit[Envelope, Accepted]("dispatches", self._accept)
         self._keyed = GroupCommit[Envelope, Accepted]("keyed dispatches", self._accept_keyed)
         self._claims = GroupCommit[tuple[ClaimRequest, str], ClaimResult]("claims", self._claim)
-        self._lane_claims = defaultdict[str, GroupCommit[tuple[ClaimRequest, str], ClaimResult]](
-            lambda: GroupCommit("claims with limits", self._claim)
+        self._blocking_claims = defaultdict[str, GroupCommit[tuple[ClaimRequest, str], ClaimResult]](
+            lambda: GroupCommit("blocking claims", self._claim)
         )
-        """By queue, because such a claim may wait for the lock of a key."""
+        """By queue, so that a claim that waits for a lock delays no other queue."""
         self.settlements = GroupCommit[Settlement, RunState | None]("settlements", self._settle)
         """Records the ends of attempts. The answer is the run's new state, or None if another worker owns the run by
         then."""
@@ -220,7 +220,7 @@ class GroupCommitWriter:
 
     @property
     def _groups(self) -> Sequence[GroupCommit[Any, Any]]:
-        claims = (self._claims, *self._lane_claims.values())
+        claims = (self._claims, *self._blocking_claims.values())
         return *claims, *self._registered, self.notes, self.settlements, self._keyed, self._dispatches
 
     def register(self, *groups: GroupCommit[Any, Any]) -> None:
@@ -229,14 +229,13 @@ class GroupCommitWriter:
 
     def claim(self, asked: tuple[ClaimRequest, str]) -> asyncio.Future[ClaimResult]:
         """Claim due runs for an owner. Claims that take locks do not delay the others."""
-        return (self._lane_claims[asked[0].queue] if asked[0].in_lanes else self._claims).put(asked)
+        return (self._blocking_claims[asked[0].queue] if asked[0].may_block else self._claims).put(asked)
 
     def accept(self, envelope: Envelope) -> asyncio.Future[Accepted]:
         """Accept one dispatch. The answer comes after its commit. `NoRuntime` while the runtime closes."""
         if self._is_stopping:
             raise NoRuntime("this runtime is being closed: it takes no more dispatches")
-        may_conflict = envelope.idempotency_key is not None or envelope.unique is not None
-        return (self._keyed if may_conflict else self._dispatches).put(envelope)
+        return (self._keyed if has_exclusive_key(envelope) else self._dispatches).put(envelope)
 
     async def _accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted | Exception]:
         try:

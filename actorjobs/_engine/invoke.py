@@ -23,8 +23,8 @@ from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.framework_hooks import around_calls, around_threads, surrounded
 from actorjobs._engine.outcome import CallResult
 from actorjobs._engine.services import Core
-from actorjobs._jobs import Definition, JobContext
-from actorjobs._jobs.context import ContextInternals
+from actorjobs._jobs.context import ContextInternals, JobContext
+from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import Dispatcher, bind_handler
 from actorjobs._jobs.middleware import CallNext, Middleware
 from actorjobs._model.lifecycle import AttemptResult

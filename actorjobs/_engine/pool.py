@@ -18,7 +18,7 @@ from actorjobs._engine.extensions import ClaimStrategy
 from actorjobs._engine.fetcher import SLOW_SECONDS, ClaimDue, Fetcher, Load, PoisonCandidates
 from actorjobs._engine.framework_hooks import surrounded
 from actorjobs._engine.services import Core
-from actorjobs._jobs import Actor, Queue
+from actorjobs._jobs.options.queue import Actor, Queue
 from actorjobs._model.claims import Claim, Settlement, released
 from actorjobs._model.retry import Exponential
 from actorjobs._model.run import RunState

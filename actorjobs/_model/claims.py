@@ -80,6 +80,11 @@ class ClaimRequest:
     in_lanes: bool = False
     asks_next: bool = True
 
+    @property
+    def may_block(self) -> bool:
+        """Whether the claim may wait for a lock, as it does for the keys of limits."""
+        return self.in_lanes
+
 
 @frozen
 class ClaimResult:

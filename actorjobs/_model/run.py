@@ -386,6 +386,11 @@ class BatchInfo:
     """What cannot be read of its row: see `Run.damage`."""
 
 
+def has_exclusive_key(envelope: Envelope) -> bool:
+    """Return whether inserting the envelope may wait for a transaction with the same key."""
+    return envelope.idempotency_key is not None or envelope.unique is not None
+
+
 def batch_id_of(batch: str) -> str:
     """The id in `Run.batch`. The callbacks of a batch have a word before it, as in `then:ID`."""
     return batch[-36:]

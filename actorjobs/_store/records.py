@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from actorjobs._jobs import Rule
-from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Run, RunState
+from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Observation, Run, RunState
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -321,6 +321,22 @@ class Mark:
     attempt: int
     seq: int
     is_asked: bool
+
+
+def observation_of(run: Run | Mark, event: str, at: datetime, detail: dict[str, Any]) -> Observation:
+    """Describe a change to a run for observers."""
+    return Observation(
+        event=event,
+        at=at,
+        run_id=run.id if isinstance(run, Run) else run.run_id,
+        job=run.job,
+        queue=run.queue,
+        tenant=run.tenant,
+        batch=run.batch,
+        state=run.state,
+        attempt=run.attempt,
+        detail=detail,
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

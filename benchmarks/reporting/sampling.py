@@ -55,7 +55,7 @@ _FRAMES: tuple[tuple[str, frozenset[str], str], ...] = tuple(
         ("actorjobs/_worker/context.py", "", PERFORM),
         ("actorjobs/_engine/events.py", "", SETTLE),
         ("actorjobs/_engine/dispatch.py", "", DISPATCH),
-        ("actorjobs/_engine/envelope_validation.py", "", DISPATCH),
+        ("actorjobs/_jobs/envelope_validation.py", "", DISPATCH),
         ("actorjobs/_runtime/", "", DISPATCH),
         ("actorjobs/_jobs/dispatch/request.py", "", DISPATCH),
         ("actorjobs/_jobs/declare/function.py", "", DISPATCH),

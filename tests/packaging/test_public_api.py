@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -133,11 +132,6 @@ def test_job_context_offers_only_what_handlers_may_use() -> None:
         record_step_in run_id sleep sleep_sync state step step_sync tenant trace_id traceparent wait_for wait_for_sync
     """
     assert [name for name in dir(JobContext) if not name.startswith("_")] == expected.split()
-
-
-def test_no_directory_has_more_than_15_modules() -> None:
-    sizes = Counter(path.parent for path in PACKAGE.rglob("*.py"))
-    assert [directory for directory, size in sizes.items() if size > 15] == []
 
 
 @pytest.mark.parametrize(

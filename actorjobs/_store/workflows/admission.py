@@ -14,7 +14,7 @@ from actorjobs._codec.encryption import is_encrypted, key_id_of, key_missing
 from actorjobs._jobs.dispatch.envelopes import Envelopes, outline
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import REOPENABLE
-from actorjobs._model.run import Accepted, Envelope, RunState
+from actorjobs._model.run import Accepted, Envelope, RunState, has_exclusive_key
 from actorjobs._store.context import StoreCore, note_event
 from actorjobs._store.engine.dispatches import GONE, already_inserted
 from actorjobs._store.engine.extensions import AdmissionResult
@@ -50,7 +50,7 @@ def _likeness(new: New) -> object:
     """Equal for dispatches that get the same run, so that only one of a group has to ask for it while it holds a lock
     that others wait for. None for one that may change something or get an error, or can find no run but its own."""
     envelope, row = new
-    if envelope.replay_of is not None or (envelope.idempotency_key is None and envelope.unique is None):
+    if envelope.replay_of is not None or not has_exclusive_key(envelope):
         return None
     if envelope.unique is not None and Unique.from_json(envelope.unique).on_conflict != "return":
         return None
@@ -157,7 +157,7 @@ class Admission:
     def _limit_lock_wait(
         self, connection: Connection, valid: Iterable[New], seconds: float
     ) -> AbstractContextManager[None]:
-        if any(envelope.idempotency_key is not None or envelope.unique is not None for envelope, _ in valid):
+        if any(has_exclusive_key(envelope) for envelope, _ in valid):
             return self._core.dialect.waiting_at_most(connection, seconds)
         return nullcontext()
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 
 from actorjobs import _codec as codec
-from actorjobs._jobs import Definition, unique_digest
+from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.spec import EnvelopeOptions, check_options, check_version
+from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._model.retry import MOST_ATTEMPTS, Retry
 from actorjobs._model.run import Envelope
 from actorjobs.errors import InvalidOption
