@@ -276,10 +276,6 @@ class RuntimeSession:
         core.events.subscribe(_CancelHere(executor))
         schedules = [schedule for schedule in self._options.schedules if f"schedule {schedule.name}" not in unserved]
         declaration = await self.schedules.declare(schedules)
-        ticker = Ticker(core, declaration=declaration, metering=self._metering)
-        tasks = [ticker.task, self._releases.sweep_task, self.counts.task]
-        if self._metering is not None:
-            tasks.append(self._metering.task)
         self.store.limits.lanes = self._registry.lanes
         options = WorkerOptions(
             queues=queues,
@@ -292,8 +288,12 @@ class RuntimeSession:
             open_store=partial(self._new_store, inline=True),
             blame=partial(_blame, executor),
             problems=self._problems,
+            ticker=Ticker(core, declaration=declaration, metering=self._metering),
+            releases=self._releases,
+            counts=self.counts,
+            metering=self._metering,
         )
-        self.worker = build_worker(core, executor, options, tasks)
+        self.worker = build_worker(core, executor, options)
         self.idle = IdleCheck(self.worker, writer=self._writer, releases=self._releases)
         self._closing.push_async_callback(self.counts.close)
         self._closing.push_async_callback(self.worker.stop, grace=self.settings.grace, hurry=self.hurry)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,6 +16,7 @@ from actorjobs._model.run import RunState
 from actorjobs._store.records import Serves
 from actorjobs._store.schedules import Declaration
 from actorjobs._support.version import installed_release
+from actorjobs._worker.dependencies import Releases
 from actorjobs._worker.heartbeat import Blame, Heartbeat, OpenStore, VirtualHeartbeat
 from actorjobs._worker.lease import Lease
 from actorjobs._worker.limits import LimitAwareStrategy
@@ -23,11 +24,13 @@ from actorjobs._worker.maintenance.lease_guard import LeaseGuard
 from actorjobs._worker.maintenance.poll import Poller
 from actorjobs._worker.maintenance.rescue import reconcile_task, rescue_task
 from actorjobs._worker.maintenance.retention import expiry_task, retention_task
-from actorjobs._worker.maintenance.statistics import BacklogRecord
+from actorjobs._worker.maintenance.statistics import AttemptCounts, BacklogRecord
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.stuck_handlers import SlotWatch
-from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
+from actorjobs._worker.maintenance.task import Maintenance
 from actorjobs._worker.maintenance.unknown_jobs import UnknownJobs
+from actorjobs._worker.metrics import Metering
+from actorjobs._worker.scheduler import Ticker
 from actorjobs._worker.worker import Worker
 
 
@@ -49,10 +52,14 @@ class WorkerOptions:
     blame: Blame
     problems: Callable[[], Mapping[str, str]]
     """Returns the errors of the runtime's other components."""
+    ticker: Ticker
+    releases: Releases
+    counts: AttemptCounts
+    metering: Metering | None
 
 
-def build_worker(core: Core, executor: Executor, options: WorkerOptions, tasks: Sequence[MaintenanceTask]) -> Worker:
-    """Return a worker that runs `tasks` in addition to its own maintenance."""
+def build_worker(core: Core, executor: Executor, options: WorkerOptions) -> Worker:
+    """Return a worker with its pools and all maintenance tasks."""
     lease = Lease(clock=core.clock)
     pools = _pools(core, executor, lease, options)
     guard = LeaseGuard(lease, pools, executor)
@@ -81,13 +88,17 @@ def build_worker(core: Core, executor: Executor, options: WorkerOptions, tasks: 
         reconcile_task(core, lease, maintenance, executor),
         rescue_task(core, lease, maintenance, count_losses=options.count_losses),
         poller.task,
+        options.ticker.task,
         expiry_task(core),
-        *tasks,
+        options.releases.sweep_task,
         retention_task(core, options.keep),
         BacklogRecord(core).task,
+        options.counts.task,
         SlotWatch(core, pools=pools, running=executor.running).task,
         UnknownJobs(core, pools=pools).task,
     )
+    if options.metering is not None:
+        maintenance.add(options.metering.task)
     return Worker(
         core=core,
         executor=executor,

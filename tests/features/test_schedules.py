@@ -38,6 +38,21 @@ class Noted:
         self.job = report
 
 
+async def test_a_virtual_clock_ticks_schedules_before_it_expires_runs(make_runtime: MakeRuntime) -> None:
+    @aj.job("test:expiring", queue="paused", expires_in=60)
+    async def expiring() -> None: ...
+
+    clock = aj.VirtualClock()
+    schedule = aj.Schedule("minutely", job=expiring, every=60, overlap="skip")
+    async with make_runtime(expiring, clock=clock, schedules=[schedule]) as runtime:
+        await runtime.queues.pause("paused")
+        await clock.settle()
+        for _ in range(6):
+            await clock.advance(60)
+        [info] = await runtime.schedules.list()
+        assert (len((await runtime.runs.list()).runs), info.missed) == (3, 3)
+
+
 async def test_a_month_of_daily_runs_passes_at_once(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock(datetime(2027, 3, 1, tzinfo=UTC))
     noted = Noted(clock)
