@@ -167,11 +167,12 @@ def _add_markers(item: pytest.Item) -> None:
     needs = _needs(item)
     if needs & SERVER_NEEDS:
         item.add_marker(pytest.mark.server)
+    # A test that is long only because of the server it runs on keeps the default timeout.
+    markers = {marker.name for marker in item.iter_markers()}
+    if (markers & {"long", *ONLY_WHEN_ASKED} or needs & {"node", "cluster"}) and "timeout" not in markers:
+        item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_SECONDS))
     if needs & ALWAYS_LONG or (needs & ONLY_CORE and not item.get_closest_marker("core")):
         item.add_marker(pytest.mark.long)
-    markers = {marker.name for marker in item.iter_markers()}
-    if markers & {"long", *ONLY_WHEN_ASKED} and "timeout" not in markers:
-        item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_SECONDS))
     if SHARES_NOTHING.isdisjoint(item.path.parts):
         item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("[")[0].rpartition("::")[0]))
 

@@ -41,6 +41,12 @@ APP = """
 """
 
 
+def wait_until_stopping(worker: subprocess.Popen[str]) -> None:
+    """Read the worker's output until it reports that it has received a stop signal."""
+    assert worker.stdout is not None
+    assert any("stopping: running work has" in line for line in worker.stdout)
+
+
 class Shell:
     """Runs `actorjobs` in processes of its own, as a user does, in a folder of the test."""
 

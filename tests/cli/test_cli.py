@@ -21,7 +21,7 @@ import pytest
 
 from actorjobs import __version__
 from actorjobs._store.schema.tables import HEAD
-from tests.cli.conftest import Here, Shell
+from tests.cli.conftest import Here, Shell, wait_until_stopping
 from tests.support.ports import free_port
 from tests.support.processes import children_of, is_alive
 from tests.support.waiting import PATIENCE_SECONDS
@@ -281,12 +281,6 @@ def start_performing(shell: Shell, here: Here, job: str, seconds: float) -> tupl
     worker = shell.start("worker")
     wait_for(lambda: here.json("runs", "count")["running"] == 1)
     return worker, run_id
-
-
-def wait_until_stopping(worker: subprocess.Popen[str]) -> None:
-    """Read the worker's output until it reports that it has received a stop signal."""
-    assert worker.stdout is not None
-    assert any("stopping: running work has" in line for line in worker.stdout)
 
 
 @pytest.mark.long

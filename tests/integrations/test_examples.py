@@ -94,8 +94,10 @@ async def test_what_cannot_be_taken_is_refused_with_a_reason(served: Served) -> 
 
 
 async def test_sigterm_lets_running_work_end(served: Served, framework: str, tmp_path: Path) -> None:
-    run = (await order(served, "/orders", 7, seconds=1.5, x_tenant="acme")).json()["run"]
-    await served.until(run, "running", "succeeded")  # A slow poll can miss the first state.
+    for number in range(1, 10):  # If a slow machine misses the running state, try a longer run.
+        run = (await order(served, "/orders", number, seconds=1.5 * number, x_tenant="acme")).json()["run"]
+        if (await served.until(run, "running", "succeeded"))["state"] == "running":
+            break
     # uvicorn dies of the signal, once it has done its work; aiohttp exits.
     assert await served.stop() in (0, -signal.SIGTERM), served.said
     assert "Traceback" not in served.said

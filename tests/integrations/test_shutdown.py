@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import socket
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,11 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.system
 
 
+def is_listening(port: int | None) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("framework", ["starlette", "aiohttp"])
 async def test_a_request_under_way_still_dispatches(framework: str, tmp_path: Path) -> None:
@@ -23,8 +29,10 @@ async def test_a_request_under_way_still_dispatches(framework: str, tmp_path: Pa
         asked = asyncio.create_task(served.http.get("/slow", params={"seconds": "1"}))
         await until((tmp_path / "under-way").exists)
         assert not asked.done()
+        stopped = asyncio.create_task(served.stop())
+        await until(lambda: not is_listening(served.http.base_url.port))
         (tmp_path / "hold").unlink()
-        assert await served.stop() in (0, -signal.SIGTERM), served.said
+        assert await stopped in (0, -signal.SIGTERM), served.said
         answer = await asked
     assert answer.status_code == 200, served.said
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/actorjobs.db").client() as client:

@@ -14,7 +14,7 @@ from uuid import uuid4
 import pytest
 
 from tests.brokers.topologies import forget
-from tests.cli.conftest import Here, Shell
+from tests.cli.conftest import Here, Shell, wait_until_stopping
 from tests.cli.test_cli import wait_for
 
 APP = """
@@ -69,6 +69,7 @@ def test_both_processes_perform_and_drain(served: Shell, here: Here) -> None:
         dispatch(here, 6, 1.0)
         wait_for(lambda: len(runs(here, "running")) == 6)
         parent.send_signal(signal.SIGTERM)
+        wait_until_stopping(parent)
         Path("hold").unlink()
         output, _ = parent.communicate(timeout=300)
     finally:
