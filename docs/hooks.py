@@ -21,6 +21,7 @@ ROOT = Path(__file__).parents[1]
 PARTS = (
     *("*.md", "docs/**/*.md", "docs/images/*", "docs/*.css", "deploy/**/*", "examples/*", "benchmarks/*.*"),
     "actorjobs/web/static/icon.svg",
+    "compose.yaml",
 )
 COMMANDS = "<!-- commands: written when the site is built -->"
 MERMAID = "docs/mermaid.min.js"
