@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from datetime import timedelta
 from typing import Any, cast
@@ -10,6 +11,7 @@ from typing import Any, cast
 import pytest
 
 import actorjobs as aj
+from actorjobs._codec import LIMITS, MAX_DEPTH
 
 done: list[str] = []
 is_mended = False
@@ -205,3 +207,43 @@ async def test_a_handler_that_waits_for_a_batch_learns_how(runtime: aj.Runtime, 
     run = await handled(clock, parent)
     await clock.advance(minutes=1)
     assert ((await run.run()).state, done) == ("succeeded", ["row", "last"])
+
+
+async def test_a_sweep_keeps_the_wake_ups_of_another_namespace(url: str, clock: aj.VirtualClock) -> None:
+    @aj.job("children:parent")
+    async def parent(ctx: aj.JobContext) -> str:
+        try:
+            await ctx.wait_for(await ctx.dispatch(work.options(delay=3600), "child"))
+        except aj.RunFailed as error:
+            return error.state
+        return "succeeded"
+
+    async with aj.Runtime(store=url, jobs=[work, parent], clock=clock) as runtime:
+        run = await parent.dispatch()
+        await clock.advance(60)
+        [child] = await runtime.runs.list(job=work.name)
+        await runtime.store.runs.cancel(child.id, None, None)  # as if its process died before waking the parent
+        async with aj.Runtime(store=url, namespace="other", clock=clock).client() as other:
+            await other.store.waits.sweep()
+        await clock.advance(60)
+        assert (await run.run()).result == "canceled"
+
+
+@pytest.mark.parametrize("shape", ["large", "deep"])
+async def test_a_parent_receives_any_result_that_its_child_may_return(
+    url: str, clock: aj.VirtualClock, shape: str
+) -> None:
+    value: Any = "x" * (LIMITS.result - 2) if shape == "large" else json.loads("[" * MAX_DEPTH + "]" * MAX_DEPTH)
+
+    @aj.job("children:export")
+    async def export() -> Any:
+        return value
+
+    @aj.job("children:parent")
+    async def parent(ctx: aj.JobContext) -> bool:
+        return bool(await ctx.wait_for(await ctx.dispatch(export.options(delay=60))) == value)
+
+    async with aj.Runtime(store=url, jobs=[export, parent], clock=clock):
+        run = await parent.dispatch()
+        await clock.advance(120)
+        assert (await run.run()).result is True

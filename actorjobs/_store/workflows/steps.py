@@ -10,10 +10,10 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 
+import orjson
 from sqlalchemy import Connection, delete, exists, insert, or_, select, update
 from sqlalchemy.exc import IntegrityError
 
-from actorjobs._codec import encode
 from actorjobs._codec.encryption import check_decrypted, is_encrypted
 from actorjobs._jobs.steps.names import (
     DISPATCH,
@@ -284,7 +284,8 @@ def tell_ends(
     other = runs.alias("other_runs")
     columns = waits.c.after_id, waits.c.waiter_id, other.c.state, other.c.result, other.c.reason, other.c.replayed_as
     query = select(*columns).outerjoin(other, other.c.id == waits.c.after_id).limit(AT_ONCE)
-    query = query.where(waits.c.takes == TELLS)
+    query = query.join(runs, runs.c.id == waits.c.waiter_id)
+    query = query.where(runs.c.namespace == core.namespace, waits.c.takes == TELLS)
     query = query.where(or_(other.c.state.is_(None), other.c.state.in_([*TERMINAL])))
     if ended is not None:
         query = query.where(among(waits.c.after_id, ended))
@@ -294,7 +295,9 @@ def tell_ends(
     for row in rows:
         told = {"state": row["state"] or "deleted", "reason": row["reason"], "replayed_as": row["replayed_as"]}
         told["result"] = json_in(row, "result", object, [])
-        messages.append(Message(run_id=row["waiter_id"], name=run_message(row["after_id"]), value=encode(told)))
+        # The result was checked when it was stored. Its wrapper must not count toward the size or depth limit.
+        value = orjson.dumps(told).decode()
+        messages.append(Message(run_id=row["waiter_id"], name=run_message(row["after_id"]), value=value))
     answers = send(core, connection, messages, skips_locked=True) if messages else []
     for row, answer in zip(rows, answers, strict=True):
         if isinstance(answer, RowLocked):
