@@ -36,7 +36,7 @@ LONGEST_MESSAGE = 300
 MOST_SHOWN = 1000
 """So many tracebacks are remembered, to log each of them once."""
 
-TERMINAL_EVENTS = frozenset({"canceled", "expired", "deleted"})
+TERMINAL_EVENTS = frozenset({"canceled", "dead_lettered", "expired", "deleted"})
 """The changes that finish a run without an attempt."""
 
 Dispatched: TypeAlias = tuple[Envelope, Accepted]

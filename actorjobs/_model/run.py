@@ -162,8 +162,9 @@ class Observation:
 
     `event` is one of: `accepted`, `existing` or `replaced` for a dispatch (not reported for dispatches with `tx=`);
     `started`; the outcome of an attempt (`succeeded`, `failed`, `timed_out`, `canceled`, `interrupted`, `lost`,
-    `snoozed`), or `stale` if another worker owned the run by then; `expired`; what an operator did (`cancel_requested`,
-    `canceled`, `reopened`, `rescheduled`, `deleted`); `queue_paused`, `queue_resumed`, `queue_scaled`, `limit_changed`.
+    `snoozed`), or `stale` if another worker owned the run by then; `expired`; `dead_lettered` for a run whose input
+    is missing; what an operator did (`cancel_requested`, `canceled`, `reopened`, `rescheduled`, `deleted`);
+    `queue_paused`, `queue_resumed`, `queue_scaled`, `limit_changed`.
     `state` is the run's state afterwards. `seconds` is how long an attempt took.
     """
 

@@ -355,6 +355,8 @@ class Released:
 
     queues: Mapping[str, int] = field(default_factory=dict[str, int])
     canceled: Sequence[Mark] = ()
+    failed: Sequence[Mark] = ()
+    """The runs that were dead-lettered because their input is missing."""
     called: Sequence[Envelope] = ()
     ended: Sequence[str] = ()
     batches: Sequence[str] = ()

@@ -122,6 +122,8 @@ class Releases(Subscriber):
             self._notifier.notify(queue, count)
         for run in released.canceled:
             self._events.run_changed("canceled", run)
+        for run in released.failed:
+            self._events.run_changed("dead_lettered", run)
         if released.called:
             self._events.accepted([(call, Accepted(run_id=call.id, existing=False)) for call in released.called])
         if released.ended:

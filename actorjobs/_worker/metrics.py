@@ -107,7 +107,7 @@ class Metering(Subscriber):
 
     def changed(self, change: Observation) -> None:
         """Count the runs that ended without an attempt."""
-        if change.event in ("canceled", "expired") and change.queue and change.job and change.state:
+        if change.event in ("canceled", "dead_lettered", "expired") and change.queue and change.job and change.state:
             self.runs.ended(change.queue, change.job, change.tenant, change.state)
 
     async def _keep_looking(self) -> None:

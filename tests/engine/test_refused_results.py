@@ -1,6 +1,9 @@
-"""What the log says about a result that cannot be stored."""
+"""A result that cannot be stored is reported, and never replaced by a default."""
+
+from __future__ import annotations
 
 import logging
+from collections.abc import AsyncGenerator
 from pathlib import Path
 
 import pytest
@@ -22,3 +25,82 @@ async def test_the_log_says_that_the_run_has_succeeded_without_its_result(
         with pytest.raises(aj.ResultInvalid):
             await run.result(timeout=60)
     assert "attempt 1 succeeded, but its result cannot be kept: ResultInvalid" in caplog.text
+
+
+calls: list[str] = []
+
+
+@aj.job("docs:extract")
+async def extract() -> dict[str, str]:
+    calls.append("extract")
+    return {"text": "x" * 300_000}
+
+
+@aj.job("docs:index")
+async def index(document: int, text: str = "") -> None:
+    calls.append("index")
+
+
+@aj.job("docs:notify")
+async def notify() -> None:
+    calls.append("notify")
+
+
+@aj.job("docs:wait", retries=0)
+async def wait_for_text(ctx: aj.JobContext) -> None:
+    await ctx.wait_for(await ctx.dispatch(extract))
+
+
+@aj.job("docs:merge", retries=0)
+async def merge(ctx: aj.JobContext) -> int:
+    assert ctx.batch is not None
+    return len([run.result async for run in ctx.batch.runs("succeeded")])
+
+
+@pytest.fixture
+async def runtime(every_url: str, clock: aj.VirtualClock) -> AsyncGenerator[aj.Runtime]:
+    calls.clear()
+    jobs = [extract, index, notify, wait_for_text, merge]
+    async with aj.Runtime(store=every_url, jobs=jobs, clock=clock) as runtime:
+        yield runtime
+
+
+async def test_a_chain_stops_at_a_missing_result(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+    chain = await aj.chain(extract.step(), index.step(document=1), notify.step()).dispatch()
+    await clock.advance(5)
+    with pytest.raises(aj.RunFailed, match="needs the result of run .* which could not be stored"):
+        await chain.result(timeout=60)
+    [failed] = await runtime.runs.list(state="dead_lettered")
+    assert (failed.job, failed.attempt) == ("docs:index", 0)
+
+    await runtime.runs.retry(failed.id)
+    await clock.advance(5)
+    replay = await runtime.runs.replay(failed.id)
+    await clock.advance(5)
+    assert (await replay.run()).state is aj.RunState.DEAD_LETTERED
+    assert calls == ["extract"]
+
+
+async def test_a_run_that_takes_nothing_from_a_missing_result_starts(
+    runtime: aj.Runtime, clock: aj.VirtualClock
+) -> None:
+    await notify.options(after=await extract.dispatch()).dispatch()
+    await clock.advance(5)
+    assert calls == ["extract", "notify"]
+
+
+async def test_a_batch_fails_with_the_chain_in_it(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+    async with runtime.batch("documents", catch=notify.envelope()) as batch:
+        await batch.dispatch(aj.chain(extract.step(), index.step(document=1)))
+    await clock.advance(5)
+    assert (await batch.progress()).state is aj.BatchState.FAILED
+    assert calls == ["extract", "notify"]
+
+
+async def test_handlers_do_not_read_a_missing_result_as_none(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+    await wait_for_text.dispatch()
+    async with runtime.batch("documents", then=merge.envelope()) as batch:
+        await batch.dispatch(extract)
+    await clock.advance(5)
+    errors = {run.job: run.errors[-1].name for run in await runtime.runs.list(state="dead_lettered")}
+    assert errors == {"docs:wait": "ResultInvalid", "docs:merge": "ResultInvalid"}

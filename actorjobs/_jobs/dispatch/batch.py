@@ -16,6 +16,7 @@ from actorjobs._jobs.dispatch.request import (
     DispatchRequest,
     JobClass,
     RunHandle,
+    check_result_stored,
     request_for,
 )
 from actorjobs._jobs.dispatch.routing import AcceptMany, Dispatcher, accept_once, current_tenant, running_handler
@@ -188,13 +189,19 @@ class Batch:
 
     async def runs(self, state: RunState | str | None = None) -> AsyncIterator[Run]:
         """The runs of the batch with their results, read in pages: `async for run in ctx.batch.runs("succeeded")`.
-        Without a state, those of one state after the other."""
+        Without a state, those of one state after the other.
+
+        Raises:
+            ResultInvalid: A run succeeded, but its result could not be stored. To list
+                such runs, use `runtime.runs.list(batch=...)`.
+        """
         for one in RunState if state is None else (RunState(state),):
             cursor, is_first = None, True
             while is_first or cursor is not None:
                 page, cursor = await self._dispatcher.batches.page(self.id, one, limit=PAGE_RUNS, cursor=cursor)
                 is_first = False
                 for run in page:
+                    check_result_stored(run)
                     yield run
 
     def __repr__(self) -> str:

@@ -87,8 +87,7 @@ class RunHandle(Generic[R_co]):
             run = await self._reader.wait(run.replayed_as, left)
         if run.state is not RunState.SUCCEEDED:
             raise failure_of(run)
-        if run.errors and run.errors[-1].attempt == run.attempt:
-            raise ResultInvalid(f"run {run.id} has succeeded, but its result was not kept: {run.errors[-1].message}")
+        check_result_stored(run)
         if run.missing_key is not None:
             raise key_missing(run.missing_key)
         return self._decode(run.result)
@@ -122,6 +121,12 @@ class RunHandle(Generic[R_co]):
 def _restored(id: str, job: str, decode: Callable[[Any], Any], existing: bool) -> RunHandle[Any]:
     """A handle out of a pickle. It uses the runtime that is open here."""
     return RunHandle(id, job=job, decode=decode, existing=existing)
+
+
+def check_result_stored(run: Run) -> None:
+    """Raise `ResultInvalid` if the run succeeded with a result that could not be stored."""
+    if run.state is RunState.SUCCEEDED and run.errors and run.errors[-1].attempt == run.attempt:
+        raise ResultInvalid(f"run {run.id} has succeeded, but its result was not kept: {run.errors[-1].message}")
 
 
 def failure_of(run: Run) -> RunFailed:

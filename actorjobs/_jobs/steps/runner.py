@@ -46,6 +46,7 @@ from actorjobs._jobs.steps.values import (
     returned_by,
     type_codec,
 )
+from actorjobs._model.lifecycle import RESULT_REFUSED
 from actorjobs._model.run import Accepted, CancelReason, Envelope, ErrorInfo, RunState, StepRecord
 from actorjobs._model.transaction import Transaction
 from actorjobs.errors import (
@@ -451,6 +452,8 @@ class AttemptSteps:
                 return None
             end = _end_in(known)
             if end["state"] == RunState.SUCCEEDED:
+                if end["reason"] == RESULT_REFUSED:
+                    raise ResultInvalid(f"run {run_id} succeeded, but its result could not be stored. See its error.")
                 self._values.append((run.hidden_fields, known.result or "null"))
                 return run.typed(end["result"])
             if end["replayed_as"] is None:

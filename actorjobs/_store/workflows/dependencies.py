@@ -19,6 +19,7 @@ import orjson
 from sqlalchemy import Connection, Table, bindparam, delete, or_, select, text, update
 
 from actorjobs._codec.encryption import is_encrypted
+from actorjobs._model.lifecycle import RESULT_REFUSED
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Duty, StoreCore, reads, writes
 from actorjobs._store.records import Mark, Released, Wait
@@ -133,6 +134,8 @@ class Waits(Duty):
                     del judged[run_id]
                 unsure = {run_id for run_id, after_id in awaited if after_id not in ours}
                 judged |= _judged(connection, [run_id for run_id in in_vain if run_id not in unsure])
+            missing = _missing_inputs(connection, [run_id for run_id, reason in judged.items() if not reason])
+            judged = {run_id: reason for run_id, reason in judged.items() if run_id not in missing}
             payloads, for_others = _payloads(self._core, connection, [one for one in judged if not judged[one]])
             judged = {run_id: reason for run_id, reason in judged.items() if run_id not in for_others}
             judged |= {run_id: UNREADABLE for run_id, payload in payloads.items() if payload is None}
@@ -142,12 +145,14 @@ class Waits(Duty):
             canceled = _start_unique(self._core, connection, free, payloads, now)
             queues = _start(connection, free, payloads, now)
             canceled += _cancel(connection, {run_id: reason for run_id, reason in judged.items() if reason}, now)
+            failed = _fail(connection, missing, now)
             taken, called = take_steps(self._core, connection, steps)
-            if not (judged or taken):  # all is left to other processes
+            if not (judged or failed or taken):  # all is left to other processes
                 return Released()
             return Released(
                 queues=queues,
                 canceled=canceled,
+                failed=failed,
                 called=called,
                 ended=ended,
                 batches=[*batches_around(connection, ended)],
@@ -275,6 +280,29 @@ def _start_unique(
             if twin is not None:
                 stand_in(core, connection, row, twin)
     return canceled
+
+
+def _missing_inputs(connection: Connection, run_ids: Sequence[str]) -> dict[str, str]:
+    """Return the runs that need a result that was not stored, each with the run that lost it."""
+    query = (
+        select(waits.c.waiter_id, waits.c.after_id)
+        .join(after_runs, after_runs.c.id == waits.c.after_id)
+        .where(waits.c.waiter_id.in_(run_ids), waits.c.takes.is_not(None), after_runs.c.reason == RESULT_REFUSED)
+    )
+    return {row.waiter_id: row.after_id for row in connection.execute(query)} if run_ids else {}
+
+
+def _fail(connection: Connection, missing: Mapping[str, str], now: datetime) -> list[Mark]:
+    """Dead-letter runs whose input is missing. They keep their dependency, so a retry fails too."""
+    held = select(runs).where(runs.c.id.in_(missing), *IS_HELD).order_by(runs.c.id).with_for_update()
+    rows: Sequence[Row] = connection.execute(held).mappings().all() if missing else ()
+    for row in rows:
+        reason = (
+            f"it needs the result of run {missing[row['id']]}, which could not be stored. "
+            "Fix the error recorded on that run, then dispatch the chain again"
+        )
+        changes.fail(connection, [row], now, reason)
+    return [replace(mark_of(row), state=RunState.DEAD_LETTERED) for row in rows]
 
 
 def _payloads(

@@ -37,6 +37,13 @@ def cancel(connection: Connection, rows: Sequence[Row], now: datetime, reason: s
     return [*waiting, *running]
 
 
+def fail(connection: Connection, rows: Sequence[Row], now: datetime, reason: str) -> None:
+    """Dead-letter waiting runs that can never start."""
+    ended = {"state": RunState.DEAD_LETTERED.value, "finished_at": now, "reason": clean(reason)}
+    _change_all(connection, rows, **ended, unique_digest=text(ENDED_DIGEST))
+    note_event(connection, rows, "dead_lettered", RunState.DEAD_LETTERED, now, reason)
+
+
 def reopen(
     connection: Connection, rows: Sequence[Row], now: datetime, reason: str | None, by: str | None
 ) -> dict[str, DuplicateRun]:
