@@ -544,9 +544,13 @@ class Runs:
             run = await self._reads.put(str(run_id))  # it may have ended at the last moment
             if run.state in TERMINAL:
                 break
-            if run.waits_for_others and (by := (await self._store.waits.stopped([run_id])).get(run_id)):
-                raise await self._stopped(run, by)
+            await self._check_not_stopped(run)
         return run
+
+    async def _check_not_stopped(self, run: Run) -> None:
+        """Raise `RunFailed` if the run depends on a run or a batch that has failed."""
+        if run.waits_for_others and (by := (await self._store.waits.stopped([run.id])).get(run.id)):
+            raise await self._stopped(run, by)
 
     async def _stopped(self, run: Run, by: str) -> RunFailed:
         """The error for a run that waits for this run or batch, which has failed."""
@@ -567,7 +571,12 @@ class Runs:
             self._explaining -= 1
 
     async def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
-        """Everything that happens to the run, from its acceptance until it is over."""
+        """Yield the history and the progress of a run as it happens. Its end comes last.
+
+        Raises:
+            RunFailed: The run depends on a run or a batch that has failed.
+            RunNotFound: The run does not exist.
+        """
         await self._check_allowed("read", run_id)
         reported: Reported = set()
         progress: Mapping[str, Any] | None = None
@@ -575,16 +584,21 @@ class Runs:
         with slot_loan.get():
             while True:
                 run = await self._reads.put(str(run_id))
-                history, before = () if run == before else await self._store.runs.history(run_id), run
-                for entry in new_entries(history, reported):
-                    yield entry
+                history = () if run == before else await self._store.runs.history(run_id)
+                before = run
+                is_finished = run.state in TERMINAL
+                if not is_finished and history and history[-1].state in TERMINAL:
+                    # The run finished between the two reads, perhaps after reporting more progress.
+                    run = await self._reads.put(str(run_id))
+                entries = list(new_entries(history, reported))
                 if run.progress is not None and run.progress != progress:
                     progress = run.progress
-                    yield HistoryEntry(
-                        at=self._clock.now(), event="progress", state=run.state, attempt=run.attempt, detail=progress
-                    )
-                if run.state in TERMINAL:
+                    _insert_progress(entries, run, progress, self._clock.now())
+                for entry in entries:
+                    yield entry
+                if is_finished:
                     return
+                await self._check_not_stopped(run)
                 await self._results.until_over(run_id, EVENT_POLL_SECONDS)
 
     def export(self, **criteria: Unpack[Criteria]) -> AsyncIterator[dict[str, Any]]:
@@ -652,3 +666,11 @@ async def filtered(
 def _note_cancel(events: Events, run: Run, reason: str | None, by: str | None) -> None:
     event = "cancel_requested" if run.state is RunState.RUNNING else "canceled"
     events.run_changed(event, run, reason=reason, by=by)
+
+
+def _insert_progress(entries: list[HistoryEntry], run: Run, progress: Mapping[str, Any], now: datetime) -> None:
+    """Insert a progress report after the last start, and so before the end of that attempt."""
+    position = max((index + 1 for index, entry in enumerate(entries) if entry.event == "started"), default=0)
+    at = entries[position].at if position < len(entries) else now
+    report = HistoryEntry(at=at, event="progress", state=RunState.RUNNING, attempt=run.attempt, detail=progress)
+    entries.insert(position, report)

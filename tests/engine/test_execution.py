@@ -269,6 +269,34 @@ async def test_a_rejected_write_of_a_stale_attempt_does_not_cancel_its_successor
         assert await handle.result(timeout=60) == 2
 
 
+@pytest.mark.parametrize("ends", ["before the stream", "between its two reads"])
+async def test_the_end_of_a_run_is_its_last_event(
+    make_runtime: MakeRuntime, ends: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_finish = asyncio.Event()
+
+    @aj.job("test:pages")
+    async def pages(ctx: aj.JobContext) -> None:
+        await may_finish.wait()
+        await ctx.progress(1.0, "last page")
+
+    async with make_runtime(pages) as runtime:
+        handle = await pages.dispatch()
+        read_history = runtime.store.runs.history
+
+        async def finish_first(run_id: str) -> Any:
+            may_finish.set()
+            await handle.result(timeout=60)
+            return await read_history(run_id)
+
+        monkeypatch.setattr(runtime.store.runs, "history", finish_first)
+        if ends == "before the stream":
+            await finish_first(handle.id)
+        entries = [entry async for entry in handle.events()]
+    assert [entry.event for entry in entries] == ["accepted", "started", "progress", "succeeded"]
+    assert [entry.at for entry in entries] == sorted(entry.at for entry in entries)
+
+
 async def test_work_resumes_from_its_checkpoint(make_runtime: MakeRuntime) -> None:
     steps: list[int] = []
 

@@ -162,3 +162,12 @@ async def test_stand_ins_take_chains_too() -> None:
     with RecordingDispatcher() as recorded:
         await aj.chain(fetch.step("a"), resize.step(width=8)).dispatch()
         recorded.assert_dispatched(resize, {"width": 8})
+
+
+async def test_the_events_of_a_failed_chain_end_with_its_error(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(fail, resize):
+        run = await aj.chain(fail.step("cat.png"), resize.step()).dispatch()
+        events = run.events()
+        assert (await anext(events)).event == "accepted"
+        with pytest.raises(aj.RunFailed, match=r"ValueError: cat\.png"):
+            await anext(events)

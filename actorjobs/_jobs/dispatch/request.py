@@ -104,7 +104,12 @@ class RunHandle(Generic[R_co]):
         return RunHandle(new_id, job=self._job, decode=self._decode, runs=self._runs, dispatcher=self._dispatcher)
 
     def events(self) -> AsyncIterator[HistoryEntry]:
-        """Every event of the run from its acceptance to its end, as it happens."""
+        """Yield the history and the progress of the run as it happens. Its end comes last.
+
+        Raises:
+            RunFailed: The run depends on a run or a batch that has failed, as the last run
+                of a failed chain does.
+        """
         return self._reader.events(self.id)
 
     @property
