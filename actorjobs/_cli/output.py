@@ -28,6 +28,9 @@ UNWRAPPED = frozenset(
 SHORTENED = frozenset({"job", "last error"})
 """Columns that are cut at the end instead."""
 
+FILLER = "last error"
+"""The column that gets only the width that the others leave."""
+
 PIPE_WIDTH = 10_000
 
 STYLES = {
@@ -79,9 +82,13 @@ def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[Any]
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
     for column in columns:
         overflow: Literal["ellipsis", "fold"] = "ellipsis" if column in SHORTENED else "fold"
-        table.add_column(column, overflow=overflow, no_wrap=column in UNWRAPPED | SHORTENED)
+        table.add_column(column, overflow=overflow, no_wrap=column in UNWRAPPED | SHORTENED - {FILLER})
     for row in rows:
-        table.add_row(*(cell(value) for value in row))
+        cells = [cell(value) for value in row]
+        if FILLER in columns:
+            # Rich shrinks the columns that may wrap first, so only this column's cells forbid it.
+            cells[columns.index(FILLER)].no_wrap = True
+        table.add_row(*cells)
     console().print(table)
 
 

@@ -12,6 +12,7 @@ from contextvars import Context
 from dataclasses import dataclass, replace
 from datetime import datetime
 from hashlib import sha256
+from inspect import iscoroutine
 from typing import TYPE_CHECKING, Any, Generic, Protocol, cast, overload
 
 from typing_extensions import ParamSpec, TypeVar, Unpack
@@ -27,7 +28,7 @@ from actorjobs._jobs.dispatch.request import (
     RunHandle,
     request_for,
 )
-from actorjobs._jobs.dispatch.routing import AcceptMany, RunningHandler, running_handler, step_at_work
+from actorjobs._jobs.dispatch.routing import AcceptMany, RunningHandler, running_handler, step_at_work, tenant
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._jobs.options.spec import Options
 from actorjobs._jobs.steps.runner import AttemptSteps, StepLink, StepName
@@ -398,6 +399,22 @@ def _clip_message(value: object) -> str | None:
     if not isinstance(value, str):
         raise InvalidOption(f"the message of progress() must be a string, not {describe(value)}")
     return codec.clip(value, codec.LIMITS.progress_message)
+
+
+def call_directly(handler: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call a handler as a plain function, with the tenant of the test context that it receives."""
+    if running_handler.get() is None:
+        for argument in (*args, *kwargs.values()):
+            if isinstance(argument, JobContext) and argument.tenant is not None:
+                with tenant(argument.tenant):
+                    result = handler(*args, **kwargs)
+                return _await_as(argument.tenant, result) if iscoroutine(result) else result
+    return handler(*args, **kwargs)
+
+
+async def _await_as(name: str, work: Awaitable[T]) -> T:
+    with tenant(name):
+        return await work
 
 
 def current_context() -> JobContext[Any]:

@@ -125,6 +125,8 @@ def fake_context(*, app: AppT, **overrides: Unpack[FakeFields]) -> FakeContext[A
 def fake_context(*, app: Any = None, **overrides: Unpack[FakeFields]) -> FakeContext[Any]:
     """Create a context for calling a handler directly in a test, without a runtime.
 
+    While a job runs with this context, `current_tenant()` returns the context's tenant.
+
     Args:
         app: The value of `ctx.app`.
         **overrides: Fields of the attempt, as listed in `FakeFields`.

@@ -5,7 +5,9 @@ from __future__ import annotations
 import subprocess
 
 import pytest
+from rich.console import Console
 
+from actorjobs._cli.output import print_table
 from tests.cli.conftest import Here, Shell
 
 MAIL = '{"email": "ada"}'
@@ -48,3 +50,13 @@ def test_output_that_cannot_be_written(shell: Shell, command: str) -> None:
     assert nobody.stdout is not None
     nobody.stdout.close()
     assert nobody.wait(60) == 141
+
+
+@pytest.mark.parametrize("width", [120, 160])
+def test_a_long_error_does_not_squeeze_the_other_columns(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    screen = Console(width=width, record=True)
+    monkeypatch.setattr("actorjobs._cli.output.console", lambda: screen)
+    row = ["01a2a84f-7c1e-7000-8000-0123456789ab", "docs:extract", "dead_lettered", "1/1", "12:00:00.000Z"]
+    print_table("", ["run", "job", "state", "failures", "time", "last error"], [[*row, "ValueError: refused " * 20]])
+    [line] = (line for line in screen.export_text().splitlines() if "refused" in line)
+    assert line.split()[:5] == row

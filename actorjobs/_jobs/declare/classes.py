@@ -7,17 +7,21 @@ import inspect
 import logging
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from inspect import Parameter
+from types import MethodType
 from typing import Any, ClassVar, Final, Generic, Literal, ParamSpec, cast, dataclass_transform
 
 from pydantic import BaseModel
 from typing_extensions import TypeVar, Unpack
 
 from actorjobs._codec import LIMITS
-from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.context import JobContext, call_directly
 from actorjobs._jobs.declare.signature import arguments_of, is_payload, resolve, unknown_type
 from actorjobs._jobs.definition import Definition, define, errors_of
 from actorjobs._jobs.dispatch.request import Dispatchable, DispatchRequest, RunHandle, Step, request_for, with_queue
+from actorjobs._jobs.dispatch.routing import running_handler
 from actorjobs._jobs.options.isolation import Isolation
 from actorjobs._jobs.options.limits import Limit
 from actorjobs._jobs.options.spec import (
@@ -100,6 +104,8 @@ class Job(Generic[P, R, C]):
             _make_constructor(cls)
             if "name" in cls.__dict__:
                 _define_class(cls, names)
+        if inspect.isfunction(cls.__dict__.get("perform")):
+            setattr(cls, "perform", _Perform(cls.__dict__["perform"]))  # noqa: B010
 
     def perform(self, payload: P, ctx: JobContext[C], /) -> R | Coroutine[Any, Any, R]:
         """Do the work. `async def` runs on the event loop, `def` in a thread."""
@@ -208,6 +214,19 @@ class ClassDefinition(Definition):
             return None
 
 
+@dataclass(frozen=True, slots=True)
+class _Perform:
+    """The `perform` method of a class job, which sets the tenant when a test calls it directly."""
+
+    function: Callable[..., Any]
+
+    def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Any]:
+        if instance is None:
+            return self.function
+        method = MethodType(self.function, instance)
+        return method if running_handler.get() is not None else partial(call_directly, method)
+
+
 def _target(
     cls: type[Job[P, R, Any]], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
 ) -> Dispatchable[P, R]:
@@ -275,6 +294,8 @@ def _options_of(cls: type[Job[Any, Any, Any]]) -> dict[str, Any]:
 
 def _check_perform(cls: type[Job[Any, Any, Any]]) -> None:
     perform = inspect.getattr_static(cls, "perform")
+    if isinstance(perform, _Perform):
+        perform = perform.function
     if perform is Job.__dict__["perform"] or not inspect.isfunction(perform):
         raise InvalidOption("it needs a method `perform(self, payload, ctx)`, written with async def or def")
     if inspect.isasyncgenfunction(perform) or inspect.isgeneratorfunction(perform):

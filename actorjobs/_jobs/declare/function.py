@@ -5,11 +5,11 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, Generic, ParamSpec, overload
+from typing import Any, Concatenate, Generic, ParamSpec, cast, overload
 
 from typing_extensions import TypeVar, Unpack
 
-from actorjobs._jobs.context import JobContext
+from actorjobs._jobs.context import JobContext, call_directly
 from actorjobs._jobs.declare.signature import read_signature
 from actorjobs._jobs.definition import Definition, FunctionDefinition, define, errors_of
 from actorjobs._jobs.dispatch.request import A, ArgsDispatchable, BaseDispatchable, Dispatchable, P, R
@@ -32,7 +32,7 @@ class FunctionJob(BaseDispatchable[R], Generic[R, Call, Returned]):
 
     def __call__(self, *args: Call.args, **kwargs: Call.kwargs) -> Returned:
         """Call the function directly: no run is created."""
-        return self._function(*args, **kwargs)
+        return cast("Returned", call_directly(self._function, *args, **kwargs))
 
     def __reduce__(self) -> str:
         return self._function.__qualname__  # pickled by its name, like any function
