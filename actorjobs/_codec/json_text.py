@@ -16,6 +16,7 @@ from pydantic.errors import PydanticInvalidForJsonSchema
 from pydantic_core import PydanticSerializationError
 
 from actorjobs._codec.invalid_values import EXACT_INTEGERS, find_invalid, is_surely_valid, path_of, shown_key
+from actorjobs._codec.round_trip import RoundTripRisk, find_change
 from actorjobs._codec.secret_fields import secret_fields
 from actorjobs._codec.size_limits import LIMITS, MAX_DEPTH
 from actorjobs._codec.validation_errors import explain
@@ -164,19 +165,31 @@ class TypeCodec:
     """Converts the values of one type to JSON and back.
 
     Stored JSON has field names, never aliases; `adopt` reads JSON from outside with the aliases of the model. `encode`
-    reads its own text back once, so that the worker can read every payload that was accepted.
+    reads its own text back once, and rejects a value that would not arrive as it was sent.
     """
 
     def __init__(
-        self, annotation: object, *, what: str, error: ErrorClass = PayloadInvalid, limit: int = LIMITS.payload
+        self,
+        annotation: object,
+        *,
+        what: str,
+        error: ErrorClass = PayloadInvalid,
+        limit: int = LIMITS.payload,
+        allow_untyped: bool = False,
     ) -> None:
-        """`InvalidOption` if pydantic cannot write the type, or would write its secrets as asterisks."""
+        """Create a codec. With `allow_untyped`, values of undeclared type may arrive as plain JSON.
+
+        Raises:
+            InvalidOption: Pydantic cannot write the type, or would write its secrets as asterisks.
+        """
+        self._allow_untyped = allow_untyped
         self._what, self._error, self._limit = what, error, limit
         self.annotation = annotation
         self._is_any = annotation is Any or annotation is object
         adapter = _adapter_of(annotation, what)
         self._dump = adapter.serializer.to_python
         self._validator = adapter.validator
+        self._may_change = RoundTripRisk(adapter.core_schema)
         self.secret_names = _secret_names(adapter, what)
         """The names of fields that hold secrets, at any depth. "" if the whole value is one."""
 
@@ -184,7 +197,10 @@ class TypeCodec:
         """An instance of the type as a JSON value and as JSON text."""
         if self._is_any:
             text = encode(value, what=self._what, limit=self._limit, error=self._error)
-            return orjson.loads(text), text
+            written = orjson.loads(text)
+            if not self._allow_untyped:
+                self._check_unchanged(value, written)
+            return written, text
         try:
             written = self._dump(value, mode="json", by_alias=False, round_trip=True, warnings=False)
             raw = orjson.dumps(written)
@@ -193,12 +209,19 @@ class TypeCodec:
         _check(raw, written, what=self._what, limit=self._limit, error=self._error)
         if b"null" in raw and not is_surely_valid(value):  # in a field of type Any pydantic writes None for NaN
             _refuse_invalid(value, self._what, self._error, with_pydantic=True)
-        self.decode(raw)
+        received = self.decode(raw)
         if self.secret_names and b"**********" in raw:
             raise self._error(
                 f"{self._what} has a secret that is written as asterisks: its serializer must write the real value"
             )
+        if self._may_change:
+            self._check_unchanged(value, received)
         return written, raw.decode()
+
+    def _check_unchanged(self, sent: object, received: object) -> None:
+        change = find_change(sent, received, allow_untyped=self._allow_untyped)
+        if change is not None:
+            raise self._error(f"{path_of(self._what, change.path)} {change.reason}")
 
     def encode_many(self, values: Sequence[object]) -> Sequence[str]:
         """The JSON texts of many instances of the type, with one call of pydantic for all of them. The error of a bad
@@ -210,7 +233,9 @@ class TypeCodec:
             raws = [*map(orjson.dumps, written)]
             whole = b"[%b]" % b",".join(raws)
             if not (any(map(self._is_big, raws)) or any(mark in whole for mark in _DOUBTFUL)):
-                self._many.validator.validate_json(whole, by_alias=False, by_name=True)
+                received = self._many.validator.validate_json(whole, by_alias=False, by_name=True)
+                if self._may_change:
+                    self._check_unchanged(list(values), received)
                 return [raw.decode() for raw in raws]
         return each(lambda value: self.encode(value)[1], values)
 

@@ -48,7 +48,7 @@ class PartialPayloads:
     def __init__(self, annotations: Mapping[str, Any], defaults: Mapping[str, Any]) -> None:
         self._annotations = annotations
         self._defaults = defaults
-        self._codecs: dict[frozenset[str], TypeCodec] = {}
+        self._codecs: dict[tuple[frozenset[str], bool], TypeCodec] = {}
 
     def encode(self, given: Mapping[str, Any]) -> tuple[Any, tuple[str, ...]]:
         """The JSON value of these fields, and the names of the others: first those without a default, or "" if some
@@ -72,18 +72,18 @@ class PartialPayloads:
     def changed(self, given: Mapping[str, Any]) -> Sequence[str]:
         """The fields whose values the job would get as something else, because their types do not say what they were:
         a `Decimal` in a field of type Any becomes text. `PayloadInvalid` for what does not fit."""
-        codec = self._codec(frozenset(given))
+        codec = self._codec(frozenset(given), allow_untyped=True)
         before = codec.conform(dict(given))
         after = codec.decode(codec.encode(before)[1])
         return [name for name in given if before[name] != after[name]]
 
-    def _codec(self, names: frozenset[str]) -> TypeCodec:
+    def _codec(self, names: frozenset[str], *, allow_untyped: bool = False) -> TypeCodec:
         if unknown := sorted(names - self._annotations.keys()):
             raise PayloadInvalid(f"payload has no field {unknown[0]!r}: {', '.join(self._annotations)}")
-        if names not in self._codecs:
+        if (names, allow_untyped) not in self._codecs:
             record = cast("Any", TypedDict)("Fields", {name: self._annotations[name] for name in names})
-            self._codecs[names] = TypeCodec(record, what="payload")
-        return self._codecs[names]
+            self._codecs[names, allow_untyped] = TypeCodec(record, what="payload", allow_untyped=allow_untyped)
+        return self._codecs[names, allow_untyped]
 
 
 class ModelPayload:

@@ -100,9 +100,9 @@ class JobSignature:
         return None if json_value is None and self.returns_none else self.result.decode(orjson.dumps(json_value))
 
 
-def result_codec(annotation: object) -> TypeCodec:
+def result_codec(annotation: object, *, allow_untyped: bool = True) -> TypeCodec:
     """Converts results to JSON and back, as the handler's declared return type."""
-    return TypeCodec(annotation, what="result", error=ResultInvalid, limit=LIMITS.result)
+    return TypeCodec(annotation, what="result", error=ResultInvalid, limit=LIMITS.result, allow_untyped=allow_untyped)
 
 
 def _accepts_none(result: TypeCodec) -> bool:

@@ -23,7 +23,13 @@ from actorjobs.errors import ActorJobsError, ResultInvalid, StepFailed
 def message_text(value: object) -> str:
     """A message as JSON text. `ResultInvalid` if it cannot be written."""
     kind: Any = type(value)
-    return type_codec(kind).encode(value)[1]
+    return _message_codec(kind).encode(value)[1]
+
+
+@lru_cache(1000)
+def _message_codec(kind: Any) -> codec.TypeCodec:
+    """Allow untyped parts in a message, because the receiver declares their types."""
+    return result_codec(kind, allow_untyped=True)
 
 
 def made_by(result: str | None) -> list[str]:
@@ -146,4 +152,4 @@ def _returns(function: Callable[..., Any], owner: type) -> Any:
 @lru_cache(1000)
 def type_codec(annotation: Any) -> codec.TypeCodec:
     """Reads and writes the results of steps and messages of this type."""
-    return result_codec(annotation)
+    return result_codec(annotation, allow_untyped=False)

@@ -1,0 +1,141 @@
+"""Detect values that would not be read back as they were written."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, cast
+
+from pydantic import BaseModel
+
+from actorjobs._codec.invalid_values import Path
+
+_LOSSLESS = frozenset(
+    """
+    bool bytes dataclass dataclass-args dataclass-field date datetime decimal default definition-ref definitions dict
+    enum float frozenset int list literal model model-field model-fields none nullable set str tagged-union time
+    timedelta tuple typed-dict typed-dict-field uuid
+    """.split()  # noqa: SIM905
+)
+"""The kinds of pydantic core schema that read back what they write."""
+_CUSTOMIZED = ("serialization", "serialization_exclude", "serialization_exclude_if", "custom_init", "post_init")
+_CHILDREN = ("schema", "items_schema", "keys_schema", "values_schema", "fields", "choices", "definitions")
+_JSON_TYPES = (type(None), bool, int, float, str, list, dict)
+
+
+class RoundTripRisk:
+    """Decides from a core schema whether the values of a type need a round-trip check."""
+
+    def __init__(self, schema: Any) -> None:
+        nodes = list(_walk(schema))
+        self._is_lossy = any(map(_is_lossy, nodes))
+        self._classes: list[type] = [node["cls"] for node in nodes if node["type"] in ("model", "dataclass")]
+
+    def __bool__(self) -> bool:
+        # A subclass can be defined at any time, and its instances are written as the declared class.
+        return self._is_lossy or any(map(type.__subclasses__, self._classes))
+
+
+def _walk(schema: Any) -> Iterator[Mapping[str, Any]]:
+    yield schema
+    for key in _CHILDREN:
+        children: Any = schema.get(key, [])
+        if isinstance(children, Mapping):
+            children = cast("Mapping[Any, Any]", children)
+            children = [children] if isinstance(children.get("type"), str) else children.values()
+        for child in children:
+            if isinstance(child, Mapping):
+                yield from _walk(child)
+
+
+def _is_lossy(node: Mapping[str, Any]) -> bool:
+    return (
+        node["type"] not in _LOSSLESS
+        or any(node.get(key) for key in _CUSTOMIZED)
+        or node.get("init") is False
+        or node.get("config", {}).get("extra_fields_behavior") == "allow"
+    )
+
+
+class Change(NamedTuple):
+    """The part of a value that would change, and an explanation that quotes no data."""
+
+    path: Path
+    reason: str
+
+
+def find_change(sent: Any, received: Any, *, allow_untyped: bool, path: Path = ()) -> Change | None:
+    """Return the first difference between a value and its decoded copy, if any.
+
+    A tuple may arrive as a list. With `allow_untyped`, any value may arrive as plain JSON
+    where its type is not declared.
+    """
+    if _are_equal(sent, received):
+        return None
+    parts = _pair_parts(sent, received)
+    if parts is None:
+        if allow_untyped and type(received) in _JSON_TYPES and not isinstance(sent, _JSON_TYPES):
+            return None
+        return Change(path, _explain(sent, received)) if _can_compare(sent) else None
+    for key, before, after in parts:
+        change = find_change(before, after, allow_untyped=allow_untyped, path=(*path, key))
+        if change is not None:
+            return change
+    return None
+
+
+def _are_equal(sent: Any, received: Any) -> bool:
+    try:
+        return bool(sent == received)
+    except Exception:  # an array has no single truth value
+        return type(sent) is type(received)
+
+
+def _can_compare(value: object) -> bool:
+    """Return `False` for objects that have only an identity, such as iterators."""
+    return value is None or type(value).__eq__ is not object.__eq__ or hasattr(value, "_value_")
+
+
+def _pair_parts(sent: Any, received: Any) -> Sequence[tuple[Any, Any, Any]] | None:
+    """Return the key and both values of each part, or `None` if the shapes differ."""
+    before = _parts_of(sent)
+    after = _parts_of(received)
+    if before is None or after is None or _kind_of(sent) is not _kind_of(received) or before.keys() != after.keys():
+        return None
+    return [(key, value, after[key]) for key, value in before.items()]
+
+
+def _parts_of(value: Any) -> Mapping[Any, Any] | None:
+    if isinstance(value, BaseModel):
+        fields = {name: getattr(value, name, None) for name in type(value).model_fields}
+        return fields | (value.model_extra or {}) | (value.__pydantic_private__ or {})
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    if isinstance(value, list | tuple):
+        return dict(enumerate(cast("Sequence[Any]", value)))
+    return cast("Mapping[Any, Any]", value) if isinstance(value, Mapping) else None
+
+
+def _kind_of(value: object) -> type:
+    kind = type(value)
+    if issubclass(kind, BaseModel):
+        return kind.__pydantic_generic_metadata__["origin"] or kind
+    if kind is tuple or issubclass(kind, list):
+        return list
+    return dict if issubclass(kind, Mapping) else kind
+
+
+def _explain(sent: object, received: object) -> str:
+    arrives = f"is of type {type(sent).__name__}, but would arrive as {type(received).__name__}"
+    if _is_record(sent) and _is_record(received) and _kind_of(sent) is not _kind_of(received):
+        return f"{arrives}. Declare its exact class, and give the members of a union a discriminator field."
+    if type(received) in _JSON_TYPES and not isinstance(sent, _JSON_TYPES) and received is not None:
+        return f"{arrives}. Declare its type in the annotation, or convert it to plain JSON first."
+    return (
+        "would arrive with a different value. Validators run again when it is read, so they must leave their own "
+        "output unchanged. Private attributes and fields with exclude=True or init=False are not stored."
+    )
+
+
+def _is_record(value: object) -> bool:
+    return isinstance(value, BaseModel) or dataclasses.is_dataclass(value)

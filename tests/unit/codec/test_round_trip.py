@@ -1,0 +1,154 @@
+"""A value is read back as it was written, or writing it fails."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from decimal import Decimal
+from enum import Enum
+from functools import cached_property
+from typing import Annotated, Any, Literal
+from uuid import UUID
+
+import pytest
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PlainSerializer, PrivateAttr, TypeAdapter
+
+import actorjobs as aj
+from actorjobs._codec import TypeCodec
+from actorjobs._codec.round_trip import RoundTripRisk
+from actorjobs.testing import RecordingDispatcher, fake_context
+
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
+
+
+class Color(Enum):
+    RED = "red"
+
+
+class Price(BaseModel):
+    cents: Annotated[int, AfterValidator(lambda euros: euros * 100)]
+
+
+class Charge(BaseModel):
+    order: int
+
+
+class Refund(BaseModel):
+    order: int
+
+
+class PartialRefund(Refund):
+    percent: int
+
+
+class Offer(BaseModel):
+    margin: int = Field(0, exclude=True)
+
+
+class Rounded(BaseModel):
+    amount: Annotated[float, PlainSerializer(round)]
+
+
+class Open(BaseModel):
+    model_config = ConfigDict(extra="allow")
+
+
+class Private(BaseModel):
+    _token: str = PrivateAttr("")
+
+
+class Normalized(BaseModel):
+    email: Annotated[str, AfterValidator(str.lower)]
+
+    @cached_property
+    def domain(self) -> str:
+        return self.email.partition("@")[2]
+
+
+@dataclass
+class Basket:
+    items: list[str] = field(init=False, default_factory=list)
+
+
+class Plain(BaseModel):
+    type: Literal["plain"] = "plain"
+    id: UUID | None = None
+    at: datetime = NOW
+    prices: dict[str, list[Decimal]] = {}
+    color: Color = Color.RED
+
+
+def with_attribute(value: Any, name: str, content: object) -> Any:
+    setattr(value, name, content)
+    return value
+
+
+CHANGED = [
+    (Price, Price(cents=5), r"payload\.cents would arrive with a different value\. Validators"),
+    (Charge | Refund, Refund(order=7), "payload is of type Refund, but would arrive as Charge.*discriminator"),
+    (list[Refund], [PartialRefund(order=7, percent=10)], r"payload\[0\] is of type PartialRefund"),
+    (Offer, Offer(margin=30), r"payload\.margin .*exclude=True"),
+    (Basket, with_attribute(Basket(), "items", ["tea"]), r"payload\.items .*init=False"),
+    (Rounded, Rounded(amount=1.4), r"payload\.amount would arrive with a different value"),
+    (Private, with_attribute(Private(), "_token", "s3cr3t"), r"payload\._token .*Private attributes"),
+    (Open, Open.model_validate({"at": NOW}), r"payload\.at is of type datetime, but would arrive as str"),
+    (dict[str, Any], {"total": Decimal("1.5")}, r"payload\.total is of type Decimal.*Declare its type"),
+    (str | datetime, NOW, "payload is of type datetime, but would arrive as str"),
+    (Any, {"colors": [Color.RED]}, r"payload\.colors\[0\] is of type Color"),
+    (Any, Charge(order=7), "payload is of type Charge, but would arrive as dict"),
+]
+
+
+@pytest.mark.parametrize(("annotation", "value", "message"), CHANGED)
+def test_a_value_that_would_change_is_rejected(annotation: Any, value: Any, message: str) -> None:
+    codec = TypeCodec(annotation, what="payload")
+    with pytest.raises(aj.PayloadInvalid, match=message) as raised:
+        codec.encode(value)
+    assert "s3cr3t" not in str(raised.value)
+    with pytest.raises(aj.PayloadInvalid, match=f"payload 0: {message}"):
+        codec.encode_many([value])
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Plain, Plain(prices={"tea": [Decimal("1.50")]})),
+        (Charge | Refund, Charge(order=7)),
+        (Refund, Refund(order=7)),
+        (Offer, Offer()),
+        (Normalized, with_attribute(Normalized(email="Ada@Example.org"), "domain", "cached")),
+        (Sequence[int], (1, 2)),
+        (Any, {"pair": (1, None), "ratio": 0.1}),
+    ],
+)
+def test_a_value_that_survives_is_accepted(annotation: Any, value: Any) -> None:
+    TypeCodec(annotation, what="payload").encode(value)
+
+
+def test_a_plain_type_needs_no_check_until_it_has_a_subclass() -> None:
+    class Order(BaseModel):
+        details: Plain
+
+    risk = RoundTripRisk(TypeAdapter(Order).core_schema)
+    assert not risk
+
+    class RushOrder(Order):
+        pass
+
+    assert risk
+
+
+async def test_dispatches_steps_and_messages_are_checked() -> None:
+    @aj.job("test:pay")
+    async def pay(price: Price) -> None: ...
+
+    async def quote() -> Price:
+        return Price(cents=5)
+
+    with RecordingDispatcher(), pytest.raises(aj.PayloadInvalid, match=r"payload\.cents"):
+        await pay.dispatch(Price(cents=5))
+    with pytest.raises(aj.Fail, match=r"result\.cents"):
+        await fake_context().step("quote", quote)
+    with pytest.raises(aj.ResultInvalid, match=r"result\.cents"):
+        fake_context(messages={"price": [Price(cents=5)]})
