@@ -41,7 +41,7 @@ def _walk(schema: Any) -> Iterator[Mapping[str, Any]]:
     for key in _CHILDREN:
         children: Any = schema.get(key, [])
         if isinstance(children, Mapping):
-            children = cast("Mapping[Any, Any]", children)
+            children = cast("Mapping[object, Any]", children)
             children = [children] if isinstance(children.get("type"), str) else children.values()
         for child in children:
             if isinstance(child, Mapping):
@@ -86,7 +86,7 @@ def find_change(sent: Any, received: Any, *, allow_untyped: bool, path: Path = (
 
 def _are_equal(sent: Any, received: Any) -> bool:
     try:
-        return bool(sent == received)
+        return bool(sent == received) or (sent != sent and received != received)  # NaN
     except Exception:  # an array has no single truth value
         return type(sent) is type(received)
 
@@ -113,7 +113,7 @@ def _parts_of(value: Any) -> Mapping[Any, Any] | None:
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
     if isinstance(value, list | tuple):
         return dict(enumerate(cast("Sequence[Any]", value)))
-    return cast("Mapping[Any, Any]", value) if isinstance(value, Mapping) else None
+    return cast("Mapping[object, Any]", value) if isinstance(value, Mapping) else None
 
 
 def _kind_of(value: object) -> type:

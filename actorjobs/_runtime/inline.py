@@ -48,7 +48,10 @@ class LocalSteps:
 
     def tell_end(self, run_id: str, result: Any) -> None:
         """Another run has succeeded with this result."""
-        key, end = wait_key(run_message(run_id)), {"state": "succeeded", "result": result, "replayed_as": None}
+        key, end = (
+            wait_key(run_message(run_id)),
+            {"state": "succeeded", "result": result, "reason": None, "replayed_as": None},
+        )
         self.done[key] = StepRecord(name=key, result=codec.encode(end), at=self._time)
 
     async def load_steps(self) -> Mapping[str, StepRecord]:

@@ -68,7 +68,7 @@ async def runtime(every_url: str, clock: aj.VirtualClock) -> AsyncGenerator[aj.R
 async def test_a_chain_stops_at_a_missing_result(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     chain = await aj.chain(extract.step(), index.step(document=1), notify.step()).dispatch()
     await clock.advance(5)
-    with pytest.raises(aj.RunFailed, match="needs the result of run .* which could not be stored"):
+    with pytest.raises(aj.RunFailed, match=r"needs the result of run .* which could not be stored"):
         await chain.result(timeout=60)
     [failed] = await runtime.runs.list(state="dead_lettered")
     assert (failed.job, failed.attempt) == ("docs:index", 0)

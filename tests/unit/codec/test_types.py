@@ -147,11 +147,12 @@ def test_a_lax_model_stays_lax() -> None:
     assert shape(Item).adopt({"price": "1.5", "unknown": 1}) == Item(price=1.5)
 
 
-def test_a_subclass_is_written_as_the_declared_model() -> None:
+def test_a_subclass_is_not_written_as_the_declared_model() -> None:
     class Special(Item):
         extra: int = 1
 
-    assert shape(Item).encode(Special(price=2))[0] == {"price": 2.0, "note": None}
+    with pytest.raises(PayloadInvalid, match="is of type Special, but would arrive as Item"):
+        shape(Item).encode(Special(price=2))
 
 
 class Cat(BaseModel):
@@ -262,7 +263,7 @@ def test_what_json_cannot_hold_is_refused_by_path(value: BaseModel, message: str
 
 def test_none_beside_anything_sound_is_kept() -> None:
     for value in (None, [None, datetime(2030, 1, 1, tzinfo=UTC)], {"a": (1.5, None), "b": Decimal("NaN")}, Colour.RED):
-        shape(Loose).encode(Loose(value=value))
+        TypeCodec(Loose, what="result", allow_untyped=True).encode(Loose(value=value))
 
 
 def test_a_nan_written_as_text_is_the_models_own_choice() -> None:
