@@ -354,14 +354,17 @@ async def test_what_is_no_json_is_refused_by_its_place(make_runtime: MakeRuntime
     ],
     ids=repr,
 )
-async def test_what_has_one_way_to_be_written_is_written_in_it(
+async def test_an_untyped_value_is_rejected_as_a_payload_and_converted_as_a_result(
     make_runtime: MakeRuntime, value: Any, kept: Any
 ) -> None:
     @aj.job("bad:any", retry=ONCE)
-    async def anything(value: Any) -> None: ...
+    async def anything(given: Any) -> list[Any]:
+        return [value]
 
-    async with make_runtime(anything).client():
-        assert (await (await anything.dispatch(value)).run()).payload == {"value": kept}
+    async with make_runtime(anything):
+        with pytest.raises(aj.PayloadInvalid, match=rf"payload\.given is of type {type(value).__name__}, but would"):
+            await anything.dispatch(value)
+        assert await (await anything.dispatch(None)).result(timeout=60) == [kept]
 
 
 async def test_a_model_that_has_changed_since_leaves_the_payload_for_a_replay(make_runtime: MakeRuntime) -> None:
