@@ -14,13 +14,14 @@ from typing import Any, Final, cast
 from urllib.parse import quote, quote_plus
 
 from actorjobs._codec.error_info import clip
+from actorjobs._codec.url_credentials import CREDENTIAL_NAMES, redact_urls
+from actorjobs._codec.url_credentials import MASK as MASK
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run
 
-MASK: Final = "••••••"
 NOT_KNOWN: Final = "hidden: nothing here knows what is secret in it. Start a worker that knows the job, or use --app"
 LONGEST_TEXT: Final = 200_000
 SHORTEST_SECRET: Final = 4
-"""Shorter values are hidden in their fields only."""
+"""Shorter values are redacted in their fields, and in error text only as whole tokens."""
 MOST_SECRETS: Final = 200
 """If a run has more, the texts of its errors are hidden as a whole: looking for each would take too long."""
 OBJECTS: Final[Mapping[str, Any]] = {"constructor_args": {}, "meta": {}, "checkpoint": None, "progress": None}
@@ -31,12 +32,17 @@ _TELLING = re.compile(
     re.IGNORECASE,
 )
 _ASSIGNED = re.compile(
-    r"""((?<!\w)(?=\w*?(?:passw|pwd|secret|token|api_?key))\w++["']?+\s*+(?:[=:]=?+|!=)\s*+)"""
+    rf"""((?<!\w)(?=\w*?(?:{CREDENTIAL_NAMES}))\w++["']?+\s*+(?:[=:]=?+|!=)\s*+)"""
     r"""(?:[bfru]?"[^"\n]*+"|[bfru]?'[^'\n]*+'|[^\s&;,]++)""",
     re.IGNORECASE,
 )
 """A secret in a text, such as `password=...` in an address or in a line of code. Nothing is read twice (`++`): texts
 may be long."""
+_TOKEN_START: Final = r"(?:(?<!\w)(?<!\d\.)|(?<=\\[nrt])|(?<=%[0-9A-F]{2}))"
+"""A token may follow an escaped separator, but is never part of a word or a decimal number."""
+_TOKEN_END: Final = r"(?!\w|(?<=\d)\.\d)"
+_STACK_FRAME: Final = r'^[ |]++(?:File "[^"\n]*+", line \d++, in .*+(?:\n[ |]*?    .*+)*+|\+-- \d++ of \d++$)'
+"""The lines of a traceback that contain no values. Redacting a line number would reveal the secret that equals it."""
 
 
 def _is_number(value: object) -> bool:
@@ -68,15 +74,31 @@ class Mask:
         self._marked = names or frozenset[str]()
 
     @cached_property
-    def _values(self) -> frozenset[str]:
+    def _all_values(self) -> frozenset[str]:
         is_marked = "" in self._marked
-        found = (value for one in self._contents for value in self._secrets(one, is_marked=is_marked))
-        return frozenset(value for value in found if len(value) >= SHORTEST_SECRET)
+        return frozenset(value for one in self._contents for value in self._secrets(one, is_marked=is_marked))
+
+    @cached_property
+    def _values(self) -> frozenset[str]:
+        return frozenset(value for value in self._all_values if len(value) >= SHORTEST_SECRET)
+
+    @cached_property
+    def _short_values(self) -> frozenset[str]:
+        return frozenset(value for value in self._all_values - self._values if value.strip())
+
+    @cached_property
+    def _short_tokens(self) -> re.Pattern[str]:
+        tokens = sorted({token for value in self._short_values for token in spellings(value)}, key=len, reverse=True)
+        choices = "|".join(map(re.escape, tokens))
+        return re.compile(f"(?P<frame>{_STACK_FRAME})|{_TOKEN_START}(?:{choices}){_TOKEN_END}", re.MULTILINE)
 
     @cached_property
     def _longest_first(self) -> Sequence[str]:
         """The secrets, also as Python, JSON and addresses quote them. One may be a part of another."""
-        return sorted({one for value in self._values for one in spellings(value)}, key=len, reverse=True)
+        texts = {one for value in self._values for one in spellings(value)}
+        # `clip` may already have redacted part of a secret that is a URL, or is in one. The rest must still match.
+        remainders = {redact_urls(prefix + text).removeprefix(prefix) for text in texts for prefix in ("", "?token=")}
+        return sorted(texts | remainders, key=len, reverse=True)
 
     def _secrets(self, value: Any, *, is_marked: bool = False, is_telling_name: bool = False) -> Iterator[str]:
         if isinstance(value, Mapping):
@@ -114,7 +136,7 @@ class Mask:
         if not isinstance(value, str):
             return value
         text = clip(value, LONGEST_TEXT)  # hides passwords in addresses, too
-        return _ASSIGNED.sub(rf"\1{MASK}", text) if len(self._values) > MOST_SECRETS else self.text(text)
+        return _ASSIGNED.sub(rf"\1{MASK}", text) if len(self._values) > MOST_SECRETS else self._redact_content(text)
 
     def _key(self, key: str, position: int) -> str:
         """A secret may be a key, too. Its position keeps it apart from others."""
@@ -123,7 +145,17 @@ class Mask:
 
     def text(self, text: str) -> str:
         """A text, such as the message of an error, without the secrets."""
-        return _ASSIGNED.sub(rf"\1{MASK}", self._without_values(text))
+        return self._redact_short_values(self._redact_content(text))
+
+    def _redact_content(self, text: str) -> str:
+        return _ASSIGNED.sub(rf"\1{MASK}", redact_urls(self._without_values(text)))
+
+    def _redact_short_values(self, text: str) -> str:
+        if not text or not self._short_values:
+            return text
+        if len(self._short_values) > MOST_SECRETS:
+            return MASK
+        return self._short_tokens.sub(lambda match: match["frame"] or MASK, text)
 
     def _without_values(self, text: str) -> str:
         if text and len(self._values) > MOST_SECRETS:
@@ -134,12 +166,18 @@ class Mask:
 
     def error(self, error: ErrorInfo) -> ErrorInfo:
         """An error without the secrets."""
-        return _changed(error, self.text)
+        return self._redact_error(error, self._redact_content)
 
     def recorded(self, error: ErrorInfo) -> ErrorInfo:
         """An error as it is written to the record, the log and the trace. Its traceback keeps lines of code such as
         `token = load()`."""
-        return _changed(error, self._without_values)
+        return self._redact_error(error, self._without_values)
+
+    def _redact_error(self, error: ErrorInfo, redact: Callable[[str], str]) -> ErrorInfo:
+        error = _changed(error, redact)
+        # Source code is left alone, because a short token in it matches a secret only by coincidence.
+        message = self._redact_short_values(error.message)
+        return replace(error, message=message, stack=self._redact_short_values(error.stack))
 
     def run(self, run: Run) -> Run:
         """A run without the secrets."""

@@ -13,7 +13,7 @@ from actorjobs._admin.filters import chosen, parse_time
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import Run, RunState
 from actorjobs._runtime import BulkResult, Runs
-from actorjobs.errors import ActorJobsError, InvalidOption
+from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid
 from actorjobs.web._auth.permissions import Right, User, require
 from actorjobs.web._request import Visit
 
@@ -78,6 +78,19 @@ async def send(visit: Visit, name: str, value: Any, *, key: str | None = None) -
     run = await visit.data.run(visit.request.path_params["id"])
     await visit.runtime.runs.send(run.id, name, value, key=key)
     return run
+
+
+async def replay_edited(visit: Visit, run: Run, read_payload: Callable[[], Any], reason: str | None) -> str:
+    """Replay a run with an edited payload, and return the ID of the new run.
+
+    An invalid payload is audited too, because the error can depend on the run's secrets.
+    """
+    try:
+        return await visit.runtime.runs.replay_run(run.id, payload=read_payload(), reason=reason)
+    except PayloadInvalid as error:
+        await visit.runtime.audit.begins("replay invalid", f"run {run.id} of {run.job}", tenant=run.tenant)
+        mask = await visit.redactor.mask(run)
+        raise type(error)(mask.text(str(error))) from None
 
 
 async def change_one(visit: Visit, verb: str, run: Run, *, reason: str | None, at: str | None) -> object:

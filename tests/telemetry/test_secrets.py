@@ -28,6 +28,23 @@ async def pay(payment: Payment) -> None:
     raise ValueError(f"refused: {payment.pin}")
 
 
+@aj.job("shop:notify", retry=aj.Retry(attempts=1))
+async def notify(url: str) -> None:
+    raise ValueError(f"cannot reach {url}")
+
+
+async def test_query_credentials_reach_no_span_or_log(
+    traces: Traces, sqlite_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with traces.runtime(sqlite_url, notify):
+        run = await notify.dispatch(f"https://example.org/hook?token={SECRET}&page=2")
+        with pytest.raises(aj.RunFailed):
+            await run.result(timeout=60)
+    for output in ("".join(span.to_json() for span in traces.spans), caplog.text):
+        assert "&page=2" in output
+        assert SECRET not in output
+
+
 async def test_spans_show_no_secret(traces: Traces, sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
     async with traces.runtime(sqlite_url, pay):
         run = await pay.dispatch(Payment(card=Card(holder="ann", pin=SECRET), pin=SECRET))

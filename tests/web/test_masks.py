@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from typing import Self
 from urllib.parse import quote_plus
 
 import httpx
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, model_validator
 
 import actorjobs as aj
-from actorjobs._codec.redaction import Mask
+from actorjobs._codec import truncate_error
+from actorjobs._codec.redaction import MASK, Mask
 from actorjobs.web import Dashboard, User
 from actorjobs.web._render.redaction import restored
 
@@ -52,3 +54,97 @@ async def test_without_a_worker_a_count_tells_nothing(sqlite_url: str, field: st
             ]
             assert (await api.get(f"/runs/{run.id[-12:]}")).json()["id"] == run.id
     assert (right.status_code, right.text) == (422 if knows_job else 200, wrong.text)
+
+
+@pytest.mark.parametrize(
+    ("secret", "text", "expected"),
+    [
+        ("739", "wrong code 739.", "wrong code #."),
+        (739, "{'cvv': 739}, cvv=739, a%20739", "{'cvv': #}, cvv=#, a%20#"),
+        ("739", "order 17390 took 0.739 s, then 739.5 s", "order 17390 took 0.739 s, then 739.5 s"),
+        ("ab", "'ab' is about a table", "'#' is about a table"),
+        ("a+", "got a+, not aa", "got #, not aa"),
+        ("", "nothing , at all", "nothing , at all"),
+    ],
+)
+def test_short_secrets_are_redacted_as_whole_tokens(secret: object, text: str, expected: str) -> None:
+    mask = Mask(frozenset({"cvv"}), {"cvv": secret})
+    error = truncate_error(ValueError(text))
+    for redacted in (mask.error(error), mask.recorded(error)):
+        assert redacted.message == expected.replace("#", MASK)
+        assert redacted.stack == f"ValueError: {redacted.message}\n"
+
+
+def test_short_secrets_leave_line_numbers_and_source_code_alone() -> None:
+    frame = '  File "shop.py", line 12, in pay\n    charge(months=12)\n'
+    assert Mask(frozenset({"pin"}), {"pin": 12}).text(f"{frame}KeyError: 12") == f"{frame}KeyError: {MASK}"
+
+
+@pytest.mark.parametrize(
+    "name", ["token", "access_token", "api-key", "key", "sig", "X-Amz-Signature", "user[password]"]
+)
+def test_query_credentials_are_redacted_by_one_rule(name: str) -> None:
+    url = f"https://example.org/?monkey=1&{name}=hunter2&page=2"
+    expected = url.replace("hunter2", MASK)
+    mask = Mask(frozenset())
+    assert truncate_error(ValueError(url)).message == mask.text(url) == mask.content(url) == expected
+
+
+@pytest.mark.parametrize(
+    ("secret", "text"), [("https://example.org/4711?token=abc", "{}"), ("abc&4711", "https://example.org/?token={}")]
+)
+def test_a_secret_that_overlaps_a_query_credential_is_fully_redacted(secret: str, text: str) -> None:
+    error = truncate_error(ValueError(text.format(secret)))
+    assert "4711" not in Mask(frozenset({"hook"}), {"hook": secret}).recorded(error).message
+
+
+@pytest.mark.parametrize("unique", [None, aj.Unique(), aj.Unique(on_conflict="raise")])
+async def test_every_guess_by_dispatch_is_audited(sqlite_url: str, unique: aj.Unique | None) -> None:
+    @aj.job("masks:guess", unique=unique)
+    async def guess(transfer: Transfer) -> None: ...
+
+    headers = {} if unique else {"idempotency-key": "known"}
+    async with aj.Runtime(store=sqlite_url, jobs=[guess]).client() as runtime:
+        run = await guess.options(idempotency_key="known").dispatch(Transfer(iban="DE4711"))
+        site = httpx.ASGITransport(Dashboard(runtime, authorize=lambda _: User(name="ann")))
+        async with httpx.AsyncClient(transport=site, base_url="http://test") as web:
+            for iban in ("DE4710", "DE4711"):
+                await web.post("/api/v1/runs", json={"job": "masks:guess", "payload": {"iban": iban}}, headers=headers)
+            await web.post("/jobs/masks:guess", data={"field.text.iban": "DE4711"})
+        entries = (await runtime.audit.list())[::-1]
+    if unique is None:
+        expected = ["dispatch conflict", "dispatch duplicate", "dispatch"]
+    else:
+        expected = ["dispatch", *["dispatch conflict" if unique.on_conflict == "raise" else "dispatch duplicate"] * 2]
+    assert [(entry.by, entry.act) for entry in entries] == [("ann", action) for action in expected]
+    assert entries[1].target == f"run {run.id} of masks:guess"
+    assert "DE471" not in str(entries)
+
+
+class Refund(Transfer):
+    cents: int = 1
+
+    @model_validator(mode="after")
+    def check_amount(self) -> Self:
+        if self.cents < 0:
+            raise ValueError(f"cannot debit {self.iban}")
+        return self
+
+
+async def test_a_rejected_edit_is_audited_and_redacted(sqlite_url: str) -> None:
+    @aj.job("masks:refund")
+    async def refund(refund: Refund) -> None: ...
+
+    async with aj.Runtime(store=sqlite_url, jobs=[refund]).client() as runtime:
+        run = await refund.dispatch(Refund(iban="DE0815"))
+        await runtime.runs.cancel(run.id)
+        site = httpx.ASGITransport(Dashboard(runtime, authorize=lambda _: User(name="ann")))
+        async with httpx.AsyncClient(transport=site, base_url="http://test") as web:
+            responses = [
+                await web.post(f"/runs/{run.id}/edit", data={"field.text.iban": MASK, "field.json.cents": "-1"}),
+                await web.post(f"/api/v1/runs/{run.id}/replay", json={"payload": {"iban": MASK, "cents": -1}}),
+            ]
+        actions = [entry.act for entry in await runtime.audit.list(by="ann")]
+    assert [response.status_code for response in responses] == [422, 422]
+    assert "DE0815" not in responses[0].text + responses[1].text
+    assert actions == ["replay invalid", "replay invalid"]

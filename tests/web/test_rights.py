@@ -145,6 +145,7 @@ async def test_dispatches_and_changes_by_the_api_are_on_record_once(shop: Shop) 
     entries = [one async for one in shop.runtime.audit.export()]
     assert [(one.by, one.via, one.act, one.runs) for one in entries] == [
         ("ann", "api", "dispatch", 1),
+        ("ann", "api", "dispatch duplicate", None),
         ("ann", "dashboard", "cancel", None),
         ("ann", "dashboard", "cancel ended", 1),
     ]

@@ -234,12 +234,14 @@ async def replay(visit: Visit) -> Any:
     """Do the same again as a new run."""
     require(visit.user, "retry")
     run, asked = await visit.data.run(visit.request.path_params["id"]), await _body(visit, Replay)
-    payload = None
-    if asked.payload is not None:
+    if asked.payload is None:
+        new = await visit.runtime.runs.replay_run(run.id, reason=asked.reason)
+    else:
         changes.need_editing(visit)
         [shown] = await visit.redactor.shown([run])
-        payload = typed(visit.runtime.definition(run.job), restored(asked.payload, shown.payload, run.payload))
-    new = await visit.runtime.runs.replay_run(run.id, payload=payload, reason=asked.reason)
+        definition = visit.runtime.definition(run.job)
+        payload = restored(asked.payload, shown.payload, run.payload)
+        new = await changes.replay_edited(visit, run, lambda: typed(definition, payload), asked.reason)
     return {"id": new, "existing": False}
 
 

@@ -285,11 +285,12 @@ async def replayed(visit: Visit) -> Response:
     if form is not None:
         check_unreplayed(run, form)
         try:
-            payload = typed(definition, restored(payload_in(form), told.payload, run.payload))
-            new = await visit.runtime.runs.replay_run(run.id, payload=payload, reason=reason)
+            new = await changes.replay_edited(
+                visit, run, lambda: typed(definition, restored(payload_in(form), told.payload, run.payload)), reason
+            )
             return visit.render.to(f"/runs/{new}")
         except PayloadInvalid as error:
-            problem = (await visit.redactor.mask(run)).text(str(error))
+            problem = str(error)
     return await visit.render.page(
         "edit.html",
         status=422 if problem else 200,

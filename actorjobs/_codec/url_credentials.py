@@ -1,0 +1,29 @@
+"""Redact credentials in URLs, by the same rule in stored errors, logs, spans and the dashboard."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+MASK: Final = "••••••"
+CREDENTIAL_NAMES: Final = r"passw|pwd|secret|token|api_?key"
+"""A pattern for the words that mark the value in `name=value` as a credential."""
+
+_PASSWORD: Final = re.compile(r"(://[^\s/@:]{0,256}:)[^\s/@]{1,256}@")
+_QUERY_PARAMETER: Final = re.compile(
+    rf"""
+    (
+        (?:[?#]|&(?:amp;)?)
+        (?=[\w.\[\]%-]*?(?:{CREDENTIAL_NAMES}|(?:api|access)[_-]?key|signature|credential) | (?:key|sig|auth)=)
+        [\w.\[\]%-]++=
+    )
+    (?!\{{)  # a placeholder in a line of source code
+    [^\s&"'<>]++
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+
+
+def redact_urls(text: str) -> str:
+    """Redact passwords and credential query parameters in every URL in `text`."""
+    return _QUERY_PARAMETER.sub(rf"\1{MASK}", _PASSWORD.sub(r"\1***@", text))
