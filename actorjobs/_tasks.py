@@ -21,6 +21,7 @@ from weakref import WeakSet
 from actorjobs._codec import truncate_error
 from actorjobs._model.retry import Exponential
 from actorjobs._support.clock import Clock
+from actorjobs._support.greenlets import is_gevent_patched, start_native_loop, wait_for_result
 from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime
 
 T = TypeVar("T")
@@ -101,11 +102,13 @@ def run_on_loop(loop: asyncio.AbstractEventLoop, make: Callable[[], Awaitable[T]
     async def work() -> T:
         return await make()
 
-    return asyncio.run_coroutine_threadsafe(work(), loop).result()
+    return wait_for_result(asyncio.run_coroutine_threadsafe(work(), loop))
 
 
 def run_apart(make: Callable[[], Awaitable[T]]) -> T:
     """Await `make()` in a thread with an event loop of its own, so that it works everywhere, and return its result."""
+    if is_gevent_patched():
+        return wait_for_result(start_native_loop(make))
 
     async def work() -> T:
         return await make()

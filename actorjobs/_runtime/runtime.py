@@ -73,6 +73,7 @@ from actorjobs._runtime.startup_checks import unserved
 from actorjobs._store import Store
 from actorjobs._store.admin.key_rotation import Rotation
 from actorjobs._support.clock import Clock, SystemClock
+from actorjobs._support.greenlets import enter_on_native_loop, is_gevent_patched
 from actorjobs._tasks import run_on_loop, start_task
 from actorjobs.config import Settings, load_settings
 from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StoreRefused, StoreUnavailable
@@ -240,8 +241,12 @@ class Runtime(DispatchMixin, Dispatcher):
     @contextmanager
     def client_sync(self) -> Generator[Self]:
         """The same for code without an event loop: `job.dispatch_sync(...)`, `runtime.run_sync(...)`."""
-        with start_blocking_portal("asyncio") as portal, portal.wrap_async_context_manager(self.client()):
-            yield self
+        if is_gevent_patched():
+            with enter_on_native_loop(self.client()):
+                yield self
+        else:
+            with start_blocking_portal("asyncio") as portal, portal.wrap_async_context_manager(self.client()):
+                yield self
 
     @asynccontextmanager
     async def when_reachable(self, *, embed: bool = False) -> AsyncGenerator[Self]:

@@ -39,6 +39,7 @@ from actorjobs._store.sql.database import (
     value_refused,
 )
 from actorjobs._store.sql.error_codes import ErrorCodes
+from actorjobs._support.greenlets import is_gevent_patched
 from actorjobs.errors import InvalidOption, StoreUnavailable
 
 if TYPE_CHECKING:
@@ -111,7 +112,8 @@ class SqliteDatabase:
         self._in_memory = is_in_memory(self.url)
         self._lock_timeout = lock_timeout
         self._writer_engine = _engine(self.url, lock_timeout, is_durable=is_durable)
-        self._inline = inline or self._in_memory
+        # Under gevent the executors' threads would be greenlets, which add no concurrency and cannot be joined at exit.
+        self._inline = inline or self._in_memory or is_gevent_patched()
         self._writer = ThreadPoolExecutor(1, "actorjobs-writer")
         self._readers = self._writer if self._in_memory else ThreadPoolExecutor(2, "actorjobs-reader")
         self._reader_engine = (
