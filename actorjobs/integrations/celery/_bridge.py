@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any, Self
@@ -19,6 +19,7 @@ from actorjobs.integrations.celery._plan import MessageRuns, plan_message
 from actorjobs.integrations.celery._transport import consumer as intake
 from actorjobs.integrations.celery._transport.consumer import Intake, Message
 from actorjobs.integrations.celery._transport.delayed import declare_delayed_delivery
+from actorjobs.integrations.celery._transport.message import accepted_content
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
 logger = logging.getLogger("actorjobs.broker")
@@ -50,7 +51,7 @@ class CeleryBridge:
         self._runtime = runtime
         self._names = queues
         self._app = app
-        take = partial(accept_message, runtime)
+        take = partial(accept_message, runtime, accept=accepted_content(app))
         self._queues = Intake(connection_to(url, app), queues=queues, take=take, prefetch=prefetch)
 
     async def __aenter__(self) -> Self:
@@ -65,19 +66,19 @@ class CeleryBridge:
         await self._queues.close()
 
 
-async def accept_message(runtime: Runtime, message: Message) -> str:
+async def accept_message(runtime: Runtime, message: Message, *, accept: Collection[str]) -> str:
     """Make the runs of a message, unless it has come before. Returns the id of the run of its task."""
     texts = {name.lower(): value for name, value in message.headers.items() if isinstance(value, str)}
     delivery = message.delivery_info
     with within_trace_of(texts):
         # A guest returns messages all the time, and its store does not outlive it: each delivery is a new one.
         suffix = delivery["id"] if delivery["is_guest"] else ""
-        accepted = await _accept(runtime, *plan_message(runtime, message, suffix=suffix))
+        accepted = await _accept(runtime, *plan_message(runtime, message, accept, suffix=suffix))
         if accepted.existing and not delivery.get("redelivered"):
             # Either the store's first answer was lost, or the application has sent an equal message.
             facts: Any = (await runtime.runs.get(accepted.run_id)).meta.get("celery", {})
             if facts.get("delivery") != delivery["id"]:
-                accepted = await _accept(runtime, *plan_message(runtime, message, suffix=delivery["id"]))
+                accepted = await _accept(runtime, *plan_message(runtime, message, accept, suffix=delivery["id"]))
     return accepted.run_id
 
 

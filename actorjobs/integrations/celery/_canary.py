@@ -35,6 +35,7 @@ from actorjobs.integrations.celery._tasks.execute import calls_task
 from actorjobs.integrations.celery._tasks.results import CeleryObserver
 from actorjobs.integrations.celery._transport.consumer import Intake, LeftToOthers, Message
 from actorjobs.integrations.celery._transport.delayed import has_quorum_queues
+from actorjobs.integrations.celery._transport.message import accepted_content
 
 logger = logging.getLogger("actorjobs.broker")
 
@@ -127,7 +128,9 @@ class TrialBridge:
         try:
             if await asyncio.to_thread(self._is_revoked, message.headers.get("id")):
                 raise LeftToOthers
-            run = await self._ended(await accept_message(self.runtime, message))
+            run = await self._ended(
+                await accept_message(self.runtime, message, accept=accepted_content(self._task.app))
+            )
         except PayloadInvalid as error:
             logger.warning("left to Celery's workers: %s", error)
             raise LeftToOthers from error

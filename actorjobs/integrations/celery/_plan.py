@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import zip_longest
 from typing import Any, Final, cast
 
@@ -38,11 +38,13 @@ class Planned:
     errbacks: Sequence[Envelope]
 
 
-def plan_message(runtime: Runtime, message: Message, *, suffix: str = "") -> tuple[MessageRuns, str]:
+def plan_message(
+    runtime: Runtime, message: Message, accept: Collection[str], *, suffix: str = ""
+) -> tuple[MessageRuns, str]:
     """The runs for a message, and its key. The `suffix` tells two equal messages apart.
     `PayloadInvalid`, which names the task, if there can be no runs."""
     try:
-        call, key = read_message(message)
+        call, key = read_message(message, accept)
         key += suffix
         plan = MessageRuns(runtime, key)
         plan.add(call)

@@ -294,3 +294,34 @@ async def test_what_cannot_be_taken_waits_for_a_person(
     assert run.result == "known by now"
     assert run.expires_at is not None
     assert await shop.count(f"{shop.queue}.refused") == 6
+
+
+async def test_zero_and_very_long_limits_are_accepted(shop: Shop, sqlite_url: str) -> None:
+    sent = await shop.produce("""
+        sent["zero"] = add.apply_async((1,), time_limit=0, soft_time_limit=0)
+        sent["long"] = add.apply_async((1,), time_limit=10**9, soft_time_limit=10**9, expires=10**8)
+        sent["eta"] = add.apply_async((1,), countdown=0.01, expires=10**8)
+        sent["chain"] = chain(add.s(1), add.s(1).set(time_limit=0, expires=10**9)).apply_async()
+    """)
+    async with bridged(shop, sqlite_url) as runtime:
+        runs = await ended(runtime, 5)
+    assert {name: runs[sent[name]].result for name in sent} == {"zero": 2, "long": 2, "eta": 2, "chain": 3}
+    assert runs[sent["zero"]].timeout is None
+    assert runs[sent["eta"]].expires_at is None
+
+
+@pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
+@pytest.mark.parametrize("accept", [["json"], ["msgpack", "pickle"], ["application/x-msgpack"]])
+async def test_msgpack_follows_accept_content(shop: Shop, sqlite_url: str, accept: list[str]) -> None:
+    await shop.produce("""
+        for serializer in ("msgpack", "pickle", "json"):
+            add.apply_async((2, 3), serializer=serializer, task_id=serializer)
+    """)
+    expected = {"json": 5} if accept == ["json"] else {"json": 5, "msgpack": 5}
+    runtime = aj.Runtime(jobs=JOBS, store=sqlite_url)
+    with Celery(broker=shop.url, set_as_current=False) as app:
+        app.conf.accept_content = accept
+        # With a prefetch of 1 the messages are handled in order, so the JSON run is created last.
+        async with runtime, CeleryBridge(runtime, queues=[shop.queue], app=app, prefetch=1):
+            runs = await ended(runtime, len(expected))
+    assert {name: run.result for name, run in runs.items()} == expected

@@ -198,3 +198,39 @@ def test_types_of_actorjobs_are_written_with_public_names() -> None:
     assert writer.name(list[RunState]) == "list[actorjobs.RunState]"
     assert writer.value(RunState.QUEUED) == "actorjobs.RunState.QUEUED"
     assert writer.modules == {"typing", "actorjobs", "actorjobs.integrations.celery"}
+
+
+WORKER_EXTENSIONS = """
+from celery import Celery, bootsteps
+from celery.worker.request import Request
+
+app = Celery("extended", broker="memory://")
+app.conf.update(task_serializer="msgpack", accept_content=["msgpack"])
+
+class Liveness(bootsteps.Step): ...
+class Alerting(Request): ...
+
+app.steps["worker"].add(Liveness)
+app.steps["consumer"].add("elsewhere:Gossip")
+
+@app.task(Request=Alerting, time_limit=0, expires=10**9)
+def report(): ...
+
+@app.task(Request="elsewhere:Audited", time_limit=10**9)
+def export(): ...
+
+@app.task
+def plain(): ...
+"""
+
+
+def test_worker_extensions_are_noted_and_extreme_limits_are_migrated(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "extended.py").write_text(WORKER_EXTENSIONS, encoding="utf-8")
+    output = run("actorjobs", "migrate", "celery", "extended:app", "--to", "moved.py")
+    assert "extended.py:8: the worker bootstep extended.Liveness does not run here" in output
+    assert "the consumer bootstep elsewhere.Gossip" in output
+    assert "extended.py:14: the Request class extended.Alerting is not used here" in output
+    assert "the Request class elsewhere.Audited" in output
+    assert output.count("the Request class") == 2
+    assert "left out" not in output
+    assert "serializer" not in output

@@ -18,7 +18,12 @@ from actorjobs._support.frozen import frozen
 from actorjobs.integrations.celery._migration.layout import Parts, for_django, notes_for_django, with_runtime
 from actorjobs.integrations.celery._migration.notes import Kind, Note, Notes, place_of
 from actorjobs.integrations.celery._migration.schedules import WrittenSchedule, write_schedule
-from actorjobs.integrations.celery._migration.settings import note_calls, note_settings, settings_of
+from actorjobs.integrations.celery._migration.settings import (
+    note_calls,
+    note_settings,
+    note_worker_extensions,
+    settings_of,
+)
 from actorjobs.integrations.celery._migration.tasks import PROCESSES, WrittenJob, function_of, write_job
 from actorjobs.integrations.celery._migration.types import TypeWriter
 from actorjobs.integrations.celery._names import job_name, queue_name
@@ -57,7 +62,9 @@ def migrate(
     settings, notes, types = settings_of(name.partition(":")[0]), Notes(), TypeWriter(with_hints=with_types)
     note_settings(app, settings, notes)
     tasks, aliases = _tasks(app)
-    note_calls([task for key, task in tasks.items() if not key.startswith("celery.")], notes, with_types=with_types)
+    user_tasks = [task for key, task in tasks.items() if not key.startswith("celery.")]
+    note_calls(user_tasks, notes, with_types=with_types)
+    note_worker_extensions(app, user_tasks, settings, notes)
     names = Counter(map(job_name, tasks))
     jobs: dict[str, WrittenJob] = {}
     defined: dict[str, Any] = {"aj": actorjobs, "celery_app": app, "__name__": "migrated"}

@@ -9,13 +9,14 @@ from typing import Any
 from celery.schedules import crontab, maybe_schedule, schedule
 
 from actorjobs._model.cron import Cron
+from actorjobs._support.clock import LONGEST_SECONDS
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.celery._migration.notes import Kind, Note
 from actorjobs.integrations.celery._migration.tasks import broker_of, signature_of
 from actorjobs.integrations.celery._migration.text import INDENT, literal
 from actorjobs.integrations.celery._names import job_name, queue_name
-from actorjobs.integrations.celery._transport.message import run_priority
+from actorjobs.integrations.celery._transport.message import run_priority, time_limit
 
 
 @frozen
@@ -54,10 +55,12 @@ def _options(given: Mapping[str, Any], broker: str, note: Note) -> dict[str, Any
                 options["priority"] = run_priority(value, broker)
             case "headers":
                 options["meta"] = {"celery": {"headers": value}}
-            case "time_limit" if value:
-                options["timeout"] = value
+            case "time_limit" | "soft_time_limit" if not value:
+                pass
+            case "time_limit":
+                options["timeout"] = time_limit(value)
             case "expires" if isinstance(value, int | float):
-                options["expires_in"] = value
+                options["expires_in"] = min(value, LONGEST_SECONDS)
             case _:
                 note(Kind.LEFT_OUT, f"its option {name}")
     return options

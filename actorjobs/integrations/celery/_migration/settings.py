@@ -15,7 +15,8 @@ from celery import Celery, signals
 from celery.utils.dispatch import Signal
 
 from actorjobs.integrations.celery._migration.notes import Kind, Notes, place_of, shown
-from actorjobs.integrations.celery._migration.tasks import is_decorated, signature_of
+from actorjobs.integrations.celery._migration.tasks import function_of, is_decorated, signature_of
+from actorjobs.integrations.celery._transport.message import is_accepted
 
 _SENT: Final = {
     *("import_modules", "worker_process_init"),
@@ -29,6 +30,7 @@ _HERE: Final = {
 }
 """What replaces signals with these words in their names."""
 _SCHEDULER: Final = "celery.beat:PersistentScheduler"
+_REQUEST: Final = "celery.worker.request.Request"
 _SETTINGS: Final = re.compile(r"sett|conf|celery")
 _CONTROL: Final = re.compile(
     r"\bcontrol\.(revoke\w*|terminate|purge|discard_all|inspect|add_consumer|cancel_consumer|rate_limit|time_limit|pool_\w+"
@@ -72,7 +74,7 @@ def _is_in(module: str, tops: Collection[str]) -> bool:
 
 def note_settings(app: Celery, settings: Sources, notes: Notes) -> None:
     """Note what differs or has to be done because of settings and signal handlers."""
-    if (serializer := app.conf.task_serializer) != "json":
+    if not is_accepted(app, serializer := app.conf.task_serializer):
         place = settings.place("task_serializer")
         text = f"the bridge refuses messages whose serializer is {serializer}: set task_serializer='json' first"
         notes.add(place, Kind.DIFFERS, text)
@@ -94,6 +96,26 @@ def note_settings(app: Celery, settings: Sources, notes: Notes) -> None:
             for handler in _handlers(signal):
                 text = f"{handler.__qualname__} handles the signal {name}, which workers do not send here: {advice}"
                 notes.add(place_of(handler), Kind.DIFFERS, text)
+
+
+def note_worker_extensions(app: Celery, tasks: Iterable[Any], settings: Sources, notes: Notes) -> None:
+    """Note the bootsteps and `Request` classes, which only Celery's workers run."""
+    for blueprint, steps in sorted(app.steps.items()):
+        for name in sorted(map(_qualified_name, steps)):
+            text = f"the {blueprint} bootstep {name} does not run here: move its work to context= of the runtime"
+            notes.add(settings.place(name.rpartition(".")[2]), Kind.DIFFERS, text)
+    for task in tasks:
+        if (name := _qualified_name(task.Request)) != _REQUEST:
+            text = f"the Request class {name} is not used here: move hooks such as on_timeout to observers="
+            notes.add(place_of(function_of(task)) or task.name, Kind.DIFFERS, text)
+
+
+def _qualified_name(target: Any) -> str:
+    """Return the dotted name of a class, which Celery also accepts as an import path."""
+    if isinstance(target, str):
+        return target.replace(":", ".")
+    kind = cast("Any", target if isinstance(target, type) else target.__class__)
+    return f"{kind.__module__}.{kind.__name__}"
 
 
 def note_calls(tasks: Collection[Any], notes: Notes, *, with_types: bool) -> None:

@@ -10,13 +10,14 @@ from typing import Any, Final
 
 from celery import Task
 
+from actorjobs._support.clock import LONGEST_SECONDS
 from actorjobs._support.frozen import frozen
 from actorjobs.integrations.celery._migration.notes import Kind, Note
 from actorjobs.integrations.celery._migration.text import INDENT, literal, quoted, wrapped
 from actorjobs.integrations.celery._migration.types import ANY, HERE, TypeWriter
 from actorjobs.integrations.celery._names import job_name, queue_name, queue_of, route_of
 from actorjobs.integrations.celery._tasks.execute import POSITIONAL, has_time_limits
-from actorjobs.integrations.celery._transport.message import run_priority
+from actorjobs.integrations.celery._transport.message import is_accepted, run_priority, time_limit
 
 _NAMED: Final = {Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD}
 _PASSED: Final[Mapping[Any, str]] = {
@@ -160,7 +161,7 @@ def _declaration(parameter: Parameter, types: TypeWriter) -> str:
 
 def _options(task: Any, note: Note) -> Mapping[str, str]:
     """The options of the job, as source code."""
-    if task.serializer not in ("json", task.app.conf.task_serializer):
+    if task.serializer != task.app.conf.task_serializer and not is_accepted(task.app, task.serializer):
         note(Kind.DIFFERS, f"the bridge refuses messages whose serializer is {task.serializer}: set serializer='json'")
     if task.acks_late and task.reject_on_worker_lost:
         note(Kind.DIFFERS, "reject_on_worker_lost: if only its child process dies, the run is dead-lettered")
@@ -171,12 +172,12 @@ def _options(task: Any, note: Note) -> Mapping[str, str]:
     if not has_time_limits(task.app):
         hard = soft = None
     if hard:
-        options["timeout"] = str(hard)
+        options["timeout"] = str(time_limit(hard))
     if hard or soft or task.app.conf.worker_pool in PROCESSES:  # a thread cannot be killed or interrupted
         most = task.app.conf.worker_max_tasks_per_child
         options["isolation"] = f"aj.Process(renew_after={most})" if most else '"process"'
     if isinstance(expires := getattr(task, "expires", None), int | float):
-        options["expires_in"] = str(expires)
+        options["expires_in"] = str(min(expires, LONGEST_SECONDS))
     if task.rate_limit:
         number, _, period = str(task.rate_limit).partition("/")
         seconds = _PERIODS[period or "s"]

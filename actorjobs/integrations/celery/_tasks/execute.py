@@ -20,13 +20,22 @@ from celery.app.task import Context
 from celery.app.trace import build_tracer, setup_worker_optimizations
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.saferepr import saferepr
+from kombu.pools import producers
 from kombu.utils.json import dumps, object_hook
 
 from actorjobs._jobs import Definition, JobContext
 from actorjobs._jobs.context import current_context
 from actorjobs.errors import Cancel, Fail, Snooze
 from actorjobs.integrations.celery._tasks.backend import prepare_backend
-from actorjobs.integrations.celery._transport.message import IN_REQUEST, left_of, moment_of, read_json, soft_limit
+from actorjobs.integrations.celery._transport.consumer import confirming
+from actorjobs.integrations.celery._transport.message import (
+    IN_REQUEST,
+    left_of,
+    moment_of,
+    read_json,
+    soft_limit,
+    time_limit,
+)
 
 POSITIONAL: Final = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 _RETRY: Final = "celery_retry"
@@ -61,7 +70,7 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     request |= {"argsrepr": saferepr(tuple(args), most), "kwargsrepr": saferepr(kwargs, most)}
     wanted = list[Any]()
     _retries.set(None if facts.get("is_trial") else wanted)  # a trial may be over before the retry is due
-    seconds = soft_limit(facts) or task.soft_time_limit or task.app.conf.task_soft_time_limit
+    seconds = soft_limit(facts) or time_limit(task.soft_time_limit or task.app.conf.task_soft_time_limit)
     with _preparing:
         tracer = _tracer(task)
     if facts.get("is_trial"):
@@ -70,6 +79,8 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     with _time_limit(seconds if has_time_limits(task.app) else None):
         result, info, *_ = tracer(task_id, [*args], kwargs, request)  # hooks get a list there, too
     if wanted:  # also if the task has caught `Retry`
+        for retry in wanted[:-1]:
+            _publish_retry(ctx, retry)
         raise _later(ctx, wanted[-1])
     if info is None:
         return result
@@ -217,6 +228,15 @@ def _request(task: Any, ctx: JobContext[Any], facts: Mapping[str, Any], task_id:
             "redelivered": ctx.attempt > ctx.failures + 1,
         },
     }
+
+
+def _publish_retry(ctx: JobContext[Any], retry: Any) -> None:
+    """Publish a retry to Celery's broker, because the run itself can carry only one."""
+    if not (ctx.meta.get("celery") or {}).get("route") and retry.options.get("queue") == ctx.queue:
+        del retry.options["queue"]  # the run did not come from a message, so Celery's routes choose the queue
+    app = retry.type.app
+    with producers[confirming(app.connection_for_write())].acquire(block=True) as producer:
+        type(retry).apply_async(retry, producer=producer)  # `_signature` has replaced the method on the instance
 
 
 def _later(ctx: JobContext[Any], retry: Any) -> Snooze:

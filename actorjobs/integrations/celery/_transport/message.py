@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, Final, cast
@@ -11,6 +11,7 @@ from kombu.serialization import loads
 from kombu.utils.json import dumps
 from pydantic_core import to_jsonable_python
 
+from actorjobs._support.clock import LONGEST_SECONDS
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import PayloadInvalid
 from actorjobs.integrations.celery._transport.compression import unpacked
@@ -19,6 +20,7 @@ from actorjobs.integrations.celery._transport.redis import PUBLISHED_AS
 
 ACCEPTED: Final = {"application/json"}
 """Never pickle: reading it would run whatever code the message names."""
+_MSGPACK: Final = "application/x-msgpack"
 
 IN_REQUEST: Final = (
     *("root_id", "parent_id", "group", "group_index", "origin", "timelimit", "ignore_result", "eta", "expires"),
@@ -84,13 +86,25 @@ class Call:
         return _plain({**self.facts, "task": self.task, "args": self.args, "kwargs": self.kwargs})
 
 
-def read_message(message: Message) -> tuple[Call, str]:
-    """The call in a message, and a key for its content. Raises an error for what is not JSON or no protocol 2."""
+def accepted_content(app: Any) -> Collection[str]:
+    """Return the content types to decode: JSON, and msgpack if the Celery application accepts it."""
+    if app is not None and {"msgpack", _MSGPACK}.intersection(app.conf.accept_content or ()):
+        return {*ACCEPTED, _MSGPACK}
+    return ACCEPTED
+
+
+def is_accepted(app: Any, serializer: str) -> bool:
+    """Return `True` if the bridge decodes the application's messages that use this serializer."""
+    return serializer == "json" or (serializer == "msgpack" and _MSGPACK in accepted_content(app))
+
+
+def read_message(message: Message, accept: Collection[str]) -> tuple[Call, str]:
+    """Return the call in a message and a key for its content. The content type must be in `accept`."""
     headers = message.headers
     if "task" not in headers:
         raise PayloadInvalid("this is no message of Celery's protocol 2: its headers name no task")
     body = unpacked(message.body, headers.get("compression"))
-    args, kwargs, embed = loads(body, message.content_type, message.content_encoding, accept=ACCEPTED)
+    args, kwargs, embed = loads(body, message.content_type, message.content_encoding, accept=accept)
     broker = message.delivery_info["broker"]
     call = Call(
         broker=broker,
@@ -154,12 +168,15 @@ def _several(value: Any) -> Sequence[Any]:
 
 
 def _options(asked: Mapping[str, Any], priority: int) -> dict[str, Any]:
-    options: dict[str, Any] = {"timeout": (asked.get("timelimit") or (None, None))[0], "priority": priority}
+    options: dict[str, Any] = {"timeout": time_limit((asked.get("timelimit") or (None, None))[0]), "priority": priority}
     if asked.get("eta"):
         options["run_at"] = moment_of(asked["eta"])
     if expires := asked.get("expires"):
         left = expires if isinstance(expires, int | float) else (moment_of(expires) - datetime.now(UTC)).total_seconds()
-        options["expires_in"] = max(left, 0.001)  # what has expired becomes a run that says so
+        # A run expires after a year at most, which could be before its ETA.
+        if left <= LONGEST_SECONDS or "run_at" not in options:
+            left = min(left, LONGEST_SECONDS)
+            options["expires_in"] = max(left, 0.001)  # what has expired becomes a run that says so
     return options
 
 
@@ -176,8 +193,12 @@ def read_json(text: str) -> Any:
 
 def soft_limit(facts: Mapping[str, Any]) -> float | None:
     """The seconds after which the task gets `SoftTimeLimitExceeded`, if its message says so."""
-    limit: float | None = (facts.get("timelimit") or (None, None))[1]
-    return limit
+    return time_limit((facts.get("timelimit") or (None, None))[1])
+
+
+def time_limit(seconds: float | None) -> float | None:
+    """Convert a Celery time limit, where 0 means unset, to a timeout of at most a year."""
+    return min(seconds, LONGEST_SECONDS) if seconds else None
 
 
 def moment_of(value: str | datetime) -> datetime:
