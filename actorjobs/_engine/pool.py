@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from actorjobs._codec import clip
+from actorjobs._engine.actor_start import ActorStarter
 from actorjobs._engine.attempt import Slot, SlotLoan
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.extensions import ClaimStrategy
@@ -36,9 +37,6 @@ workers."""
 
 MOST_FAILED_STARTS = 5
 """After more failed starts of an actor in a row, the queue counts as failing."""
-
-START_SECONDS = 30.0
-"""How long `on_start` of the application's own actor may take."""
 
 IDLE_SECONDS = 1.0
 """The application's own actor is asked whether it is alive only after a longer pause between two runs. So a new actor
@@ -103,6 +101,8 @@ class PoolActor:
         self._clock = clock
         self._background = Background(name=name, work=self._work)
         self._is_stopping_own = False
+        self._starter = ActorStarter()
+        self.is_starting = False
         self.failed_starts = 0
         """Failed starts of the application's own actor since the last successful one."""
 
@@ -165,9 +165,10 @@ class PoolActor:
 
     async def _own_started(self, make: MakeOwn) -> Actor:
         """A new, started instance. Tries until one starts."""
+        self.is_starting = True
         while True:
             try:
-                own = await uncanceled(_started(make))
+                own = await uncanceled(self._starter.start(make()))
             except asyncio.CancelledError:
                 raise
             except BaseException as error:  # `exit()` in the application's code must not end the worker
@@ -175,8 +176,10 @@ class PoolActor:
                 self._start_problem.note(error)
             else:
                 self.failed_starts = 0
+                self.is_starting = False
                 self._start_problem.over()
                 return own
+            await self._starter.wait_for_threads()
             await self._clock.sleep(START_AGAIN.after(self.failed_starts, random.random))
 
     async def _stop_own(self, own: Actor) -> None:
@@ -189,13 +192,6 @@ class PoolActor:
             logger.exception("%s: on_stop of %s failed", self.name, type(own).__name__)
         finally:
             self._is_stopping_own = False
-
-
-async def _started(make: MakeOwn) -> Actor:
-    own = make()
-    async with asyncio.timeout(START_SECONDS):
-        await surrounded(own.on_start)
-    return own
 
 
 class Pool:
@@ -361,9 +357,10 @@ class Pool:
     def _renew_others(self, name: str) -> None:
         """Replace the other actors of the queue too. This one has lost something, such as its connection to a server
         that restarted, and the others will have lost the same. Does nothing if this actor was replaced meanwhile."""
-        kept = [actor for actor in self._actors if actor.name == name]
-        if kept:
-            others, self._actors = [actor for actor in self._actors if actor.name != name], kept
+        if any(actor.name == name for actor in self._actors):
+            # Replacing an actor that is starting would begin a second load next to the first.
+            others = [actor for actor in self._actors if actor.name != name and not actor.is_starting]
+            self._actors = [actor for actor in self._actors if actor.name == name or actor.is_starting]
             self._retire(others)
             self._scale(self.load.concurrency)
 

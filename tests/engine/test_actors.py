@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+import anyio.to_thread
 import pytest
 
 import actorjobs as aj
-from actorjobs._engine import pool
+from actorjobs._engine import actor_start, pool
 from actorjobs.testing import fake_context
 from tests.conftest import MakeRuntime
 from tests.support.waiting import until
@@ -286,3 +288,70 @@ async def test_scaling_starts_and_stops_actors(make_runtime: MakeRuntime) -> Non
         while sum(mailer.is_open for mailer in Mailer.lives) != 1:
             await asyncio.sleep(0.01)
         assert await (await send.dispatch()).result(timeout=60)
+
+
+async def test_a_start_that_hangs_is_canceled_and_retried(make_runtime: MakeRuntime) -> None:
+    class Hanging(Mailer):
+        start_timeout = 0.01
+
+        async def on_start(self) -> None:
+            if not runtime.health:
+                await asyncio.Event().wait()
+            problems.append(runtime.health["queue smtp"])
+            await super().on_start()
+
+    problems: list[str] = []
+    runtime = make_runtime(send, queues=smtp(1, Hanging))
+    async with runtime:
+        assert await (await send.dispatch()).result(timeout=20) == 1
+    assert "Increase Hanging.start_timeout" in problems[0]
+
+
+@pytest.mark.parametrize(
+    "in_thread",
+    [
+        asyncio.to_thread,
+        anyio.to_thread.run_sync,
+        lambda load: asyncio.get_running_loop().run_in_executor(None, load),
+        lambda load: asyncio.gather(asyncio.to_thread(load), asyncio.sleep(0)),
+    ],
+    ids=["asyncio", "anyio", "executor", "child task"],
+)
+async def test_a_retry_waits_for_the_thread_of_a_start_that_timed_out(
+    make_runtime: MakeRuntime, in_thread: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pool, "START_AGAIN", aj.Fixed(0))
+    monkeypatch.setattr(actor_start, "THREAD_POLL_SECONDS", 0.001)
+    release = threading.Event()
+    loads: list[None] = []
+
+    def load() -> None:
+        loads.append(None)
+        release.wait(60)
+
+    class Model(Mailer):
+        start_timeout = 0.05
+
+        async def on_start(self) -> None:
+            if not release.is_set():
+                await in_thread(load)
+            await super().on_start()
+
+    async with make_runtime(send, queues=smtp(1, Model)) as runtime:
+        try:
+            await until(lambda: loads and runtime.health)
+            handle = await send.dispatch()
+            await asyncio.sleep(0.1)  # gives a second load the chance to begin
+            assert len(loads) == 1
+        finally:
+            release.set()
+        assert await handle.result(timeout=60) == 1
+
+
+@pytest.mark.parametrize("seconds", [0, -1, "30", True, float("nan")])
+def test_an_invalid_start_timeout_is_rejected(seconds: Any) -> None:
+    class Model(aj.Actor):
+        start_timeout = seconds
+
+    with pytest.raises(aj.InvalidOption, match=r"Model\.start_timeout must be a number"):
+        aj.Queue(actor=Model)

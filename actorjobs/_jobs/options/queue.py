@@ -26,6 +26,13 @@ class Actor:
     app: Any = None
     """The application's context, set before `on_start`."""
 
+    start_timeout: float | None = 30.0
+    """The seconds that `on_start` may take, or `None` for no limit.
+
+    After the timeout, `on_start` is canceled and retried on a new instance. If it was
+    awaiting a thread, the retry waits until the thread's call has returned.
+    """
+
     async def on_start(self) -> None:
         """Open connections and load what takes long to load."""
 
@@ -79,6 +86,8 @@ class Queue:
 def _check_actor(value: object) -> None:
     if value is not None and not (isinstance(value, type) and issubclass(value, Actor)):
         raise InvalidOption("actor= must be a class derived from Actor, as in Queue(concurrency=4, actor=Mailer)")
+    if value is not None and value.start_timeout is not None:
+        check_number(value.start_timeout, f"{value.__name__}.start_timeout", low=0.001, high=86_400)
 
 
 def check_concurrency(value: object) -> int:
