@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from actorjobs import _codec as codec
+from actorjobs._engine.cancellation import Cancellation
 from actorjobs._engine.outcome import CallResult
 from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.definition import Definition
@@ -73,7 +74,8 @@ class Slot:
 class RunningAttempt:
     """One attempt, from the call of its handler to its settlement.
 
-    A handler that ignores cancellation is abandoned after `CANCEL_GRACE_SECONDS`.
+    A handler that ignores cancellation, or stays in a shielded anyio scope, is
+    abandoned after `CANCEL_GRACE_SECONDS`.
     """
 
     ctx: JobContext[Any]
@@ -95,6 +97,7 @@ class RunningAttempt:
         self._suspension: AttemptResult | None = None
         self._completion: AttemptResult | None = None
         self._task: asyncio.Task[CallResult] | None = None
+        self._cancellation: Cancellation | None = None
         self._end: asyncio.Future[CallResult] = asyncio.get_running_loop().create_future()
         self._timers: list[Timer] = []
 
@@ -173,7 +176,11 @@ class RunningAttempt:
         if self._task is None or self._end.done() or self.ctx.cancel_reason is not None:
             return
         self.ctx.cancel_reason = reason
-        if self.is_cancelable:
+        # A suspension is the handler's own request, and its `await` never returns.
+        if self.is_on_loop and reason is not CancelReason.SLEEPING:
+            self._cancellation = Cancellation(self._task)
+            self._cancellation.request()
+        elif self.is_cancelable:
             self._task.cancel()
         self._timers.append(self._clock.call_later(CANCEL_GRACE_SECONDS, self.abandon))
 
@@ -190,6 +197,8 @@ class RunningAttempt:
         """Stop waiting for the handler, which frees its run and its slot."""
         if self._end.done():
             return
+        if self._cancellation is not None:
+            self._cancellation.force()
         logger.error(
             "run %s (%s) ignores that it was canceled (%s): its slot goes to the next run",
             self.claim.run_id,

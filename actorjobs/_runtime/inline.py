@@ -20,6 +20,7 @@ from anyio import CapacityLimiter
 
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import CANCEL_GRACE_SECONDS
+from actorjobs._engine.cancellation import Cancellation
 from actorjobs._engine.invoke import handle
 from actorjobs._jobs import Definition, JobContext
 from actorjobs._jobs.dispatch.routing import Dispatcher
@@ -134,10 +135,10 @@ async def perform_here(
         definition, bound, constructor_args, ctx, dispatcher=dispatcher, threads=threads, middleware=middleware
     )
     task = start_task(work, name=envelope.id, context=copy_context())
-    is_late = not (await _wait(task, envelope.timeout))[0]
+    is_late = not (await _wait(task, definition, envelope.timeout))[0]
     if is_late:
         ctx.cancel_reason = CancelReason.TIMEOUT
-        task.cancel()
+        _cancel(task, definition)
         if not (await asyncio.wait({task}, timeout=CANCEL_GRACE_SECONDS))[0]:
             raise IgnoredCancellation("the handler was canceled after its time-out and went on regardless")
     ended = await task
@@ -153,13 +154,24 @@ async def perform_here(
         del task, ended  # they hold the error, whose traceback holds this frame
 
 
-async def _wait(task: asyncio.Task[Any], timeout: float | None) -> tuple[set[Any], set[Any]]:
+async def _wait(task: asyncio.Task[Any], definition: Definition, timeout: float | None) -> tuple[set[Any], set[Any]]:
     try:
         return await asyncio.wait({task}, timeout=timeout)
     except asyncio.CancelledError:
-        task.cancel()
+        _cancel(task, definition)
         await asyncio.wait({task})
         raise
+
+
+def _cancel(task: asyncio.Task[Any], definition: Definition) -> None:
+    """Cancel the handler, honoring its shielded scopes for the grace period."""
+    if not definition.is_async:  # anyio shields the wait for the handler's thread
+        task.cancel()
+        return
+    cancellation = Cancellation(task)
+    cancellation.request()
+    timer = asyncio.get_running_loop().call_later(CANCEL_GRACE_SECONDS, cancellation.force)
+    task.add_done_callback(lambda _task: timer.cancel())
 
 
 def _context(envelope: Envelope, app: Any) -> JobContext[Any]:
