@@ -19,6 +19,7 @@ from actorjobs._store.context import StoreCore
 from actorjobs._store.sql.database import unavailable, value_refused
 from actorjobs._store.sql.migrate import identity_of
 from actorjobs.errors import InvalidOption, TransactionRolledBack
+from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection
@@ -70,7 +71,7 @@ class CallerTransactions:
             connection.begin()  # SQLAlchemy would, but our statements on SQLite go to the driver
         of_driver: type[Exception] = connection.dialect.loaded_dbapi.Error
         try:
-            with _own_names(connection), self._core.dialect.as_guest(connection) as place:
+            with suppress_instrumentation(), _own_names(connection), self._core.dialect.as_guest(connection) as place:
                 self._check_database(connection, place)
                 self._core.dialect.begin_for_caller(connection)
                 return work(connection)

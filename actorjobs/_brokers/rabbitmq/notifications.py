@@ -16,6 +16,7 @@ from actorjobs._brokers.rabbitmq.declaration import Declarer
 from actorjobs._brokers.rabbitmq.topology import units_of
 from actorjobs._support.clock import Clock, Timer
 from actorjobs.errors import BrokerUnavailable
+from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 logger = logging.getLogger("actorjobs.broker")
 
@@ -99,7 +100,10 @@ class Publisher:
     async def _publish(self, channel: AbstractChannel, queue: str, units: int, count: int) -> None:
         exchange, key = self._declarer.topology.route(queue, units)
         properties = Basic.Properties(message_type=MESSAGE_TYPE, content_type="text/plain")
-        await guarded(channel.basic_publish(b"%d" % count, exchange=exchange, routing_key=key, properties=properties))
+        with suppress_instrumentation():
+            await guarded(
+                channel.basic_publish(b"%d" % count, exchange=exchange, routing_key=key, properties=properties)
+            )
         self.published += 1
 
 
@@ -150,7 +154,8 @@ class QueueConsumer:
         ended = on_end(channel, self._is_busy.set)
         try:
             await guarded(channel.basic_qos(prefetch_count=self._slots))
-            await guarded(channel.basic_consume(self.name, lambda message: self._received(channel, message)))
+            with suppress_instrumentation():
+                await guarded(channel.basic_consume(self.name, lambda message: self._received(channel, message)))
             self.problem = None
             await self._is_busy.wait()
         finally:

@@ -21,6 +21,7 @@ from sqlalchemy.pool import NullPool
 from actorjobs._store.backends.registry import BACKENDS, BY_SCHEME
 from actorjobs._store.sql.database import Only, OnNews, Problem, unavailable, value_refused
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
+from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -102,7 +103,7 @@ class BorrowedDatabase:
     ) -> T:
         for is_last in (False, True):
             try:
-                with connected() as connection:
+                with suppress_instrumentation(), connected() as connection:
                     return work(connection)
             except (IntegrityError, DataError) as error:
                 raise value_refused(error) from error

@@ -25,6 +25,7 @@ from actorjobs._store.limits.keys import KeyLocks, KeysHeld, LockedKeys, Missing
 from actorjobs._store.limits.statements import LaneSql
 from actorjobs._store.schema.columns import to_micros
 from actorjobs._store.sql.rows import json_in
+from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 LINED_UP_AT_ONCE = 2000
 LINE_UP_SECONDS = 0.1
@@ -159,7 +160,8 @@ class LaneClaims:
                 # Decrypted here rather than on fetch, because most payloads are never read.
                 plaintext = self._core.cipher.decrypt(run_id, payload)
                 run = _run_of(request.queue, run_id, job, version, tenant, priority, plaintext)
-                known[kind] = lanes.lane(run, is_strict=False, is_awake=bool(has_steps))
+                with suppress_instrumentation(suppress=False):  # `by=` may be the application's function
+                    known[kind] = lanes.lane(run, is_strict=False, is_awake=bool(has_steps))
             placed.append((known[kind], run_id))
         placed.sort()
         for lane, group in groupby(placed, key=lambda one: one[0]):

@@ -21,6 +21,7 @@ from sqlalchemy.util import greenlet_spawn
 from actorjobs._store.sql.database import LockHeld, mask_url, refused, unavailable, value_refused
 from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs.errors import ActorJobsError, InvalidOption
+from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -114,7 +115,7 @@ class PooledDatabase:
 
     async def _answered(self, connected: Connected, work: Callable[[Connection], T], *, has_turn: bool) -> T:
         def perform() -> T:
-            with connected() as connection:
+            with suppress_instrumentation(), connected() as connection:
                 return work(connection)
 
         if time.monotonic() - self._counted_since > CLOSE_SPARE_SECONDS:
@@ -182,7 +183,7 @@ class PooledDatabase:
 
     def _keep_only(self, needed: int) -> None:
         # The pool gives out open connections first, and of those the one that came back last.
-        with ExitStack() as taken:
+        with suppress_instrumentation(), ExitStack() as taken:
             connections = [taken.enter_context(closing(self._engine.pool.connect())) for _ in range(self._open)]
             connections.sort(key=lambda one: LISTENS in one.info)
             for spare in connections[:-needed]:

@@ -6,8 +6,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache
-from typing import Final
+from typing import Final, NamedTuple
 
 from opentelemetry import baggage, context, trace
 from opentelemetry.baggage.propagation import W3CBaggagePropagator
@@ -29,11 +30,31 @@ W3C: Final = CompositePropagator([TraceContextTextMapPropagator(), W3CBaggagePro
 LONGEST_BAGGAGE: Final = 8192
 """The most characters of baggage that a run keeps."""
 
+MAX_CONTINUATIONS: Final = 10
+"""After this many snoozes, sleeps or interruptions, each attempt starts its own trace."""
+
+DEPTH: Final = "depth"
+"""The entry of the `tracestate` member that counts a run's ancestors in its trace."""
+
+_LINEAGE_HEADER: Final = "actorjobs-lineage"
+
+
+class Lineage(NamedTuple):
+    """The job of a running attempt, and the number of its ancestors in its trace."""
+
+    job: str
+    depth: int
+
+
+lineage: ContextVar[Lineage | None] = ContextVar("actorjobs_lineage", default=None)
+
 
 class Creation:
     """The trace context of a run's dispatch: the parent of its attempts, and what they link to."""
 
-    def __init__(self, traceparent: str | None, state: str | None, with_baggage: str | None = None) -> None:
+    def __init__(
+        self, traceparent: str | None, state: str | None, with_baggage: str | None = None, *, continuations: int = 0
+    ) -> None:
         member = tracestate.read_member(state)
         self.traceparent = traceparent
         self.around = Context()
@@ -41,7 +62,10 @@ class Creation:
         if with_baggage:
             self.around = propagator().extract({"baggage": with_baggage}, context=self.around)
         dispatch = remote(traceparent, state)
-        if dispatch is not None and member.relation in (None, "parent"):
+        self.depth = 0
+        if dispatch is not None and member.relation in (None, "parent") and continuations <= MAX_CONTINUATIONS:
+            depth = member.links.get(DEPTH, "")
+            self.depth = int(depth) if depth.isdecimal() else 0
             self.around = trace.set_span_in_context(NonRecordingSpan(dispatch), self.around)
         if dispatch is not None and member.relation != "none":
             self.links.append(link(dispatch, names.LINK_CREATION))
@@ -54,6 +78,8 @@ def carried() -> Mapping[str, str] | None:
     if not here.is_valid:
         return None
     parts = {"tracestate": tracestate.other_members(here.trace_state.to_header()), "baggage": baggage_here()}
+    if (running := lineage.get()) is not None:
+        parts[_LINEAGE_HEADER] = f"{running.depth} {running.job}"
     return {"traceparent": traceparent_of(here), **{name: value for name, value in parts.items() if value}}
 
 
@@ -61,6 +87,8 @@ def carry_on(headers: Mapping[str, str]) -> None:
     """Make a context from another process the current one, for the rest of this `contextvars` context."""
     creation = Creation(headers.get("traceparent"), headers.get("tracestate"), headers.get("baggage"))
     context.attach(creation.around)
+    depth, _, job = headers.get(_LINEAGE_HEADER, "").partition(" ")
+    lineage.set(Lineage(job, int(depth)) if job else None)
 
 
 @contextmanager

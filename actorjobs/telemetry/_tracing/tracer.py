@@ -33,6 +33,7 @@ from actorjobs.telemetry._tracing import propagation
 from actorjobs.telemetry._tracing.attributes import Attributes, Describing, record
 from actorjobs.telemetry._tracing.propagation import (
     Creation,
+    Lineage,
     baggage_here,
     link,
     link_to_attempt,
@@ -45,6 +46,9 @@ logger = logging.getLogger("actorjobs.telemetry")
 
 BULK: Final = 20
 """From so many runs in one dispatch on, each run gets its own trace."""
+
+MAX_DEPTH: Final = 10
+"""The generations of child runs that share a trace, so that a cycle of jobs cannot make it endless."""
 
 FAILURES: Final = frozenset({Outcome.FAILED, Outcome.TIMED_OUT, Outcome.LOST})
 """Outcomes with the status ERROR. The others were intended."""
@@ -84,7 +88,8 @@ class Tracer:
     def attempt(self, claim: Claim, *, actor: str | None, previous: Attempt | None = None) -> AttemptSpan:
         """Start the span of an attempt. `previous` is the attempt before, if there was one. Without an actor, the
         worker died: then the span begins at the time of the claim."""
-        creation = Creation(claim.traceparent, claim.tracestate, claim.baggage)
+        continuations = claim.attempt - 1 - claim.failures - claim.losses
+        creation = Creation(claim.traceparent, claim.tracestate, claim.baggage, continuations=continuations)
         span: Span = trace.INVALID_SPAN
         try:
             span = self._tracer.start_span(
@@ -97,7 +102,7 @@ class Tracer:
             )
         except Exception:
             logger.exception("an attempt cannot be traced")
-        return AttemptSpan(span, creation.around, creation.traceparent)
+        return AttemptSpan(span, creation.around, creation.traceparent, Lineage(claim.job, creation.depth))
 
     @contextmanager
     def step(self, name: str) -> Generator[None]:
@@ -139,7 +144,8 @@ def open_carrier() -> Tracer:
 class AttemptSpan:
     """The span of an attempt. `traceparent` is the W3C header for calls that the attempt makes."""
 
-    def __init__(self, span: Span, around: Context, creation: str | None) -> None:
+    def __init__(self, span: Span, around: Context, creation: str | None, lineage: Lineage) -> None:
+        self._lineage = lineage
         self._span = span
         self._context = trace.set_span_in_context(span, around)
         here = span.get_span_context()
@@ -148,6 +154,7 @@ class AttemptSpan:
     def enter(self, variables: Variables) -> None:
         """Make it the current span in these context variables."""
         variables.run(context.attach, self._context)
+        variables.run(propagation.lineage.set, self._lineage)
 
     def end(self, settlement: Settlement) -> None:
         """End the span with the attempt's outcome. A span that never ends is never exported."""
@@ -172,7 +179,7 @@ class AttemptSpan:
 
 
 class _DispatchSpan:
-    """Dispatches in progress. The span is current in this block, so spans of the database driver are below it.
+    """Dispatches in progress. The span is current in this block.
 
     The block gets the envelopes to store, each with the trace context of its attempts. An error in the block is
     recorded on the span.
@@ -250,16 +257,21 @@ def _start(
         attributes=describing.dispatch(envelope, operation),
         links=links,
     )
-    relation = member.relation or _relation_of(envelope, is_bulk=is_bulk)
+    running = propagation.lineage.get()
+    relation = member.relation or _relation_of(envelope, running, is_bulk=is_bulk)
     others = member.links if envelope.parent is None else {**member.links, **_link_to(envelope.parent)}
+    if running is not None and relation == "parent":
+        others = {**others, propagation.DEPTH: str(running.depth + 1)}
     here = None if has_own_trace else span.get_span_context()
     if here is not None and not here.is_valid:
         here = trace.get_current_span().get_span_context()  # older releases of OpenTelemetry do so without an SDK
     return span, _traced(envelope, here, relation, others)
 
 
-def _relation_of(envelope: Envelope, *, is_bulk: bool) -> Relation:
+def _relation_of(envelope: Envelope, running: Lineage | None, *, is_bulk: bool) -> Relation:
     """A delay would stretch a trace over days, and many runs would make it too big."""
+    if running is not None and (running.job == envelope.job or running.depth >= MAX_DEPTH):
+        return "link"  # recursion may never end
     is_later = bool(envelope.delay) or envelope.run_at is not None
     return "link" if is_later or is_bulk or envelope.replay_of is not None else "parent"
 

@@ -32,6 +32,7 @@ from actorjobs._store.sql.database import Only, OnNews, Problem, Works, in_backg
 from actorjobs._store.sql.pooled import ABANDONED_SECONDS, LISTENS, Connected, PooledDatabase, pool_options
 from actorjobs._tasks import is_set_within, start_task
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
+from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 T = TypeVar("T")
 
@@ -217,7 +218,8 @@ class PostgresDatabase(PooledDatabase):
     async def _listen(self, on_news: OnNews, works: Works) -> None:
         """Keep one connection listening. While there is none, workers find new runs by polling."""
         while True:
-            await self._listen_once(on_news, works)
+            with suppress_instrumentation():
+                await self._listen_once(on_news, works)
             on_news(None)
             await asyncio.sleep(random.uniform(0.02, 0.2))  # soon: a canceled statement may have closed it
 

@@ -40,6 +40,7 @@ from actorjobs._store.sql.database import (
 )
 from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs.errors import InvalidOption, StoreUnavailable
+from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -143,7 +144,7 @@ class SqliteDatabase:
 
     def _transact(self, engine: Engine, work: Callable[[Connection], T]) -> T:
         try:
-            with engine.begin() as connection:
+            with suppress_instrumentation(), engine.begin() as connection:
                 return work(connection)
         except (IntegrityError, DataError, sqlite3.IntegrityError, sqlite3.DataError) as error:
             raise value_refused(error) from error
@@ -177,7 +178,7 @@ class SqliteDatabase:
 
     async def _poll(self, on_news: OnNews, works: Works) -> None:
         def version() -> int:
-            with self._writer_engine.connect() as connection:
+            with suppress_instrumentation(), self._writer_engine.connect() as connection:
                 raw: Any = connection.connection.driver_connection
                 return int(raw.execute("PRAGMA data_version").fetchone()[0])
 
