@@ -112,14 +112,17 @@ def purge(
         schedules = [one.name for one in await runtime.schedules.list() if one.tenant == name]
         batches = await runtime.store.batches.count(name)
         what = f"{len(schedules)} schedules and {batches} batches"
-        if (schedules or batches) and not dry_run:
+        shared = await runtime.store.batches.count_shared(name)
+        if shared:
+            what += f", and {shared} unsuccessful runs from other batches"
+        if (schedules or batches or shared) and not dry_run:
             if not yes:  # without their runs, batches would succeed and call `then`
                 typer.confirm(f"delete {what}?", err=True, abort=True)
             for schedule in schedules:
                 await runtime.schedules.delete(schedule)
             await runtime.store.batches.forget(name)
             await runtime.audit.done("delete", f"{batches} batches of tenant {name}", tenant=name)
-        return what if schedules or batches else None
+        return what if schedules or batches or shared else None
 
     if what := with_client(app_name, end_others):
         print_error(what)

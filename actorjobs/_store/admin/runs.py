@@ -52,7 +52,7 @@ from actorjobs._store.sql.rows import (
     run_of,
 )
 from actorjobs._store.workflows import transitions as changes
-from actorjobs._store.workflows.batches import leave_batches
+from actorjobs._store.workflows.batches import count_deleted, leave_batches
 from actorjobs._store.workflows.steps import HOLDS_BACK, begin_at, end_sleeps
 from actorjobs._store.workflows.successors import move_place
 from actorjobs.errors import DuplicateRun, RunNotFound, RunStateConflict, ValueRefused
@@ -316,14 +316,16 @@ class RunStore(Duty):
         row = self._core.row(connection, run_id, lock=True)
         if not _may_be_deleted(row):
             raise RunStateConflict(f"run {run_id} is running: cancel it first, then delete it")
+        count_deleted(connection, [row])
         leave_batches(self._core, connection, [run_id])
         delete_runs(connection, [run_id])
 
     @writes
     def delete_many(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[bool]:
         """The same for a group, in one transaction; False for a run that is gone or runs."""
-        idle = {row["id"] for row in self._locked(connection, run_ids) if _may_be_deleted(row)}
+        idle = {row["id"]: row for row in self._locked(connection, run_ids) if _may_be_deleted(row)}
         if idle:
+            count_deleted(connection, [*idle.values()])
             leave_batches(self._core, connection, sorted(idle))
             delete_runs(connection, sorted(idle))
         return [run_id in idle for run_id in run_ids]

@@ -264,13 +264,16 @@ batches = Table(
     Column("sealed_at", UtcDateTime),
     Column("ended_at", UtcDateTime),
     Column("canceled_at", UtcDateTime),
+    Column("deleted_done", Integer, nullable=False, server_default="0"),
+    Column("deleted_failed", Integer, nullable=False, server_default="0"),
     Index("actorjobs_batches_key", "namespace", "key", "tenant", "name", unique=True),
     Index("actorjobs_batches_ended", "namespace", "state", "ended_at"),
     Index("actorjobs_batches_parent", "parent", "state"),
 )
 """The `..._calls` are envelopes, from which the callbacks are made when they are due. Those of `then` and `catch` are
 an empty list after that: they come once. `finally_` comes after each end: at `finally_at` after the last one. Until
-`held_until` a batch takes no step, because many of its runs are being retried."""
+`held_until` a batch takes no step, because many of its runs are being retried. `deleted_done` and `deleted_failed`
+count the deleted runs that still belong to its progress."""
 
 workers = Table(
     "actorjobs_workers",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -11,6 +12,7 @@ import orjson
 from sqlalchemy import (
     ColumnElement,
     Connection,
+    Select,
     String,
     and_,
     bindparam,
@@ -142,9 +144,24 @@ class BatchStore(Duty):
         its = batches.c.namespace == self._core.namespace, batches.c.tenant == tenant
         return connection.execute(select(func.count()).select_from(batches).where(*its)).scalar_one()
 
+    @reads
+    def count_shared(self, connection: Connection, tenant: str) -> int:
+        """Count the tenant's unsuccessful runs in batches that it does not own."""
+        shared = _shared_runs(self._core, tenant).subquery()
+        return connection.execute(select(func.count()).select_from(shared)).scalar_one()
+
     @writes
     def forget(self, connection: Connection, tenant: str) -> int:
-        """Delete all batches of a tenant, so that they call nobody any more. Their runs stay. Returns their number."""
+        """Delete a tenant's batches and their callbacks, but not their runs. Return the number of batches.
+
+        The tenant's unsuccessful runs leave all other batches, which count them as failed for good.
+        """
+        shared = connection.execute(_shared_runs(self._core, tenant).order_by(runs.c.id).with_for_update()).all()
+        for batch_id, count in sorted(Counter(row.batch for row in shared).items()):
+            _add_deleted(connection, batch_id, "deleted_failed", count)
+        for start in range(0, len(shared), AT_ONCE):
+            run_ids = [row.id for row in shared[start : start + AT_ONCE]]
+            connection.execute(update(runs).where(runs.c.id.in_(run_ids)).values(batch=None))
         its = select(batches.c.id).where(batches.c.namespace == self._core.namespace, batches.c.tenant == tenant)
         ids = connection.execute(its.with_for_update()).scalars().all()
         for start in range(0, len(ids), AT_ONCE):
@@ -268,9 +285,9 @@ def _info_of(row: Row, counts: Mapping[str, int]) -> BatchInfo:
         **{name: row[name] for name in same},
         tenant=row["tenant"] or None,
         state=BatchState(row["state"]),
-        done=counts.get(RunState.SUCCEEDED, 0),
-        failed=sum(counts.get(state, 0) for state in (*FAILED, BatchState.FAILED)),
-        total=sum(counts.values()),
+        done=counts.get(RunState.SUCCEEDED, 0) + row["deleted_done"],
+        failed=sum(counts.get(state, 0) for state in (*FAILED, BatchState.FAILED)) + row["deleted_failed"],
+        total=sum(counts.values()) + row["deleted_done"] + row["deleted_failed"],
         damage="; ".join(damage) or None,
     )
 
@@ -328,6 +345,7 @@ _IS_BUSY = or_(
 _HAS_FAILED = or_(
     batches.c.canceled_at.is_not(None),
     _IS_LEFT,
+    batches.c.deleted_failed > 0,
     _has_runs(FAILED),
     exists().where(_inner.c.parent == batches.c.id, _inner.c.state == BatchState.FAILED.value),
 )
@@ -524,6 +542,34 @@ def leave_batches(core: StoreCore, connection: Connection, run_ids: Sequence[str
         values = {"sealed_at": core.now(connection), "state": BatchState.RUNNING.value}
         connection.execute(update(batches).where(batches.c.id.in_(left)).values(**values))
         go_on(connection, left)
+
+
+def count_deleted(connection: Connection, rows: Sequence[Row]) -> None:
+    """Keep runs that are about to be deleted in the progress of their batches.
+
+    A run that never finished counts as failed, unless its batch has already ended
+    without it. A failed run is dropped, because deleting it accepts the failure.
+    """
+    kept = [row for row in rows if row["batch"] is not None and row["state"] not in FAILED]
+    counts = Counter((row["batch"], row["state"] == RunState.SUCCEEDED) for row in kept)
+    for (batch_id, has_succeeded), count in sorted(counts.items()):
+        if has_succeeded:
+            _add_deleted(connection, batch_id, "deleted_done", count)
+        else:
+            _add_deleted(connection, batch_id, "deleted_failed", count, batches.c.ended_at.is_(None))
+
+
+def _add_deleted(connection: Connection, batch_id: str, column: str, count: int, *where: ColumnElement[bool]) -> None:
+    batch = update(batches).where(batches.c.id == batch_id, *where)
+    connection.execute(batch.values({column: batches.c[column] + count}))
+
+
+def _shared_runs(core: StoreCore, tenant: str) -> Select[Any]:
+    """Select a tenant's unsuccessful runs in the batches of other tenants, or of no tenant."""
+    is_shared = exists().where(batches.c.id == runs.c.batch, batches.c.tenant != tenant)
+    is_unsuccessful = runs.c.state.in_([*FAILED, *sorted(WAITING)])
+    query: Select[Any] = select(runs.c.id, runs.c.batch)
+    return query.where(runs.c.namespace == core.namespace, runs.c.tenant == tenant, is_unsuccessful, is_shared)
 
 
 def _is_awaited() -> ColumnElement[bool]:
