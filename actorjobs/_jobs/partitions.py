@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from functools import lru_cache
 from hashlib import sha256
@@ -87,6 +88,8 @@ class Lanes:
         self._jobs = jobs
         self._queues = queues
         self.declared: dict[str, Rule] = {}
+        self._adopted: dict[str, Rule] = {}
+        """The limits of newer workers, for keys that this code does not declare."""
         self._counts_by: dict[str, bool] = {}
         """Whether each value of a key has a limit of its own."""
         self._known = _Known({}, {}, {})
@@ -165,12 +168,37 @@ class Lanes:
             if len(rules) > MOST_RULES:
                 rules.clear()
             name = name_of(key)
-            declared = self.declared.get(key) or self.declared.get(name) or NO_RULE
+            declared = self.declared.get(key) or self.declared.get(name)
+            declared = declared or self._adopted.get(key) or self._adopted.get(name) or NO_RULE
             rule = declared.under(settings.get(name)).under(settings.get(key))
             if key == f"{name}=" or rule == NO_RULE:  # without a value there is no limit
                 rule = NO_RULE
             rules[key] = rule
         return None if rule is NO_RULE else rule
+
+    def adopt(self, limits: Mapping[str, Mapping[str, Any]]) -> None:
+        """Enforce the limits that a newer worker has published, for keys that this code does not declare."""
+        adopted = dict(self._adopted)
+        for key, rule in limits.items():
+            with suppress(InvalidOption):  # corrupt, or from a newer release of the library
+                adopted[key] = Rule.from_json(rule)
+        if adopted != self._adopted:
+            self._adopted = adopted
+            self._known = _Known(self.settings, {}, {})
+
+    def layouts(self) -> dict[str, str]:
+        """Return a digest of the partition keys of each limited job and queue.
+
+        Two workers with the same digests put a run into the same kind of partition.
+        """
+        declared = {f"job {name}": keys for name, keys in self._of_job.items()}
+        declared |= {f"queue {name}": keys for name, keys in self._of_queue.items()}
+        parts = {
+            name: [key.name if key.by is None else f"{key.name}=" for key in keys] for name, keys in declared.items()
+        }
+        for queue in filter(self.is_fair, self._queues):
+            parts.setdefault(f"queue {queue}", []).append("=")
+        return {name: digest_of(SEPARATOR.join(keys)) for name, keys in parts.items()}
 
     def governs(self, queue: str) -> bool:
         """Whether all due runs of the queue wait in lanes."""

@@ -39,6 +39,8 @@ class Serves:
     titles: Mapping[str, str] = field(default_factory=dict[str, str])
     shows: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
     limits: Mapping[str, Mapping[str, Any]] = field(default_factory=dict[str, Mapping[str, Any]])
+    partitions: Mapping[str, str] = field(default_factory=dict[str, str])
+    """The layout of the partitions of each limited job and queue. See `Lanes.layouts`."""
 
     def knows(self, job: str) -> bool:
         """Whether its application has this job, even if the worker cannot serve it."""

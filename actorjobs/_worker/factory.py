@@ -127,6 +127,7 @@ def worker_metadata(core: Core, declaration: Declaration, *, unserved: Mapping[s
         titles={name: job.title for name, job in registry.jobs.items() if job.title},
         shows={name: job.shows for name, job in registry.jobs.items() if job.shows},
         limits={key: rule.to_json() for key, rule in registry.lanes.declared.items()},
+        partitions=registry.lanes.layouts(),
     )
 
 

@@ -55,12 +55,12 @@ class Worker:
             started.push_async_callback(self.heartbeat.stop)
             await core.notifier.listen(queues)
             started.push_async_callback(core.notifier.stop_listening)
+            await self.status.publish()  # before the first claim, which may move runs to new partitions
             self.maintenance.start(started)
             for pool in self.pools:
                 pool.start()
                 started.push_async_callback(pool.stop)
             self._started = started.pop_all()
-        await self.status.publish()
 
     async def stop(self, *, grace: float, hurry: asyncio.Event) -> None:
         """Claim nothing more, let handlers finish for `grace` seconds or until `hurry`, then cancel them and hand their

@@ -23,6 +23,7 @@ from actorjobs._store.limits.cursor import MAX_LANES, Candidates, PartitionCurso
 from actorjobs._store.limits.fairness import Capacity, FairShares, choose
 from actorjobs._store.limits.keys import KeyLocks, KeysHeld, LockedKeys, MissingKeys
 from actorjobs._store.limits.statements import LaneSql
+from actorjobs._store.limits.versions import LimitVersions, layout_of
 from actorjobs._store.schema.columns import to_micros
 from actorjobs._store.sql.rows import json_in
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
@@ -49,6 +50,10 @@ class KeysMissing(Exception):
         self.candidates = candidates
 
 
+class LimitsAdopted(Exception):
+    """Rolls back a claim that took runs without the limits of a newer worker."""
+
+
 @dataclass(slots=True)
 class _Queue:
     """The state that this process keeps for a queue between claims."""
@@ -64,6 +69,7 @@ class _Scan:
 
     connection: Connection
     request: ClaimRequest
+    owner: str
     where: Mapping[str, Any]
     queue: _Queue
     candidates: Candidates
@@ -80,6 +86,7 @@ class LaneClaims:
         self._core = core
         self._locks = locks
         self._sql = LaneSql(core.dialect.words, core.clock)
+        self._versions = LimitVersions(core)
         self._warm_at = math.inf
         self._queues: dict[str, _Queue] = {}
 
@@ -95,7 +102,7 @@ class LaneClaims:
             except KeysMissing as missing:
                 await self._core.database.write(partial(self._locks.add, keys=missing.keys), only="one write")
                 candidates = missing.candidates
-            except KeysHeld:
+            except (KeysHeld, LimitsAdopted):
                 candidates = {}
 
     def claim(self, connection: Connection, request: ClaimRequest, owner: str, candidates: Candidates) -> ClaimResult:
@@ -104,8 +111,9 @@ class LaneClaims:
         Raises:
             KeysMissing: A limit key is used for the first time.
             KeysHeld: Timed out waiting for a key's lock.
+            LimitsAdopted: A newer worker has limits that this claim did not apply.
         """
-        scan = self._scan(connection, request, candidates)
+        scan = self._scan(connection, request, owner, candidates)
         if not scan.candidates and not self._core.lanes.governs(request.queue):
             return ClaimResult(claims=())  # the claim without lanes reports the next due time
         locked = self._lock_keys(scan)
@@ -115,14 +123,14 @@ class LaneClaims:
 
     # --- finding runs ------------------------------------------------------------------------------------------------
 
-    def _scan(self, connection: Connection, request: ClaimRequest, candidates: Candidates) -> _Scan:
+    def _scan(self, connection: Connection, request: ClaimRequest, owner: str, candidates: Candidates) -> _Scan:
         """Find candidates, and line up newly due runs if there are none or it is time to."""
         queue = self._queues.get(request.queue)
         if queue is None:
             shares = FairShares(lambda share: self._core.lanes.weight(request.queue, share))
             queue = self._queues[request.queue] = _Queue(shares)
         queue.cursor.expire_hot_lane()
-        scan = _Scan(connection, request, self._sql.where(self._core.namespace, request), queue, candidates)
+        scan = _Scan(connection, request, owner, self._sql.where(self._core.namespace, request), queue, candidates)
         scan.candidates = candidates or self._find(scan)
         started = time.monotonic()
         if scan.candidates and started < queue.line_up_at and not self._core.clock.is_virtual:
@@ -144,13 +152,10 @@ class LaneClaims:
         """Move due runs from the lane `old` into the lanes of their limits. Returns whether there were any."""
         lanes = self._core.lanes
         request = scan.request
-        where = scan.where
+        jobs = request.jobs
         if not (old or lanes.governs(request.queue)):
-            limited = {job: version for job, version in request.jobs.items() if lanes.is_limited(job)}
-            if not limited:
-                return False
-            where = self._sql.where(self._core.namespace, replace(request, jobs=limited))
-        rows = self._sql.within(scan.connection, where, old, LINED_UP_AT_ONCE)
+            jobs = {job: version for job, version in jobs.items() if lanes.is_limited(job)}
+        rows = self._movable(scan, jobs, old)
         placed: list[tuple[str, str]] = []
         known: dict[Any, str] = {}
         """The lanes of runs whose payloads say nothing of their limits."""
@@ -167,6 +172,24 @@ class LaneClaims:
         for lane, group in groupby(placed, key=lambda one: one[0]):
             self._sql.place(scan.connection, [run_id for _, run_id in group], lane)
         return bool(rows)
+
+    def _movable(self, scan: _Scan, jobs: Mapping[str, int], lane: str) -> Sequence[Any]:
+        """Lock the due runs of a lane, except those that a newer worker would move back."""
+        if not jobs:
+            return ()
+        queue = scan.request.queue
+        where = scan.where
+        if jobs is not scan.request.jobs:
+            where = self._sql.where(self._core.namespace, replace(scan.request, jobs=jobs))
+        rows = self._sql.within(scan.connection, where, lane, LINED_UP_AT_ONCE)
+        if not rows:
+            return ()
+        newer = self._versions.superseded(scan.connection, scan.owner, queue, {row[1] for row in rows})
+        # Runs without a lane are in their final place only if the newer definition has no limits.
+        placed = {job for job, worker in newer.items() if lane or not any(layout_of(worker, job, queue))}
+        if placed:
+            return self._movable(scan, {job: version for job, version in jobs.items() if job not in placed}, lane)
+        return rows
 
     # --- claiming ----------------------------------------------------------------------------------------------------
 
@@ -207,7 +230,7 @@ class LaneClaims:
 
     def _finish(self, scan: _Scan, claims: Sequence[Claim], locked: LockedKeys, capacity: Capacity) -> ClaimResult:
         """Charge the claims to their limits, advance the cursor, and work out when to claim again."""
-        kept = self._release_misplaced(scan, claims)
+        kept = self._release_misplaced(scan, claims, locked)
         self._count_starts(kept, locked)
         self._locks.save(scan.connection, locked)
         if claims and not kept:
@@ -217,10 +240,13 @@ class LaneClaims:
             return ClaimResult(claims=kept, next_due=0.0 if kept else None)
         return self._schedule_next(scan, locked, capacity)
 
-    def _release_misplaced(self, scan: _Scan, claims: Sequence[Claim]) -> Sequence[Claim]:
+    def _release_misplaced(self, scan: _Scan, claims: Sequence[Claim], locked: LockedKeys) -> Sequence[Claim]:
         """Move runs whose limits have changed to their new lanes, and return the other claims."""
         kinds = {(claim.lane, claim.job, claim.queue, claim.tenant) for claim in claims}
         stale = {kind for kind in kinds if not self._core.lanes.fits(*kind)}
+        if stale:
+            newer = self._adopt_newer_limits(scan, [kind[:2] for kind in stale], locked)
+            stale = {kind for kind in stale if kind[1] not in newer}
         if not stale:
             return claims
         moved = {claim.run_id for claim in claims if (claim.lane, claim.job, claim.queue, claim.tenant) in stale}
@@ -228,6 +254,21 @@ class LaneClaims:
         for lane in {lane for lane, *_ in stale} | {""}:
             self._line_up(scan, lane)
         return [claim for claim in claims if claim.run_id not in moved]
+
+    def _adopt_newer_limits(self, scan: _Scan, stale: Sequence[tuple[str, str]], locked: LockedKeys) -> Collection[str]:
+        """Apply the limits of newer workers to these lanes and jobs, and return the jobs that have such limits.
+
+        Raises:
+            LimitsAdopted: The claim has not locked a key that now has a limit.
+        """
+        lanes = self._core.lanes
+        newer = self._versions.superseded(scan.connection, scan.owner, scan.request.queue, {job for _, job in stale})
+        for worker in newer.values():
+            lanes.adopt(worker.limits)
+        keys = {key for lane, job in stale if job in newer for key in keys_in(lane)}
+        if any(lanes.rule(key) is not None for key in keys - locked.gates.keys()):
+            raise LimitsAdopted
+        return newer.keys()
 
     def _count_starts(self, claims: Sequence[Claim], locked: LockedKeys) -> None:
         if claims and self._warm_at == math.inf:

@@ -1,0 +1,53 @@
+"""Workers with different definitions of a job's limits, as during a rolling deploy."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+import actorjobs as aj
+from actorjobs._store.limits.statements import LaneSql
+from tests.conftest import MakeRuntime
+from tests.support.waiting import until
+
+OLD = [aj.Concurrency(8, key="old")]
+NEW = [aj.Concurrency(1, key="new")]
+
+
+@pytest.mark.parametrize(("before", "after"), [(OLD, NEW), ([], NEW), (OLD, [])], ids=["changed", "added", "removed"])
+async def test_the_newer_limits_win_once(
+    make_runtime: MakeRuntime, every_url: str, monkeypatch: pytest.MonkeyPatch, before: Any, after: Any
+) -> None:
+    moves: list[tuple[str, str]] = []
+    place = LaneSql.place
+
+    def record(self: LaneSql, connection: Any, run_ids: Sequence[str], lane: str) -> None:
+        moves.extend((run_id, lane) for run_id in run_ids)
+        place(self, connection, run_ids, lane)
+
+    monkeypatch.setattr(LaneSql, "place", record)
+    running: set[str] = set()
+    overlaps: list[int] = []
+
+    async def work(ctx: aj.JobContext) -> None:
+        running.add(ctx.run_id)
+        await asyncio.sleep(0.03)
+        overlaps.append(len(running))
+        running.remove(ctx.run_id)
+
+    old_job = aj.job("test:work", limits=before)(work)
+    new_job = aj.job("test:work", limits=after)(work)
+    queues = {"default": aj.Queue(2)}
+    async with (
+        make_runtime(old_job, store=every_url, queues=queues),
+        make_runtime(new_job, store=every_url, queues=queues) as new,
+    ):
+        await new.dispatch_many([new_job.envelope() for _ in range(40)])
+        await until(lambda: len(overlaps) == 40)
+    assert Counter(lane for _, lane in moves) == {}
+    if after:
+        assert max(overlaps) == 1
