@@ -6,8 +6,9 @@ Only the dialect in use is imported: all of them together take several megabytes
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from datetime import UTC, datetime, timedelta
+from types import MappingProxyType
 from typing import Any
 
 from sqlalchemy import BigInteger, Boolean, ColumnElement, Dialect, FunctionElement, String, Text, any_, bindparam
@@ -50,6 +51,12 @@ class SchemaAdapter:
     """Statements to execute after the tables are created."""
     aware_drivers: tuple[str, ...] = ()
     """Drivers that return aware timestamps, which need no `read_timestamp`."""
+    columns_query = ""
+    """The catalog query for the columns of all `actorjobs_` tables. Each row has the
+    table, the column, its SQL type, whether it is nullable and whether it has a default."""
+    type_families: Mapping[str, tuple[str, float | None]] = MappingProxyType({})
+    """The family and capacity of each SQL type that has synonyms or wider variants. A
+    capacity of `None` stands for the size in the type's parentheses."""
     write_timestamp: Callable[[datetime], Any] = staticmethod(to_micros)
     read_timestamp: Callable[[Any], datetime] = staticmethod(from_micros)
 

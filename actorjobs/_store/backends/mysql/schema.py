@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from types import MappingProxyType
 from typing import Any
 
 from sqlalchemy import Dialect
@@ -24,6 +25,27 @@ def from_naive(at: Any) -> datetime:
 class MysqlSchema(SchemaAdapter):
     has_partial_indexes = False
     table_options = (("engine", "InnoDB"), ("charset", "utf8mb4"), ("row_format", "DYNAMIC"))
+    # A user sees the columns of every table on which it has any privilege.
+    columns_query = """
+        SELECT table_name, column_name, IF(column_type = 'datetime', 'datetime(0)', CAST(column_type AS CHAR)),
+          is_nullable = 'YES',
+          column_default IS NOT NULL OR INSTR(extra, 'auto_increment') OR INSTR(extra, 'GENERATED')
+        FROM information_schema.columns
+        WHERE table_schema = DATABASE() AND LEFT(table_name, 10) = 'actorjobs_'"""
+    type_families = MappingProxyType(
+        {
+            "bool": ("integer", 1),
+            "tinyint": ("integer", 1),
+            "smallint": ("integer", 2),
+            "int": ("integer", 4),
+            "integer": ("integer", 4),
+            "bigint": ("integer", 8),
+            "varchar": ("text", None),
+            "text": ("text", 2**16),
+            "mediumtext": ("text", 2**24),
+            "longtext": ("text", 2**32),
+        }
+    )
     write_timestamp = staticmethod(to_naive)
     read_timestamp = staticmethod(from_naive)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from types import MappingProxyType
 from typing import Any
 
 from sqlalchemy import Dialect
@@ -29,6 +30,22 @@ class PostgresSchema(SchemaAdapter):
         # The default waits until a fifth of the rows are dead, too many among millions.
         "ALTER TABLE actorjobs_runs SET (autovacuum_vacuum_scale_factor = 0.05)",
         "ALTER TABLE actorjobs_attempts SET (autovacuum_vacuum_scale_factor = 0.05)",
+    )
+    # Unlike `information_schema`, these catalogs need no privilege on the tables.
+    columns_query = """
+        SELECT relname::text, attname::text, format_type(atttypid, atttypmod), NOT attnotnull,
+          atthasdef OR attidentity <> ''
+        FROM pg_catalog.pg_class JOIN pg_catalog.pg_attribute ON attrelid = pg_class.oid
+        WHERE starts_with(relname, 'actorjobs_') AND relkind IN ('r', 'p', 'v', 'f')
+          AND pg_table_is_visible(pg_class.oid) AND attnum > 0 AND NOT attisdropped"""
+    type_families = MappingProxyType(
+        {
+            "smallint": ("integer", 2),
+            "integer": ("integer", 4),
+            "bigint": ("integer", 8),
+            "varchar": ("text", None),
+            "character varying": ("text", None),
+        }
     )
     aware_drivers = ("asyncpg",)
     write_timestamp = staticmethod(_unchanged)

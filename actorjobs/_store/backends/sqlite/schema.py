@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import MappingProxyType
 from typing import Any
 
 from sqlalchemy import Integer
@@ -11,5 +12,16 @@ from actorjobs._store.schema.columns import SchemaAdapter
 
 
 class SqliteSchema(SchemaAdapter):
+    columns_query = """
+        SELECT t.name, c.name, c.type, NOT c."notnull", c.dflt_value IS NOT NULL OR (c.pk AND c.type = 'INTEGER')
+        FROM (SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB 'actorjobs_*') t,
+          pragma_table_info(t.name) c"""
+    # SQLite ignores declared sizes.
+    type_families = MappingProxyType(
+        dict.fromkeys(("boolean", "smallint", "int", "integer", "bigint"), ("integer", 0))
+        | dict.fromkeys(("varchar", "text"), ("text", 0))
+        | dict.fromkeys(("double", "float", "real"), ("real", 0))
+    )
+
     def serial_type(self) -> TypeEngine[Any]:
         return Integer()  # only an INTEGER PRIMARY KEY is generated, and it has 64 bits

@@ -1,0 +1,76 @@
+"""Compares the tables in a database with the tables that this release declares.
+
+A version number is not enough: builds between releases share one, and tables can be
+altered or restored by hand.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from sqlalchemy import Column, Connection, Dialect, Table, text
+
+from actorjobs._store.schema.columns import ADAPTERS
+from actorjobs._store.schema.tables import metadata
+
+_TYPE = re.compile(r"(?P<name>[^(]*?)(?:\((?P<size>\d+)\).*| character set .*| collate .*|\(.*)?")
+
+
+class _Actual(NamedTuple):
+    type: str
+    is_nullable: bool
+    has_default: bool
+
+
+def find_incompatibilities(connection: Connection) -> list[str]:
+    """Describe each difference that would break this release, using one catalog query.
+
+    Additional tables, additional optional columns and wider types are compatible,
+    because old workers keep running during an upgrade.
+    """
+    tables: dict[str, dict[str, _Actual]] = {}
+    query = text(ADAPTERS[connection.dialect.name].columns_query)
+    for table, column, type_, is_nullable, has_default in connection.execute(query):
+        tables.setdefault(table, {})[column] = _Actual(type_.lower(), bool(is_nullable), bool(has_default))
+    return [
+        problem
+        for name, expected in metadata.tables.items()
+        for problem in _compare_table(expected, tables.get(name, {}), connection.dialect)
+    ]
+
+
+def _compare_table(table: Table, columns: Mapping[str, _Actual], dialect: Dialect) -> Iterator[str]:
+    if not columns:
+        yield f"table {table.name} is missing"
+        return
+    for expected in table.columns:
+        if problem := _compare_column(expected, columns.get(expected.name), dialect):
+            yield f"column {table.name}.{expected.name} {problem}"
+    for name, actual in columns.items():
+        if name not in table.columns and not (actual.is_nullable or actual.has_default):
+            yield f"column {table.name}.{name} is unknown and requires a value"
+
+
+def _compare_column(expected: Column[Any], actual: _Actual | None, dialect: Dialect) -> str | None:
+    if actual is None:
+        return "is missing"
+    declared = expected.type.compile(dialect).lower()
+    (family, size), (actual_family, actual_size) = _parse_type(declared, dialect), _parse_type(actual.type, dialect)
+    if actual_family != family or actual_size < size:
+        return f"should be {declared} but is {actual.type}"
+    if expected.nullable and not actual.is_nullable:
+        return "should be nullable but is NOT NULL"
+    if (expected.server_default is not None or expected.autoincrement is True) and not actual.has_default:
+        return "should have a default but has none"
+    return None
+
+
+def _parse_type(sql: str, dialect: Dialect) -> tuple[str, float]:
+    """Return the family of a SQL type and its capacity within that family."""
+    match = _TYPE.fullmatch(sql)
+    name, size = (match["name"], match["size"]) if match else (sql, None)
+    family, fixed_size = ADAPTERS[dialect.name].type_families.get(name, (name, None))
+    return family, fixed_size if fixed_size is not None else int(size) if size else math.inf
