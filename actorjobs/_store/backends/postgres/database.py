@@ -42,7 +42,13 @@ ECHO_SECONDS = 5.0
 ECHO_TRIES = 5
 LISTEN_CHECK_SECONDS = 20.0
 """How often a connection that hears nothing is checked."""
-_SESSION = {"enable_seqscan": "off", "jit": "off", "idle_in_transaction_session_timeout": f"{ABANDONED_SECONDS}s"}
+_SESSION = {
+    "default_transaction_isolation": "read committed",
+    "enable_seqscan": "off",
+    "jit": "off",
+    "idle_in_transaction_session_timeout": f"{ABANDONED_SECONDS}s",
+}
+_IF_READ_COMMITTED = "SELECT WHERE current_setting('default_transaction_isolation') = 'read committed'"
 _ECHO = "-/"
 """A topic in no namespace."""
 _LOST_STATEMENT = frozenset({"26000", "42P05"})
@@ -109,7 +115,7 @@ class _Direct:
             pooled.close()
 
 
-_BEGIN, _COMMIT, _ROLLBACK = text("BEGIN"), text("COMMIT"), text("ROLLBACK")
+_BEGIN, _COMMIT, _ROLLBACK = text("BEGIN ISOLATION LEVEL READ COMMITTED"), text("COMMIT"), text("ROLLBACK")
 
 
 _EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
@@ -126,12 +132,14 @@ def _time_read(micros: tuple[int]) -> datetime:
         return LATEST if micros[0] > 0 else EARLIEST
 
 
-async def _connected(**options: Any) -> Any:
+async def _connected(on_other_isolation: Callable[[], None], /, **options: Any) -> Any:
     """A connection whose plans go by index, and that can read every time that PostgreSQL can keep.
 
     A plan is kept for as long as the connection has no new statistics. Made on an empty table it would read the whole
     table, and go on doing so when a hundred thousand runs have come. Behind a proxy the settings
     would change the sessions of other programs.
+
+    Calls `on_other_isolation` if the session's default isolation level is still not READ COMMITTED.
     """
     connection = await connect(**options)
     try:
@@ -140,7 +148,8 @@ async def _connected(**options: Any) -> Any:
             "timestamptz", schema="pg_catalog", format="tuple", encoder=_time_written, decoder=_time_read
         )
         settings = ", ".join(f"set_config('{name}', '{value}', false)" for name, value in _SESSION.items())
-        await connection.execute(if_direct(connection, settings))
+        if await connection.execute(f"{if_direct(connection, settings)}; {_IF_READ_COMMITTED}") != "SELECT 1":
+            on_other_isolation()
     except BaseException:
         connection.terminate()
         raise
@@ -156,7 +165,7 @@ class PostgresDatabase(PooledDatabase):
     def __init__(self, url: URL) -> None:
         address, options, pool, listen = _driver_settings(url)
         level = "READ COMMITTED"  # whatever the server's default is: a statement has to see what is committed by then
-        options_of_ours = options | {"async_creator_fn": _connected}
+        options_of_ours = options | {"async_creator_fn": partial(_connected, self._disable_autocommit)}
         engine = create_engine(address, isolation_level=level, connect_args=options_of_ours, **pool)
         super().__init__(url, engine, for_application=lambda: create_engine(address, connect_args=options, **pool))
         self._has_prepared = self.has_autocommit = "statement_cache_size" not in options
@@ -174,6 +183,15 @@ class PostgresDatabase(PooledDatabase):
         self._connections = WeakSet[Any]()
         self._checking: asyncio.Task[None] | None = None
         event.listen(engine, "connect", self._remember)
+
+    def _disable_autocommit(self) -> None:
+        """Run every statement in a transaction that names its isolation level.
+
+        A pooler's server sessions are shared with other clients, so their default must
+        not be changed, and a single statement cannot choose its own level.
+        """
+        self.has_autocommit = False
+        self._reading = self._engine
 
     def _translated(self, error: Exception) -> Exception:
         # A dying connection. Older SQLAlchemy lets these through.
@@ -195,12 +213,12 @@ class PostgresDatabase(PooledDatabase):
 
     async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, has_turn: bool = False) -> T:
         connected: Connected = self._engine.begin
-        if only == "one statement" and self._has_prepared:  # else a proxy may take two servers for its two halves
+        if only == "one statement" and self.has_autocommit:  # else a proxy may take two servers for its two halves
             # One round trip instead of three: no BEGIN before the statement, no COMMIT after it.
             connected = partial(nullcontext, self._direct)
         elif only == "text" and self._has_prepared:
             connected = self._direct.begin
-        elif only == "one write" and self._has_prepared:
+        elif only == "one write" and self.has_autocommit:
             connected = self._reading.connect
         return await self._answered(connected, work, has_turn=has_turn)
 

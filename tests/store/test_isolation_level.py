@@ -1,0 +1,79 @@
+"""The store's statements run at READ COMMITTED, whatever the server's default is."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from pathlib import Path
+from typing import Any
+
+import asyncpg
+import pytest
+from sqlalchemy import Connection, text
+from sqlalchemy.engine import make_url
+
+from actorjobs._store import Store
+from tests.store.databases import Stores, create_database, drop_database
+from tests.store.test_pgbouncer import address, pgbouncer
+
+POSTGRES_LEVEL = "SELECT current_setting('transaction_isolation')"
+
+
+@pytest.fixture
+async def serializable_url(postgres_server: str) -> AsyncGenerator[str]:
+    url = await create_database(postgres_server)
+    connection: Any = await asyncpg.connect(url)
+    await connection.execute(
+        f"ALTER DATABASE {make_url(url).database} SET default_transaction_isolation = serializable"
+    )
+    await connection.close()
+    yield url
+    await drop_database(postgres_server, url)
+
+
+async def own_levels(store: Store, query: str) -> set[str]:
+    """Return the isolation levels of all kinds of transactions that the store has."""
+    database = store._database  # pyright: ignore[reportPrivateUsage]
+
+    def level(connection: Connection) -> str:
+        return str(next(iter(connection.execute(text(query))))[-1])
+
+    kinds = (None, "text", "one statement", "one write")
+    return {await database.read(level), *[await database.write(level, only=only) for only in kinds]}
+
+
+async def application_level(store: Store) -> object:
+    async with store.engine.connect() as connection:
+        return await connection.scalar(text(POSTGRES_LEVEL))
+
+
+async def test_a_direct_connection_keeps_single_round_trips(serializable_url: str, stores: Stores) -> None:
+    store = await stores.opened(serializable_url)
+    assert await own_levels(store, POSTGRES_LEVEL) == {"read committed"}
+    assert store.has_autocommit
+    assert await application_level(store) == "serializable"
+
+
+@pytest.mark.parametrize("prepared", ["on", "off"])
+async def test_the_shared_sessions_of_pgbouncer_stay_unchanged(
+    pgbouncer_program: list[str], serializable_url: str, stores: Stores, tmp_path: Path, prepared: str
+) -> None:
+    server = make_url(serializable_url)
+    with pgbouncer(pgbouncer_program, server, tmp_path, pool_mode="transaction", default_pool_size=1) as url:
+        store = await stores.opened(address(url, prepared_statements=prepared))
+        assert await own_levels(store, POSTGRES_LEVEL) == {"read committed"}
+        assert await application_level(store) == "serializable"
+        await store.close()
+
+
+async def test_pgbouncer_keeps_single_round_trips_at_the_usual_default(
+    pgbouncer_program: list[str], postgres_url: str, stores: Stores, tmp_path: Path
+) -> None:
+    with pgbouncer(pgbouncer_program, make_url(postgres_url), tmp_path, pool_mode="transaction") as url:
+        store = await stores.opened(address(url))
+        assert store.has_autocommit
+        await store.close()
+
+
+async def test_repeatable_read_of_innodb_is_overridden(mariadb_url: str, stores: Stores) -> None:
+    query = "SHOW SESSION VARIABLES WHERE variable_name IN ('tx_isolation', 'transaction_isolation')"
+    assert await own_levels(await stores.opened(mariadb_url), query) == {"READ-COMMITTED"}
