@@ -147,7 +147,7 @@ class BrokerUnavailable(ActorJobsError):
 
 
 class StoreUnavailable(ActorJobsError):
-    """The database cannot be reached, does not answer, or is locked."""
+    """The database is unreachable or locked, or it failed a statement. The message names the cause."""
 
     may_have_happened = False
     """Whether the database got what was asked, and its answer was lost. A run that was dispatched may exist then."""

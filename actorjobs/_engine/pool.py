@@ -381,7 +381,7 @@ class Pool:
         if attempt is not None and attempt.claim is claim:
             del self._executor.running[claim.run_id]
         if settled is not None and not settled.cancelled() and settled.exception() is not None:
-            logger.warning("run %s has ended, but the store does not answer: the run will be rescued", claim.run_id)
+            logger.warning("run %s has ended, but its outcome was not recorded: the run will be rescued", claim.run_id)
         if claim.losses:
             self._candidates.ended(claim)
         self._strategy.settled(claim)

@@ -11,7 +11,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from pydantic import ValidationError
-from sqlalchemy import Connection, bindparam, delete, func, select, update
+from sqlalchemy import Connection, bindparam, case, delete, func, select, update
 
 from actorjobs._codec import decode, encode
 from actorjobs._codec.encryption import check_decrypted
@@ -207,6 +207,18 @@ class ScheduleStore(Duty):
             names = {row.name: bool(row.is_declared) for row in connection.execute(due)}
             next_at = connection.execute(first.where(schedules.c.due_at > now)).scalar()
         return DueSchedules(names=names, next_due=None if next_at is None else (next_at - now).total_seconds())
+
+    @reads
+    def overdue(self, connection: Connection) -> Mapping[str, float]:
+        """Return the number of seconds by which each late schedule is overdue.
+
+        A paused schedule is not late, nor is a tick that workers hold back for the previous run.
+        """
+        now = self._core.now(connection)
+        # A failing schedule is postponed again and again, so only its nominal time shows the delay.
+        since = case((schedules.c.problem.is_(None), schedules.c.due_at), else_=schedules.c.next_at)
+        query = select(schedules.c.name, since).where(self._mine, schedules.c.due_at.is_not(None), since < now)
+        return {name: (now - at).total_seconds() for name, at in connection.execute(query)}
 
     async def tick(self, names: Sequence[str]) -> Sequence[Ticked]:
         """Make the runs of those that are due, and move the schedules on, in one transaction.

@@ -67,7 +67,7 @@ async def beat_once(store: Store, lease: Lease, on_lost: Callable[[str], None], 
         return False
     if elders is not None:
         lease.renewed(sent_at)
-        lease.elders = elders
+        lease.elders, lease.problem = elders, None
         return True
     lease.end()
     on_lost(owner)

@@ -177,6 +177,7 @@ class BacklogMeter:
         self._store = store
         self._owner = owner
         self._backlog: Backlog | None = None
+        self._schedule_delay = 0.0
         self._fresh_until = self._rests_until = 0.0
 
     async def count(self) -> None:
@@ -187,6 +188,7 @@ class BacklogMeter:
         if (owner := self._owner()) is None or owner != await self._store.workers.first_to_measure():
             self._backlog = None
             return
+        self._schedule_delay = max((await self._store.schedules.overdue()).values(), default=0.0)
         self._backlog = await self._store.queues.backlog()
         took = time.monotonic() - now
         self._rests_until = now + REST_FACTOR * took
@@ -204,4 +206,5 @@ class BacklogMeter:
         return {
             metrics.QUEUE_DEPTH: depth,
             metrics.OLDEST_AGE: {(name,): queue.oldest_age for name, queue in backlog.queues.items()},
+            metrics.SCHEDULE_OVERDUE: {(): self._schedule_delay},
         }

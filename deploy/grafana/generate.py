@@ -167,6 +167,13 @@ OVERVIEW = [
         unit="s",
         red_from=300,
     ),
+    graph(
+        "Overdue schedules",
+        "The delay of the most overdue schedule",
+        (now(m.SCHEDULE_OVERDUE, how="max"), "delay"),
+        unit="s",
+        red_from=60,
+    ),
     graph("Depth by queue", "Runs that are due and wait", levels(m.QUEUE_DEPTH, QUEUE_NAME, where=READY)),
     graph(
         "Errors",

@@ -63,6 +63,13 @@ groups:
         annotations:
           summary: All places of queue {{ $labels.actorjobs_queue_name }} have been in use for a quarter of an hour
           action: Scale with `actorjobs queues scale`, or start more workers; see whether the jobs have become slower.
+      - alert: ActorjobsScheduleOverdue
+        expr: max (actorjobs_schedule_overdue_seconds) > 60
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: A schedule is overdue by {{ $value | humanizeDuration }}
+          action: Run `actorjobs doctor` to find the schedule. Start a worker of its application, or pause it if it is obsolete.
       - alert: ActorjobsDeadLetters
         expr: sum by (actorjobs_queue_name, actorjobs_job_name) (increase(actorjobs_dead_letters_total[15m])) > 0
         labels: { severity: ticket }

@@ -22,6 +22,21 @@ tests:
                 Ask why with `actorjobs runs explain` and `actorjobs doctor`: the queue may be paused, no worker may serve it, or
                 there are too few places for what comes in.
 
+  - name: a schedule that stays overdue for 5 minutes raises an alert
+    interval: 1m
+    input_series:
+      - series: actorjobs_schedule_overdue_seconds{instance="a"}
+        values: 0+60x30
+    alert_rule_test:
+      - { eval_time: 6m, alertname: ActorjobsScheduleOverdue, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: ActorjobsScheduleOverdue
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: A schedule is overdue by 7m 0s
+              action: Run `actorjobs doctor` to find the schedule. Start a worker of its application, or pause it if it is obsolete.
+
   - name: two workers that tell for a moment are not added up
     interval: 1m
     input_series:

@@ -12,6 +12,8 @@ from sqlalchemy import Connection, text
 from sqlalchemy.engine import make_url
 
 from actorjobs._store import Store
+from actorjobs._store.sql import pooled
+from actorjobs.errors import StoreUnavailable
 from tests.store.databases import Stores, create_database, drop_database
 from tests.store.test_pgbouncer import address, pgbouncer
 
@@ -77,3 +79,11 @@ async def test_pgbouncer_keeps_single_round_trips_at_the_usual_default(
 async def test_repeatable_read_of_innodb_is_overridden(mariadb_url: str, stores: Stores) -> None:
     query = "SHOW SESSION VARIABLES WHERE variable_name IN ('tx_isolation', 'transaction_isolation')"
     assert await own_levels(await stores.opened(mariadb_url), query) == {"READ-COMMITTED"}
+
+
+async def test_a_serialization_failure_is_not_reported_as_an_outage(
+    postgres_url: str, stores: Stores, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pooled, "RETRIES", 2)
+    with pytest.raises(StoreUnavailable, match="rolled back a transaction after a serialization failure"):
+        await own_levels(await stores.opened(postgres_url), "DO $$ BEGIN RAISE serialization_failure; END $$")

@@ -11,12 +11,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import asyncpg
 import pytest
 from sqlalchemy.engine import URL, make_url
 
 import actorjobs as aj
 from actorjobs._store.backends.postgres import database as postgres
+from tests.store.databases import Stores
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 
 @aj.job("pgbouncer:double")
@@ -80,6 +83,28 @@ async def test_in_transaction_mode_it_says_what_to_set(
                 await asyncio.sleep(0.05)
             assert await (await runtime.dispatch(double.envelope(1))).result() == 2
         assert await performs(address(url, listen=f"{server.host}:{server.port}")) == {}
+
+
+async def test_a_full_pool_is_not_blamed_on_listen(
+    pgbouncer_program: list[str], postgres_url: str, tmp_path: Path, stores: Stores, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(postgres, "ECHO_TRIES", 1)
+    server = make_url(postgres_url)
+    settings = {"pool_mode": "transaction", "default_pool_size": 1, "query_wait_timeout": 0.2}
+    with pgbouncer(pgbouncer_program, server, tmp_path, **settings) as url:
+        store = await stores.made(address(url, listen=f"{server.host}:{server.port}"))
+        other = await asyncpg.connect(address(url))
+        while not other.is_in_transaction():
+            try:
+                await other.execute("BEGIN")
+            except (asyncpg.PostgresError, asyncpg.InterfaceError):  # the short timeout also applies here
+                other = await asyncpg.connect(address(url))
+        async with store.listen(lambda _: None) as problem:
+            await until(lambda: problem() is not None)
+            reported = str(problem())
+        await other.close()
+    assert "does not answer" in reported
+    assert "notifications do not arrive" not in reported
 
 
 @pytest.mark.long

@@ -56,3 +56,11 @@ async def test_only_incompatible_changes_are_rejected(own_url: str, stores: Stor
         raised.match("column actorjobs_limit_settings.rule should be .*text.* but is int")
         raised.match(r"column actorjobs_limit_settings.reason should be (nullable|.*text.* but is .*\(9\))")
         raised.match("column actorjobs_limit_settings.legacy is unknown and requires a value")
+
+
+async def test_a_schema_error_is_not_reported_as_an_outage(own_url: str, stores: Stores) -> None:
+    store = await stores.opened(own_url)
+    for change in ("ALTER TABLE actorjobs_runs DROP COLUMN tags", "DROP TABLE actorjobs_runs"):
+        await execute(store, change)
+        with pytest.raises(aj.StoreUnavailable, match=r"does not have the schema .* `actorjobs db check`"):
+            await store.runs.get(envelope().id)

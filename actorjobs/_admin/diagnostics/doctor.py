@@ -304,8 +304,14 @@ async def _schedules(store: Store) -> list[Finding]:
     if not schedules:
         return []
     paused = sum(one.is_paused for one in schedules)
-    found = [Finding("schedules", "ok", f"{len(schedules)} schedules, {paused} of them paused")]
     failing = [one for one in schedules if one.problem is not None]
+    delays = await store.schedules.overdue()
+    overdue = [one.name for one in schedules if one.problem is None and delays.get(one.name, 0) > LATE_SECONDS]
+    summary = Finding("schedules", "ok", f"{len(schedules)} schedules, {paused} of them paused")
+    found = [] if overdue else [summary]
+    for name in sorted(overdue, key=lambda name: -delays[name])[:SHOWN]:
+        advice = f"start a worker of its application; if the schedule is obsolete: actorjobs schedules pause {name}"
+        found.append(Finding("schedules", "error", f"{name} is overdue by {span(delays[name])}", advice))
     for one in failing[:SHOWN]:
         advice = "it is tried again every ten seconds; mend the schedule, or pause it"
         found.append(Finding("schedules", "error", f"{one.name} cannot make its run: {one.problem}", advice))

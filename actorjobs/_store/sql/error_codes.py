@@ -30,6 +30,8 @@ class ErrorCodes:
     database_denied: Collection[Code] = ()
     """The database is missing or hidden from this user."""
     too_many_connections: Collection[Code] = ()
+    schema_mismatch: Collection[Code] = ()
+    """A table, column or index is missing or has another type."""
 
     def code(self, error: BaseException) -> Code:
         """Return the code of an exception from SQLAlchemy or from the driver."""
@@ -50,6 +52,8 @@ class ErrorCodes:
             ),
             (self.too_many_connections, "takes no more connections"),
             (self.lock_timeout, "is locked by another transaction"),
+            (self.retryable, "rolled back a transaction after a serialization failure or deadlock: try again"),
+            (self.schema_mismatch, "does not have the schema that this release expects: run `actorjobs db check`"),
         )
         code = self.code(error)
         return next((message for codes, message in explanations if code in codes), None)

@@ -168,6 +168,9 @@ QUEUE_DEPTH = _gauge(
 OLDEST_AGE = _gauge(
     "actorjobs.queue.oldest_age", "s", "How long the first waiting run has been due", *_QUEUE, is_global=True
 )
+SCHEDULE_OVERDUE = _gauge(
+    "actorjobs.schedule.overdue", "s", "The delay of the most overdue schedule; 0 if all are on time", is_global=True
+)
 SLOTS = _sum(
     "actorjobs.worker.slots",
     "{slot}",

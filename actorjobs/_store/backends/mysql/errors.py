@@ -25,4 +25,5 @@ ERRORS = ErrorCodes(
     unknown_database={1049},
     database_denied={1044},
     too_many_connections={1040, 1203},
+    schema_mismatch={1054, 1146, 1176, 1364},  # unknown column, table or index; unknown required column
 )

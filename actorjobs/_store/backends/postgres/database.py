@@ -283,10 +283,22 @@ class PostgresDatabase(PooledDatabase):
 
     async def _check_echo(self, heard: asyncio.Event, ended: asyncio.Event) -> None:
         """`StoreUnavailable` if our own notifications do not arrive. One may be lost while the server restarts."""
+        failure: StoreUnavailable | None = None
         for _ in range(ECHO_TRIES):
-            self.notify(_ECHO, math.inf)
+            try:
+                await self.write(methodcaller("execute", NOTIFY, notified({_ECHO: math.inf})), only="one statement")
+                failure = None
+            except StoreUnavailable as error:
+                failure = error
             if await is_set_within(heard, ECHO_SECONDS / ECHO_TRIES) or ended.is_set():
                 return
+        if failure is not None:  # an unsent notification says nothing about the listener
+            raise failure
+        if self._listening is not self._engine:
+            raise StoreUnavailable(
+                "PostgreSQL's notifications do not arrive at the listen= address, so runs start up to a second late. "
+                "Check that listen= names the primary server itself, not a pooler"
+            )
         raise StoreUnavailable(
             "PostgreSQL's notifications do not arrive, as behind PgBouncer: runs start up to a second late. Add "
             "?listen=HOST:PORT of the server itself to the store's address"

@@ -21,4 +21,6 @@ ERRORS = ErrorCodes(
     client_rejected={"28000"},
     unknown_database={"3D000"},
     too_many_connections={"53300"},
+    # undefined table, column or operator, datatype mismatch, no index for ON CONFLICT
+    schema_mismatch={"42P01", "42703", "42883", "42804", "42P10"},
 )

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from sqlalchemy.engine import URL
 
+from actorjobs._store.backends.sqlite.errors import ERRORS
 from actorjobs._store.backends.sqlite.schema import SqliteSchema
 from actorjobs._store.backends.sqlite.urls import file_of, is_in_memory
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.diagnostics import FileFacts
 from actorjobs._store.sql.dialect import Dialect
-from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs._support.clock import Clock
 
 
@@ -38,7 +38,7 @@ BACKEND = Backend(
     open_database=_open_database,
     create_dialect=_create_dialect,
     schema=SqliteSchema(),
-    errors=ErrorCodes(),
+    errors=ERRORS,
     file_of=file_of,
     is_in_memory=is_in_memory,
     external_drivers={"sqlite3": "pysqlite"},

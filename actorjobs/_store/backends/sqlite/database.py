@@ -26,6 +26,7 @@ from sqlalchemy.engine import URL
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, SQLAlchemyError
 from sqlalchemy.pool import StaticPool
 
+from actorjobs._store.backends.sqlite.errors import ERRORS
 from actorjobs._store.backends.sqlite.urls import file_of, is_in_memory
 from actorjobs._store.sql.database import (
     FileLocked,
@@ -38,7 +39,6 @@ from actorjobs._store.sql.database import (
     unavailable,
     value_refused,
 )
-from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs.errors import InvalidOption, StoreUnavailable
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ os.register_at_fork(before=_before_fork, after_in_parent=lambda: _idle.release()
 class SqliteDatabase:
     """A database file (or memory, for tests) and the threads that work on it."""
 
-    errors = ErrorCodes()
+    errors = ERRORS
 
     def __init__(
         self, url: URL, *, inline: bool = False, lock_timeout: float = LOCK_TIMEOUT_SECONDS, is_durable: bool = True

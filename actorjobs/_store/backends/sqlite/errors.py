@@ -1,0 +1,18 @@
+"""The errors of SQLite."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from actorjobs._store.sql.error_codes import Code, ErrorCodes
+
+_SCHEMA_MISMATCH = re.compile(r"no such (table|column|index): |table \S+ has no column named ")
+
+
+def _read_code(error: Any) -> Code:
+    # SQLite reports all of these with its generic error code.
+    return "schema" if _SCHEMA_MISMATCH.match(str(error)) else None
+
+
+ERRORS = ErrorCodes(read_code=_read_code, schema_mismatch={"schema"})
