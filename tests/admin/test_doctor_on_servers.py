@@ -132,3 +132,33 @@ async def test_a_user_who_may_not_see_the_sessions_of_others_hears_nothing_of_th
         async with engine.begin() as admin:
             for statement in gone:
                 await admin.execute(text(statement))
+
+
+async def test_stale_sequences_are_reported_with_a_working_repair(postgres_url: str, make_runtime: MakeRuntime) -> None:
+    async with make_runtime(nothing, store=postgres_url).client() as runtime:
+
+        async def execute(script: str) -> None:
+            async with runtime.store.engine.begin() as connection:
+                for statement in filter(None, script.split(";")):
+                    await connection.execute(text(statement))
+
+        async def findings() -> list[doctor.Finding]:
+            return [one for one in await runtime.examine() if one.check == "sequences"]
+
+        reset = "SELECT setval(oid, 1, false) FROM pg_class WHERE relkind = 'S'"
+        first, second = await nothing.dispatch(), await nothing.dispatch()
+        await execute(reset)
+        await runtime.runs.cancel(first.id)
+        assert await findings() == []
+
+        await execute(reset)
+        [finding] = await findings()
+        assert (finding.level, "actorjobs_events_id_seq" in finding.found) == ("error", True)
+        repair = finding.advice.partition("run: ")[2]
+        with pytest.raises(aj.StoreUnavailable, match="sequence that is behind its table") as raised:
+            await runtime.runs.cancel(second.id)
+        assert repair in str(raised.value)
+
+        await execute(repair)
+        assert await findings() == []
+        await runtime.runs.cancel(second.id)

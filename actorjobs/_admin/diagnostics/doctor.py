@@ -143,6 +143,10 @@ async def _server(store: Store) -> list[Finding]:
     is_well = max(facts.connections / NEARLY_ALL, sum(fleet)) <= facts.most_connections
     advice = "" if is_well else "raise max_connections of the server, or run fewer workers with a higher concurrency"
     found = [Finding("connections", "ok" if is_well else "warning", words, advice)]
+    if facts.stale_sequences:
+        names = ", ".join(facts.stale_sequences)
+        words = f"inserts fail because sequences are behind their tables, as after logical replication: {names}"
+        found.append(Finding("sequences", "error", words, f"as the owner of the tables, run: {facts.sequence_repair}"))
     old = [one for one in facts.old_transactions if one.seconds is None or one.seconds >= OLD_TRANSACTION_SECONDS]
     for one in old[:SHOWN]:
         age = "" if one.seconds is None else f", open for {span(one.seconds)}"

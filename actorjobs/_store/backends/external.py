@@ -105,6 +105,8 @@ class BorrowedDatabase:
                 with connected() as connection:
                     return work(connection)
             except (IntegrityError, DataError) as error:
+                if not self.is_about_value(error):
+                    raise unavailable(error, self) from error
                 raise value_refused(error) from error
             except Exception as error:
                 if isinstance(error, ActorJobsError) and not isinstance(error, StoreUnavailable):
@@ -143,7 +145,8 @@ class BorrowedDatabase:
         return self.errors.code(error) in self.errors.retryable
 
     def is_about_value(self, error: DBAPIError) -> bool:
-        return isinstance(error, IntegrityError | DataError)
+        is_stale = self.errors.code(error) in self.errors.stale_sequence
+        return isinstance(error, IntegrityError | DataError) and not is_stale
 
     async def close_spare(self) -> None: ...
 

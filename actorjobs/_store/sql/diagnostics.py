@@ -51,6 +51,10 @@ class ServerFacts:
     connections: int
     old_transactions: Sequence[OldTransaction]
     lock_holders: Sequence[OldTransaction]
+    stale_sequences: Sequence[str] = ()
+    """The sequences that would generate an id that is already taken."""
+    sequence_repair: str = ""
+    """The SQL that repairs the stale sequences."""
 
 
 Blockers: TypeAlias = tuple[list[OldTransaction], list[OldTransaction]]

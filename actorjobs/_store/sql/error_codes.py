@@ -32,6 +32,10 @@ class ErrorCodes:
     too_many_connections: Collection[Code] = ()
     schema_mismatch: Collection[Code] = ()
     """A table, column or index is missing or has another type."""
+    stale_sequence: Collection[Code] = ()
+    """A sequence generated an id that its table already contains."""
+    sequence_repair: str = ""
+    """The SQL that advances all sequences past the ids in their tables."""
 
     def code(self, error: BaseException) -> Code:
         """Return the code of an exception from SQLAlchemy or from the driver."""
@@ -54,6 +58,11 @@ class ErrorCodes:
             (self.lock_timeout, "is locked by another transaction"),
             (self.retryable, "rolled back a transaction after a serialization failure or deadlock: try again"),
             (self.schema_mismatch, "does not have the schema that this release expects: run `actorjobs db check`"),
+            (
+                self.stale_sequence,
+                "has a sequence that is behind its table, as after logical replication. "
+                f"As the owner of the tables, run: {self.sequence_repair}",
+            ),
         )
         code = self.code(error)
         return next((message for codes, message in explanations if code in codes), None)

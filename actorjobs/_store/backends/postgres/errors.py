@@ -4,11 +4,21 @@ from __future__ import annotations
 
 from typing import Any
 
+from actorjobs._store.backends.postgres.sequences import REPAIR_SQL, SERIAL_TABLES
 from actorjobs._store.sql.error_codes import Code, ErrorCodes
+
+_UNIQUE_VIOLATION = "23505"
+_STALE_SEQUENCE = "stale sequence"
+"""Replaces the code of a unique violation on a generated id, for which no value of the caller is to blame."""
 
 
 def _read_code(error: Any) -> Code:
-    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)  # psycopg2 has only `pgcode`
+    code: Code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)  # psycopg2 has only `pgcode`
+    if code == _UNIQUE_VIOLATION:
+        message = str(error).partition("\n")[0]  # later lines may quote user data
+        if any(f"{table}_pkey" in message for table in SERIAL_TABLES):
+            return _STALE_SEQUENCE
+    return code
 
 
 ERRORS = ErrorCodes(
@@ -23,4 +33,6 @@ ERRORS = ErrorCodes(
     too_many_connections={"53300"},
     # undefined table, column or operator, datatype mismatch, no index for ON CONFLICT
     schema_mismatch={"42P01", "42703", "42883", "42804", "42P10"},
+    stale_sequence={_STALE_SEQUENCE},
+    sequence_repair=REPAIR_SQL,
 )

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from sqlalchemy import Connection, text
 from sqlalchemy.engine import URL
 
+from actorjobs._store.backends.postgres.sequences import REPAIR_SQL, find_stale_sequences
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.diagnostics import Blockers, OldTransaction, ServerFacts, inspect_server
 from actorjobs._store.sql.pooled import usual_connections
+from actorjobs.errors import StoreRefused
 
 MANY_TRANSACTIONS: Final = 10_000
 """An open transaction is reported only after so many others have begun. Until then it keeps few dead rows."""
@@ -70,7 +73,12 @@ def busy_connections(url: URL) -> int:
 
 
 async def read_server_facts(database: Database) -> ServerFacts:
-    return await inspect_server(database, _read_connections, _read_blockers)
+    facts = await inspect_server(database, _read_connections, _read_blockers)
+    try:
+        stale = await database.read(find_stale_sequences)
+    except StoreRefused:  # this user may not read one of the tables
+        return facts
+    return replace(facts, stale_sequences=stale, sequence_repair=REPAIR_SQL)
 
 
 def _read_connections(connection: Connection) -> tuple[str, int, int]:
