@@ -215,7 +215,7 @@ class ScheduleStore(Duty):
         A paused schedule is not late, nor is a tick that workers hold back for the previous run.
         """
         now = self._core.now(connection)
-        # A failing schedule is postponed again and again, so only its nominal time shows the delay.
+        # A failing schedule is postponed repeatedly, so only its nominal time shows the delay.
         since = case((schedules.c.problem.is_(None), schedules.c.due_at), else_=schedules.c.next_at)
         query = select(schedules.c.name, since).where(self._mine, schedules.c.due_at.is_not(None), since < now)
         return {name: (now - at).total_seconds() for name, at in connection.execute(query)}

@@ -154,8 +154,9 @@ async def write_limit(store: Store, run_id: str, reason: str | None) -> None:
 
 
 async def write_schedule(store: Store, name: str, **columns: Any) -> None:
+    mine = schedules.c.namespace == store._core.namespace  # pyright: ignore[reportPrivateUsage]
     async with engine_of(store).begin() as connection:
-        await connection.execute(update(schedules).where(schedules.c.name == name).values(**columns))
+        await connection.execute(update(schedules).where(mine, schedules.c.name == name).values(**columns))
 
 
 # --- transactions of an application ----------------------------------------------------------------------------------

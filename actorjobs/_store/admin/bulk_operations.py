@@ -38,7 +38,8 @@ class OperationStore(Duty):
     def go_on(self, connection: Connection, operation_id: int, so_far: int, total: int) -> str | None:
         """Tell how far it is. Returns who has asked to stop it; None if nobody has."""
         self._change(connection, operation_id, so_far=so_far, total=total, seen_at=self._core.now(connection))
-        query = select(operations.c.stopped_by).where(operations.c.id == operation_id)
+        mine = operations.c.namespace == self._core.namespace, operations.c.id == operation_id
+        query = select(operations.c.stopped_by).where(*mine)
         stopped_by: str | None = connection.execute(query).scalar()
         return stopped_by
 

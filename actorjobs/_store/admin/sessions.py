@@ -43,4 +43,5 @@ class SessionStore(Duty):
     @writes
     def end(self, connection: Connection, digest: str) -> None:
         """Delete the session."""
-        connection.execute(delete(sessions).where(sessions.c.digest == digest))
+        mine = sessions.c.digest == digest, sessions.c.namespace == self._core.namespace
+        connection.execute(delete(sessions).where(*mine))

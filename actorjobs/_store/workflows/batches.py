@@ -105,7 +105,7 @@ class BatchStore(Duty):
         for row in rows_of([one for envelopes in callbacks.values() for one in envelopes]):
             if isinstance(row, Exception):
                 raise row
-        is_open = batches.c.id == batch_id, batches.c.sealed_at.is_(None)
+        is_open = batches.c.id == batch_id, batches.c.namespace == self._core.namespace, batches.c.sealed_at.is_(None)
         for word, envelopes in callbacks.items():
             calls = batches.c[f"{word}_calls"]
             new = encode([one.model_dump(mode="json") for one in envelopes], what=f"the callbacks of {word}")
@@ -184,17 +184,21 @@ class BatchStore(Duty):
     def flow(self, connection: Connection, batch_id: str, limit: int) -> BatchFlow:
         """What a picture of the batch shows, with its first runs."""
         members = select(runs.c.job, runs.c.state).where(runs.c.batch == batch_id).order_by(runs.c.id).limit(limit)
+        mine = batches.c.id == batch_id, batches.c.namespace == self._core.namespace
         columns = {word: batches.c[f"{word}_calls"] for word in CALLBACKS}
-        row = self._core.fetch_one(connection, select(batches.c.id, *columns.values()).where(batches.c.id == batch_id))
+        row = self._core.fetch_one(connection, select(batches.c.id, *columns.values()).where(*mine))
+        if row is None:
+            return BatchFlow(runs=[], callbacks={})
         return BatchFlow(
             runs=[(job, state) for job, state in connection.execute(members)],
-            callbacks={} if row is None else {word: jobs_called(row[column.name]) for word, column in columns.items()},
+            callbacks={word: jobs_called(row[column.name]) for word, column in columns.items()},
         )
 
     @reads
     def tenants(self, connection: Connection, ids: Collection[str]) -> Mapping[str, str | None]:
         """Whose these batches are, by id. Ids of runs are left out."""
-        query = select(batches.c.id, batches.c.tenant).where(batches.c.id.in_([*ids]))
+        mine = batches.c.id.in_([*ids]), batches.c.namespace == self._core.namespace
+        query = select(batches.c.id, batches.c.tenant).where(*mine)
         return {row.id: row.tenant or None for row in connection.execute(query)}
 
     @reads
@@ -202,7 +206,8 @@ class BatchStore(Duty):
         """The batch of this run. If it is in none and is a replay, the batch of the run that it repeats."""
         asked: str | None = run_id
         while asked is not None:
-            row = connection.execute(select(runs.c.batch, runs.c.replay_of).where(runs.c.id == asked)).first()
+            mine = runs.c.id == asked, runs.c.namespace == self._core.namespace
+            row = connection.execute(select(runs.c.batch, runs.c.replay_of).where(*mine)).first()
             if row is None or row.batch is not None:
                 return None if row is None else str(row.batch)
             asked = row.replay_of

@@ -36,7 +36,7 @@ class WorkerStatus:
         """All current errors, by component. Empty if the worker is healthy."""
         errors = dict(self._problems()) | {f"queue {queue}": error for queue, error in self._holds.items()}
         if self._lease.claiming_owner is None:
-            cause = self._lease.problem or "the store does not answer"
+            cause = self._lease.problem or "the store is unavailable"
             errors["lease"] = f"not renewed for {self._lease.age:.0f} s: {cause}"
         return errors
 
