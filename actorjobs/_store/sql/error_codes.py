@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from sqlalchemy.exc import DBAPIError
@@ -32,10 +32,8 @@ class ErrorCodes:
     too_many_connections: Collection[Code] = ()
     schema_mismatch: Collection[Code] = ()
     """A table, column or index is missing or has another type."""
-    stale_sequence: Collection[Code] = ()
-    """A sequence generated an id that its table already contains."""
-    sequence_repair: str = ""
-    """The SQL that advances all sequences past the ids in their tables."""
+    stale_sequence: Mapping[Code, str] = field(default_factory=dict[Code, str])
+    """A sequence generated an id that its table already contains. Each code maps to the SQL that repairs it."""
 
     def code(self, error: BaseException) -> Code:
         """Return the code of an exception from SQLAlchemy or from the driver."""
@@ -43,6 +41,7 @@ class ErrorCodes:
 
     def explain(self, error: BaseException) -> str | None:
         """Return the end of a sentence about the store, or `None` for other errors."""
+        code = self.code(error)
         explanations = (
             (self.login_rejected, "refuses the login: check the user and the password in its address"),
             (
@@ -61,8 +60,7 @@ class ErrorCodes:
             (
                 self.stale_sequence,
                 "has a sequence that is behind its table, as after logical replication. "
-                f"As the owner of the tables, run: {self.sequence_repair}",
+                f"As the owner of the tables, run: {self.stale_sequence.get(code)}",
             ),
         )
-        code = self.code(error)
         return next((message for codes, message in explanations if code in codes), None)

@@ -33,6 +33,5 @@ ERRORS = ErrorCodes(
     too_many_connections={"53300"},
     # undefined table, column or operator, datatype mismatch, no index for ON CONFLICT
     schema_mismatch={"42P01", "42703", "42883", "42804", "42P10"},
-    stale_sequence={_STALE_SEQUENCE},
-    sequence_repair=REPAIR_SQL,
+    stale_sequence={_STALE_SEQUENCE: REPAIR_SQL},
 )

@@ -12,7 +12,7 @@ _SCHEMA_MISMATCH = re.compile(r"no such (table|column|index): |table \S+ has no 
 
 def _read_code(error: Any) -> Code:
     # SQLite reports all of these with its generic error code.
-    return "schema" if _SCHEMA_MISMATCH.match(str(error)) else None
+    return "schema mismatch" if _SCHEMA_MISMATCH.match(str(error)) else None
 
 
-ERRORS = ErrorCodes(read_code=_read_code, schema_mismatch={"schema"})
+ERRORS = ErrorCodes(read_code=_read_code, schema_mismatch={"schema mismatch"})
