@@ -143,6 +143,10 @@ async def _server(store: Store) -> list[Finding]:
     is_well = max(facts.connections / NEARLY_ALL, sum(fleet)) <= facts.most_connections
     advice = "" if is_well else "raise max_connections of the server, or run fewer workers with a higher concurrency"
     found = [Finding("connections", "ok" if is_well else "warning", words, advice)]
+    if facts.stale_sequences:
+        names = ", ".join(facts.stale_sequences)
+        words = f"inserts fail because sequences are behind their tables, as after logical replication: {names}"
+        found.append(Finding("sequences", "error", words, f"as the owner of the tables, run: {facts.sequence_repair}"))
     old = [one for one in facts.old_transactions if one.seconds is None or one.seconds >= OLD_TRANSACTION_SECONDS]
     for one in old[:SHOWN]:
         age = "" if one.seconds is None else f", open for {span(one.seconds)}"
@@ -304,8 +308,14 @@ async def _schedules(store: Store) -> list[Finding]:
     if not schedules:
         return []
     paused = sum(one.is_paused for one in schedules)
-    found = [Finding("schedules", "ok", f"{len(schedules)} schedules, {paused} of them paused")]
     failing = [one for one in schedules if one.problem is not None]
+    delays = await store.schedules.overdue()
+    overdue = [one.name for one in schedules if one.problem is None and delays.get(one.name, 0) > LATE_SECONDS]
+    summary = Finding("schedules", "ok", f"{len(schedules)} schedules, {paused} of them paused")
+    found = [] if overdue else [summary]
+    for name in sorted(overdue, key=lambda name: -delays[name])[:SHOWN]:
+        advice = f"start a worker of its application; if the schedule is obsolete: actorjobs schedules pause {name}"
+        found.append(Finding("schedules", "error", f"{name} is overdue by {span(delays[name])}", advice))
     for one in failing[:SHOWN]:
         advice = "it is tried again every ten seconds; mend the schedule, or pause it"
         found.append(Finding("schedules", "error", f"{one.name} cannot make its run: {one.problem}", advice))

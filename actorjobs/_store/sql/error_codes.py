@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from sqlalchemy.exc import DBAPIError
@@ -30,6 +30,10 @@ class ErrorCodes:
     database_denied: Collection[Code] = ()
     """The database is missing or hidden from this user."""
     too_many_connections: Collection[Code] = ()
+    schema_mismatch: Collection[Code] = ()
+    """A table, column or index is missing or has another type."""
+    stale_sequence: Mapping[Code, str] = field(default_factory=dict[Code, str])
+    """A sequence generated an id that its table already contains. Each code maps to the SQL that repairs it."""
 
     def code(self, error: BaseException) -> Code:
         """Return the code of an exception from SQLAlchemy or from the driver."""
@@ -37,6 +41,7 @@ class ErrorCodes:
 
     def explain(self, error: BaseException) -> str | None:
         """Return the end of a sentence about the store, or `None` for other errors."""
+        code = self.code(error)
         explanations = (
             (self.login_rejected, "refuses the login: check the user and the password in its address"),
             (
@@ -50,6 +55,12 @@ class ErrorCodes:
             ),
             (self.too_many_connections, "takes no more connections"),
             (self.lock_timeout, "is locked by another transaction"),
+            (self.retryable, "rolled back a transaction after a serialization failure or deadlock: try again"),
+            (self.schema_mismatch, "does not have the schema that this release expects: run `actorjobs db check`"),
+            (
+                self.stale_sequence,
+                "has a sequence that is behind its table, as after logical replication. "
+                f"As the owner of the tables, run: {self.stale_sequence.get(code)}",
+            ),
         )
-        code = self.code(error)
         return next((message for codes, message in explanations if code in codes), None)
