@@ -74,7 +74,7 @@ def find_change(sent: Any, received: Any, *, allow_untyped: bool, path: Path = (
         return None
     parts = _pair_parts(sent, received)
     if parts is None:
-        if allow_untyped and type(received) in _JSON_TYPES and not isinstance(sent, _JSON_TYPES):
+        if allow_untyped and _became_json(sent, received):
             return None
         return Change(path, _explain(sent, received)) if _can_compare(sent) else None
     for key, before, after in parts:
@@ -129,12 +129,16 @@ def _explain(sent: object, received: object) -> str:
     arrives = f"is of type {type(sent).__name__}, but would arrive as {type(received).__name__}"
     if _is_record(sent) and _is_record(received) and _kind_of(sent) is not _kind_of(received):
         return f"{arrives}. Declare its exact class, and give the members of a union a discriminator field."
-    if type(received) in _JSON_TYPES and not isinstance(sent, _JSON_TYPES) and received is not None:
+    if _became_json(sent, received) and received is not None:
         return f"{arrives}. Declare its type in the annotation, or convert it to plain JSON first."
     return (
         "would arrive with a different value. Validators run again when it is read, so they must leave their own "
         "output unchanged. Private attributes and fields with exclude=True or init=False are not stored."
     )
+
+
+def _became_json(sent: object, received: object) -> bool:
+    return type(received) in _JSON_TYPES and not isinstance(sent, _JSON_TYPES)
 
 
 def _is_record(value: object) -> bool:

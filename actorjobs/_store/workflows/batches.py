@@ -12,7 +12,6 @@ import orjson
 from sqlalchemy import (
     ColumnElement,
     Connection,
-    Select,
     String,
     and_,
     bindparam,
@@ -569,11 +568,11 @@ def _add_deleted(connection: Connection, batch_id: str, column: str, count: int,
     connection.execute(batch.values({column: batches.c[column] + count}))
 
 
-def _shared_runs(core: StoreCore, tenant: str) -> Select[Any]:
+def _shared_runs(core: StoreCore, tenant: str) -> Any:
     """Select a tenant's unsuccessful runs in the batches of other tenants, or of no tenant."""
     is_shared = exists().where(batches.c.id == runs.c.batch, batches.c.tenant != tenant)
     is_unsuccessful = runs.c.state.in_([*FAILED, *sorted(WAITING)])
-    query: Select[Any] = select(runs.c.id, runs.c.batch)
+    query = select(runs.c.id, runs.c.batch)
     return query.where(runs.c.namespace == core.namespace, runs.c.tenant == tenant, is_unsuccessful, is_shared)
 
 

@@ -18,9 +18,11 @@ class SqliteSchema(SchemaAdapter):
           pragma_table_info(t.name) c"""
     # SQLite ignores declared sizes.
     type_families = MappingProxyType(
-        dict.fromkeys(("boolean", "smallint", "int", "integer", "bigint"), ("integer", 0))
-        | dict.fromkeys(("varchar", "text"), ("text", 0))
-        | dict.fromkeys(("double", "float", "real"), ("real", 0))
+        {
+            **dict.fromkeys(("boolean", "smallint", "int", "integer", "bigint"), ("integer", 0)),
+            **dict.fromkeys(("varchar", "text"), ("text", 0)),
+            **dict.fromkeys(("double", "float", "real"), ("real", 0)),
+        }
     )
 
     def serial_type(self) -> TypeEngine[Any]:

@@ -232,11 +232,12 @@ def _request(task: Any, ctx: JobContext[Any], facts: Mapping[str, Any], task_id:
 
 def _publish_retry(ctx: JobContext[Any], retry: Any) -> None:
     """Publish a retry to Celery's broker, because the run itself can carry only one."""
-    if not (ctx.meta.get("celery") or {}).get("route") and retry.options.get("queue") == ctx.queue:
+    facts: Mapping[str, Any] = ctx.meta.get("celery") or {}
+    if not facts.get("route") and retry.options.get("queue") == ctx.queue:
         del retry.options["queue"]  # the run did not come from a message, so Celery's routes choose the queue
     app = retry.type.app
     with producers[confirming(app.connection_for_write())].acquire(block=True) as producer:
-        type(retry).apply_async(retry, producer=producer)  # `_signature` has replaced the method on the instance
+        retry.__class__.apply_async(retry, producer=producer)  # `_signature` has replaced the instance's method
 
 
 def _later(ctx: JobContext[Any], retry: Any) -> Snooze:
