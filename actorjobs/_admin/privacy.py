@@ -169,7 +169,7 @@ class Privacy:
     async def _delete(self, runs: Sequence[Run]) -> Sequence[str]:
         """Delete these runs, and cancel those that are running. Returns the ids of the latter."""
         ids = [run.id for run in runs]
-        deleted = dict(zip(ids, await self._store.runs.delete_many(ids), strict=True))
+        deleted = dict(zip(ids, await self._store.runs.delete_many(ids, fail_batches=False), strict=True))
         for run in runs:
             if deleted[run.id]:
                 self._events.run_changed("deleted", run)

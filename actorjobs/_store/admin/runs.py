@@ -321,11 +321,17 @@ class RunStore(Duty):
         delete_runs(connection, [run_id])
 
     @writes
-    def delete_many(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[bool]:
-        """The same for a group, in one transaction; False for a run that is gone or runs."""
+    def delete_many(
+        self, connection: Connection, run_ids: Sequence[str], *, fail_batches: bool = True
+    ) -> Sequence[bool]:
+        """Delete runs in one transaction. The result is `False` for a run that is missing or running.
+
+        Without `fail_batches`, a batch continues without its deleted waiting runs.
+        """
         idle = {row["id"]: row for row in self._locked(connection, run_ids) if _may_be_deleted(row)}
         if idle:
-            count_deleted(connection, [*idle.values()])
+            counted = [row for row in idle.values() if fail_batches or row["state"] == RunState.SUCCEEDED]
+            count_deleted(connection, counted)
             leave_batches(self._core, connection, sorted(idle))
             delete_runs(connection, sorted(idle))
         return [run_id in idle for run_id in run_ids]
