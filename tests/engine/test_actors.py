@@ -324,6 +324,9 @@ async def test_a_retry_waits_for_the_thread_of_a_start_that_timed_out(
     monkeypatch.setattr(actor_start, "THREAD_POLL_SECONDS", 0.001)
     release = threading.Event()
     loads: list[None] = []
+    checks: list[None] = []
+    abandoned_calls = actor_start._abandoned_calls
+    monkeypatch.setattr(actor_start, "_abandoned_calls", lambda: checks.append(None) or abandoned_calls())
 
     def load() -> None:
         loads.append(None)
@@ -341,7 +344,9 @@ async def test_a_retry_waits_for_the_thread_of_a_start_that_timed_out(
         try:
             await until(lambda: loads and runtime.health)
             handle = await send.dispatch()
-            await asyncio.sleep(0.1)  # gives a second load the chance to begin
+            # Every check for leftover threads is a point at which a second load could begin.
+            checks_so_far = len(checks)
+            await until(lambda: len(checks) > checks_so_far + 10 or len(loads) > 1)
             assert len(loads) == 1
         finally:
             release.set()

@@ -19,6 +19,7 @@ from actorjobs._jobs.options.spec import EnvelopeOptions, Options, check_options
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model import tracestate
+from actorjobs._model.lifecycle import RESULT_REFUSED
 from actorjobs._model.run import Accepted, Envelope, HistoryEntry, Run, RunState, new_id, new_traceparent
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Duration, seconds
@@ -130,8 +131,9 @@ def _restored(id: str, job: str, decode: Callable[[Any], Any], existing: bool) -
 
 def check_result_stored(run: Run) -> None:
     """Raise `ResultInvalid` if the run succeeded with a result that could not be stored."""
-    if run.state is RunState.SUCCEEDED and run.errors and run.errors[-1].attempt == run.attempt:
-        raise ResultInvalid(f"run {run.id} has succeeded, but its result was not kept: {run.errors[-1].message}")
+    if run.state is RunState.SUCCEEDED and run.reason == RESULT_REFUSED:
+        cause = f": {run.errors[-1].message}" if run.errors else ""
+        raise ResultInvalid(f"run {run.id} has succeeded, but its result was not kept{cause}")
 
 
 def failure_of(run: Run) -> RunFailed:

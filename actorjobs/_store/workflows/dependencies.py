@@ -164,7 +164,9 @@ class Waits(Duty):
     @writes
     def resume(self, connection: Connection, batch_id: str) -> None:
         """Let a canceled batch go on, and what waited for it. Its runs have to be retried."""
-        is_canceled = select(batches.c.id).where(batches.c.id == batch_id, batches.c.canceled_at.is_not(None))
+        is_canceled = select(batches.c.id).where(
+            batches.c.namespace == self._core.namespace, batches.c.id == batch_id, batches.c.canceled_at.is_not(None)
+        )
         canceled = connection.execute(is_canceled).scalars().all()
         was_open = batches.c.id.in_(canceled), batches.c.sealed_at.is_(None)
         still_open = update(batches).where(*was_open).values(canceled_at=None, finally_at=None)
@@ -199,6 +201,12 @@ def _lock(connection: Connection, table: Table, ids: Collection[str]) -> set[str
     """Lock those of these rows that nobody else has locked. Returns their ids."""
     query = select(table.c.id).where(among(table.c.id, ids)).with_for_update(skip_locked=True)
     return {*connection.execute(query).scalars()} if ids else set()
+
+
+def _lock_blocked(connection: Connection, run_ids: Collection[str]) -> Sequence[Row]:
+    """Lock and return the runs that are still blocked by a dependency."""
+    query = select(runs).where(runs.c.id.in_(run_ids), *IS_HELD).order_by(runs.c.id).with_for_update()
+    return connection.execute(query).mappings().all() if run_ids else ()
 
 
 def _with_queues(released: Released, more: Mapping[str, int] | None) -> Released:
@@ -294,8 +302,7 @@ def _missing_inputs(connection: Connection, run_ids: Sequence[str]) -> dict[str,
 
 def _fail(connection: Connection, missing: Mapping[str, str], now: datetime) -> list[Mark]:
     """Dead-letter runs whose input is missing. They keep their dependency, so a retry fails too."""
-    held = select(runs).where(runs.c.id.in_(missing), *IS_HELD).order_by(runs.c.id).with_for_update()
-    rows: Sequence[Row] = connection.execute(held).mappings().all() if missing else ()
+    rows = _lock_blocked(connection, missing)
     for row in rows:
         reason = (
             f"it needs the result of run {missing[row['id']]}, which could not be stored. "
@@ -355,8 +362,7 @@ def completed(payload: str, takes: Sequence[str] | str, result: str | None) -> s
 
 def _cancel(connection: Connection, reasons: Mapping[str, str], now: datetime) -> list[Mark]:
     """Cancel these waiting runs. What they wait for is kept, in case that they are retried."""
-    mine = select(runs).where(runs.c.id.in_(reasons), *IS_HELD).order_by(runs.c.id).with_for_update()
-    rows: Sequence[Row] = connection.execute(mine).mappings().all() if reasons else ()
+    rows = _lock_blocked(connection, reasons)
     for reason, group in groupby(sorted(rows, key=lambda row: reasons[row["id"]]), lambda row: reasons[row["id"]]):
         changes.cancel(connection, [*group], now, reason, None)
     return [replace(mark_of(row), state=RunState.CANCELED) for row in rows]

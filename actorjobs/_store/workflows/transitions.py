@@ -28,9 +28,7 @@ def cancel(connection: Connection, rows: Sequence[Row], now: datetime, reason: s
     waiting = [row for row in rows if RunState(row["state"]) in WAITING]
     running = [row for row in rows if row["state"] == RunState.RUNNING and row["cancel_requested_at"] is None]
     if waiting:
-        ended = {"state": RunState.CANCELED.value, "finished_at": now, "reason": clean(reason)}
-        _change_all(connection, waiting, **ended, unique_digest=text(ENDED_DIGEST))
-        note_event(connection, waiting, "canceled", RunState.CANCELED, now, reason, by)
+        _finish(connection, waiting, RunState.CANCELED, now, reason, by)
     if running:
         _change_all(connection, running, cancel_requested_at=now, reason=clean(reason))
         note_event(connection, running, "cancel_requested", RunState.RUNNING, now, reason, by)
@@ -39,9 +37,16 @@ def cancel(connection: Connection, rows: Sequence[Row], now: datetime, reason: s
 
 def fail(connection: Connection, rows: Sequence[Row], now: datetime, reason: str) -> None:
     """Dead-letter waiting runs that can never start."""
-    ended = {"state": RunState.DEAD_LETTERED.value, "finished_at": now, "reason": clean(reason)}
-    _change_all(connection, rows, **ended, unique_digest=text(ENDED_DIGEST))
-    note_event(connection, rows, "dead_lettered", RunState.DEAD_LETTERED, now, reason)
+    _finish(connection, rows, RunState.DEAD_LETTERED, now, reason, None)
+
+
+def _finish(
+    connection: Connection, rows: Sequence[Row], state: RunState, now: datetime, reason: str | None, by: str | None
+) -> None:
+    _change_all(
+        connection, rows, state=state.value, finished_at=now, reason=clean(reason), unique_digest=text(ENDED_DIGEST)
+    )
+    note_event(connection, rows, state.value, state, now, reason, by)
 
 
 def reopen(

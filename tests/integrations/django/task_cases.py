@@ -24,6 +24,7 @@ from tests.integrations.django.errands.tasks import (
     Declined,
     add,
     bill,
+    export_everything,
     fail,
     give_up,
     has_begun,
@@ -63,6 +64,13 @@ class Tasks(TransactionTestCase):
             raise ZeroDivisionError
         with pytest.raises(TaskResultDoesNotExist):
             add.get_result(lost.id)
+
+    def test_a_result_that_cannot_be_stored_fails_the_task(self) -> None:
+        result = export_everything.enqueue()
+        with self.assertLogs("actorjobs"):
+            performed(result)
+        assert (result.status, result.attempts) == (TaskResultStatus.FAILED, 1)
+        assert [error.exception_class for error in result.errors] == [aj.ResultInvalid]
 
     def test_what_a_worker_makes_of_them(self) -> None:
         added, numbered, failed, found = add.enqueue(1, b=2), number.enqueue(), fail.enqueue(), elsewhere.enqueue(7)

@@ -28,6 +28,11 @@ def process_id() -> int:
     return os.getpid()
 
 
+@task
+def export_everything() -> str:
+    return "x" * 300_000
+
+
 class Declined(Exception): ...
 
 
