@@ -58,6 +58,14 @@ async def test_only_incompatible_changes_are_rejected(own_url: str, stores: Stor
         raised.match("column actorjobs_limit_settings.legacy is unknown and requires a value")
 
 
+async def test_a_missing_unique_index_is_rejected(own_url: str, stores: Stores) -> None:
+    store = await stores.opened(own_url)
+    table = " ON actorjobs_runs" if own_url.startswith("mysql") else ""
+    await execute(store, f"DROP INDEX actorjobs_runs_key{table}")
+    with pytest.raises(aj.SchemaOutdated, match="unique index actorjobs_runs_key is missing"):
+        await store.check_schema()
+
+
 async def test_a_schema_error_is_not_reported_as_an_outage(own_url: str, stores: Stores) -> None:
     store = await stores.opened(own_url)
     for change in ("ALTER TABLE actorjobs_runs DROP COLUMN tags", "DROP TABLE actorjobs_runs"):

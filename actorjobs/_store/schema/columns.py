@@ -54,6 +54,8 @@ class SchemaAdapter:
     columns_query = ""
     """The catalog query for the columns of all `actorjobs_` tables. Each row has the
     table, the column, its SQL type, whether it is nullable and whether it has a default."""
+    indexes_query = ""
+    """The catalog query for the names of the valid unique indexes on those tables."""
     type_families: Mapping[str, tuple[str, float | None]] = MappingProxyType({})
     """The family and capacity of each SQL type that has synonyms or wider variants. A
     capacity of `None` stands for the size in the type's parentheses."""

@@ -26,7 +26,7 @@ class _Actual(NamedTuple):
 
 
 def find_incompatibilities(connection: Connection) -> list[str]:
-    """Describe each difference that would break this release, using one catalog query.
+    """Describe each difference that would break this release.
 
     Additional tables, additional optional columns and wider types are compatible,
     because old workers keep running during an upgrade.
@@ -35,11 +35,19 @@ def find_incompatibilities(connection: Connection) -> list[str]:
     query = text(ADAPTERS[connection.dialect.name].columns_query)
     for table, column, type_, is_nullable, has_default in connection.execute(query):
         tables.setdefault(table, {})[column] = _Actual(type_.lower(), bool(is_nullable), bool(has_default))
-    return [
+    problems = [
         problem
         for name, expected in metadata.tables.items()
         for problem in _compare_table(expected, tables.get(name, {}), connection.dialect)
     ]
+    return problems or _find_missing_indexes(connection)
+
+
+def _find_missing_indexes(connection: Connection) -> list[str]:
+    """Check only unique indexes: without one, duplicates are accepted silently."""
+    present = set(connection.execute(text(ADAPTERS[connection.dialect.name].indexes_query)).scalars())
+    required = {str(index.name) for table in metadata.tables.values() for index in table.indexes if index.unique}
+    return [f"unique index {name} is missing" for name in sorted(required - present)]
 
 
 def _compare_table(table: Table, columns: Mapping[str, _Actual], dialect: Dialect) -> Iterator[str]:

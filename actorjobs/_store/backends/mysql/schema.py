@@ -32,6 +32,9 @@ class MysqlSchema(SchemaAdapter):
           column_default IS NOT NULL OR INSTR(extra, 'auto_increment') OR INSTR(extra, 'GENERATED')
         FROM information_schema.columns
         WHERE table_schema = DATABASE() AND LEFT(table_name, 10) = 'actorjobs_'"""
+    indexes_query = """
+        SELECT index_name FROM information_schema.statistics
+        WHERE table_schema = DATABASE() AND LEFT(table_name, 10) = 'actorjobs_' AND NOT non_unique"""
     type_families = MappingProxyType(
         {
             "bool": ("integer", 1),

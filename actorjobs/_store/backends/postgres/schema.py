@@ -38,6 +38,10 @@ class PostgresSchema(SchemaAdapter):
         FROM pg_catalog.pg_class JOIN pg_catalog.pg_attribute ON attrelid = pg_class.oid
         WHERE starts_with(relname, 'actorjobs_') AND relkind IN ('r', 'p', 'v', 'f')
           AND pg_table_is_visible(pg_class.oid) AND attnum > 0 AND NOT attisdropped"""
+    indexes_query = """
+        SELECT relname::text FROM pg_catalog.pg_class JOIN pg_catalog.pg_index ON indexrelid = pg_class.oid
+        WHERE starts_with(relname, 'actorjobs_') AND indisunique AND indisvalid
+          AND pg_table_is_visible(pg_class.oid)"""
     type_families = MappingProxyType(
         {
             "smallint": ("integer", 2),

@@ -16,6 +16,7 @@ class SqliteSchema(SchemaAdapter):
         SELECT t.name, c.name, c.type, NOT c."notnull", c.dflt_value IS NOT NULL OR (c.pk AND c.type = 'INTEGER')
         FROM (SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB 'actorjobs_*') t,
           pragma_table_info(t.name) c"""
+    indexes_query = "SELECT name FROM sqlite_master WHERE type = 'index' AND sql LIKE 'CREATE UNIQUE INDEX %'"
     # SQLite ignores declared sizes.
     type_families = MappingProxyType(
         {
