@@ -182,7 +182,6 @@ class TypeCodec:
         Raises:
             InvalidOption: Pydantic cannot write the type, or would write its secrets as asterisks.
         """
-        self._allow_untyped = allow_untyped
         self._what, self._error, self._limit = what, error, limit
         self.annotation = annotation
         self._is_any = annotation is Any or annotation is object
@@ -190,6 +189,7 @@ class TypeCodec:
         self._dump = adapter.serializer.to_python
         self._validator = adapter.validator
         self._may_change = RoundTripRisk(adapter.core_schema)
+        self._allow_untyped = allow_untyped and self._may_change.has_untyped_parts
         self.secret_names = _secret_names(adapter, what)
         """The names of fields that hold secrets, at any depth. "" if the whole value is one."""
 
@@ -198,8 +198,7 @@ class TypeCodec:
         if self._is_any:
             text = encode(value, what=self._what, limit=self._limit, error=self._error)
             written = orjson.loads(text)
-            if not self._allow_untyped:
-                self._check_unchanged(value, written)
+            self._check_unchanged(value, written)
             return written, text
         try:
             written = self._dump(value, mode="json", by_alias=False, round_trip=True, warnings=False)

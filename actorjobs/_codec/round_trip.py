@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
+from functools import lru_cache
 from typing import Any, NamedTuple, cast
 
-from pydantic import BaseModel
+import orjson
+from pydantic import BaseModel, TypeAdapter
 
 from actorjobs._codec.invalid_values import Path
 
@@ -29,6 +32,7 @@ class RoundTripRisk:
     def __init__(self, schema: Any) -> None:
         nodes = list(_walk(schema))
         self._is_lossy = any(map(_is_lossy, nodes))
+        self.has_untyped_parts = any(node["type"] == "any" or _allows_extra(node) for node in nodes)
         self._classes: list[type] = [node["cls"] for node in nodes if node["type"] in ("model", "dataclass")]
 
     def __bool__(self) -> bool:
@@ -53,8 +57,14 @@ def _is_lossy(node: Mapping[str, Any]) -> bool:
         node["type"] not in _LOSSLESS
         or any(node.get(key) for key in _CUSTOMIZED)
         or node.get("init") is False
-        or node.get("config", {}).get("extra_fields_behavior") == "allow"
+        or _allows_extra(node)
+        or node.get("keys_schema", {}).get("type") == "nullable"
+        or any(key.startswith(("ser_json_", "val_")) for key in node.get("config", {}))
     )
+
+
+def _allows_extra(node: Mapping[str, Any]) -> bool:
+    return bool(node.get("config", {}).get("extra_fields_behavior") == "allow")
 
 
 class Change(NamedTuple):
@@ -70,12 +80,15 @@ def find_change(sent: Any, received: Any, *, allow_untyped: bool, path: Path = (
     A tuple may arrive as a list. With `allow_untyped`, any value may arrive as plain JSON
     where its type is not declared.
     """
-    if _are_equal(sent, received):
+    # A record may define equality by some of its fields, such as its ID.
+    if not _contains_records(received) and _are_equal(sent, received):
         return None
     parts = _pair_parts(sent, received)
+    if parts is None and _kind_of(sent) is _kind_of(received) is dict:
+        return _find_key_change(sent, received, allow_untyped=allow_untyped, path=path)
     if parts is None:
         if allow_untyped and _became_json(sent, received):
-            return None
+            return _find_record_change(sent, received, path) if _is_record(sent) else None
         return Change(path, _explain(sent, received)) if _can_compare(sent) else None
     for key, before, after in parts:
         change = find_change(before, after, allow_untyped=allow_untyped, path=(*path, key))
@@ -84,7 +97,52 @@ def find_change(sent: Any, received: Any, *, allow_untyped: bool, path: Path = (
     return None
 
 
+def _find_record_change(sent: object, data: object, path: Path) -> Change | None:
+    """Check a record in an untyped position, which its reader probably declares as its own class."""
+    record: Any = type(sent)
+    try:
+        received = _get_adapter(record).validate_json(orjson.dumps(data), by_alias=False, by_name=True)
+    except Exception:  # The reader will get the same error, or use the plain JSON.
+        return None
+    return find_change(sent, received, allow_untyped=True, path=path) if _is_record(received) else None
+
+
+@lru_cache(1000)
+def _get_adapter(record: type[object]) -> TypeAdapter[Any]:
+    return TypeAdapter(record)
+
+
+def _find_key_change(
+    sent: Mapping[Any, Any], received: Mapping[Any, Any], *, allow_untyped: bool, path: Path
+) -> Change | None:
+    """Compare two mappings whose keys differ, usually because JSON keys are strings."""
+    converted = [key for key in sent if key not in received and not isinstance(key, str)]
+    if not converted:
+        return Change(path, _explain(sent, received))
+    if allow_untyped and len(sent) == len(received):
+        return find_change(dict(zip(received, sent.values(), strict=True)), received, allow_untyped=True, path=path)
+    return Change(
+        path,
+        f"has a key of type {type(converted[0]).__name__}, which would arrive as str. "
+        "Declare the type of the keys, or convert them to strings first.",
+    )
+
+
+def _contains_records(value: object) -> bool:
+    if not isinstance(value, list | tuple | dict):
+        return _is_record(value)
+    try:
+        # Serializing is much faster than walking the container in Python.
+        orjson.dumps(value, option=orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_NON_STR_KEYS)
+    except TypeError:
+        return True
+    return False
+
+
 def _are_equal(sent: Any, received: Any) -> bool:
+    if isinstance(sent, datetime) and isinstance(received, datetime) and sent.tzinfo and received.tzinfo:
+        # In the repeated hour of a DST change, times in different zones never compare equal (PEP 495).
+        return not sent - received
     try:
         return bool(sent == received) or (sent != sent and received != received)  # NaN
     except Exception:  # an array has no single truth value
@@ -93,7 +151,7 @@ def _are_equal(sent: Any, received: Any) -> bool:
 
 def _can_compare(value: object) -> bool:
     """Return `False` for objects that have only an identity, such as iterators."""
-    return value is None or type(value).__eq__ is not object.__eq__ or hasattr(value, "_value_")
+    return value is None or _is_record(value) or type(value).__eq__ is not object.__eq__ or hasattr(value, "_value_")
 
 
 def _pair_parts(sent: Any, received: Any) -> Sequence[tuple[Any, Any, Any]] | None:

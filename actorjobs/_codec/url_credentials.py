@@ -13,7 +13,7 @@ _PASSWORD: Final = re.compile(r"(://[^\s/@:]{0,256}:)[^\s/@]{1,256}@")
 _QUERY_PARAMETER: Final = re.compile(
     rf"""
     (
-        (?:[?#]|&(?:amp;)?)
+        (?:[?#;]|&(?:amp;)?)
         (?=[\w.\[\]%-]*?(?:{CREDENTIAL_NAMES}|(?:api|access)[_-]?key|signature|credential) | (?:key|sig|auth)=)
         [\w.\[\]%-]++=
     )

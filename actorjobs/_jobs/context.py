@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, MutableMap
 from contextvars import Context
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import cache
 from hashlib import sha256
 from inspect import iscoroutine
 from typing import TYPE_CHECKING, Any, Generic, Protocol, cast, overload
@@ -158,8 +159,7 @@ class JobContext(DispatchMixin, Generic[C]):
 
     async def checkpoint(self, **state: Any) -> None:
         """Store `state` (JSON, at most 256 KiB) in place of the last checkpoint. Later attempts read `ctx.state`."""
-        text = codec.encode(state, what="checkpoint", limit=codec.LIMITS.checkpoint)
-        stored = cast("dict[str, Any]", codec.decode(text))
+        stored: dict[str, Any] = _checkpoint_codec().encode(state)[0]
         await self._link.save_checkpoint(stored)
         self._state = stored
         if self._after_checkpoint is not None:
@@ -210,7 +210,7 @@ class JobContext(DispatchMixin, Generic[C]):
             raise InvalidOption(
                 f"{self.job} does not declare the message {what!r}, so nobody can send it: add it to messages="
             )
-        return await self._own_steps.wait_for(what, kind, limit)
+        return await self._own_steps.wait_for(what, kind, limit, declared=bool(self._messages))
 
     @property
     def _own_steps(self) -> AttemptSteps:
@@ -437,3 +437,8 @@ def context_in(variables: Context) -> JobContext[Any] | None:
 
 def _context_of(handler: RunningHandler | None) -> JobContext[Any] | None:
     return handler.context if isinstance(handler, ContextInternals) else None
+
+
+@cache
+def _checkpoint_codec() -> codec.TypeCodec:
+    return codec.TypeCodec(Any, what="checkpoint", limit=codec.LIMITS.checkpoint)

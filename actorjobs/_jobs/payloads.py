@@ -63,6 +63,10 @@ class PartialPayloads:
             ["", *names] if given and names and not first else names
         )
 
+    def annotation(self, name: str) -> Any:
+        """Return the type of a field."""
+        return self._annotations[name]
+
     def defaults(self, names: Collection[str]) -> Any:
         """The JSON value of the defaults of these fields."""
         given = {name: default for name, default in self._defaults.items() if name in names}

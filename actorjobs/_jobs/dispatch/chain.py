@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from actorjobs._codec import encode
+from actorjobs._codec.lookalikes import field_types, find_misreading
 from actorjobs._jobs.dispatch.request import RunHandle, Step
 from actorjobs._jobs.dispatch.routing import Dispatcher, find_dispatcher
 from actorjobs._jobs.options.spec import check_options
@@ -31,7 +33,8 @@ class Chain(Generic[R_co]):
             first.signature.payload.codec.decode(encode(first.request.envelope.payload))
         self._envelopes = [first.request.envelope]
         ids = {self._envelopes[0].id}
-        for step in steps[1:]:
+        for previous, step in pairwise(steps):
+            _check_input(previous, step)
             envelope = step.request.envelope
             if envelope.delay is not None or envelope.run_at is not None:
                 raise InvalidOption("a step starts when the one before has succeeded: leave out delay= and run_at=")
@@ -59,6 +62,29 @@ class Chain(Generic[R_co]):
         """`dispatch` to a batch, which accepts the runs. `inside` makes them a part of it."""
         answers = await accept_many([inside(one) for one in self._envelopes])
         return self._last.request.answered(answers[-1], dispatcher)
+
+
+def _check_input(previous: Step[Any], step: Step[Any]) -> None:
+    """Reject a step that would read a record in the previous result as another class."""
+    for written, read in _input_types(previous.signature.result.annotation, step):
+        if misreading := find_misreading(written, read):
+            raise InvalidOption(
+                f"{step.signature.name} cannot take the result of {previous.signature.name}: {misreading}. "
+                "Declare its exact class, or give the members of the union a discriminator field."
+            )
+
+
+def _input_types(result: Any, step: Step[Any]) -> Iterator[tuple[Any, Any]]:
+    """Yield the written and the read type of each value that the step takes from the result."""
+    payload = step.signature.payload
+    if step.takes == ():
+        yield result, payload.codec.annotation
+    elif isinstance(step.takes, tuple):
+        for position, marked_name in enumerate(step.takes):
+            if name := marked_name.removeprefix("*"):
+                whole = [result] if position == 0 else []
+                for written in field_types(result, name) or whole:
+                    yield written, payload.partial.annotation(name)
 
 
 def chain(*steps: *tuple[*tuple[Step[Any], ...], Step[R]]) -> Chain[R]:

@@ -18,6 +18,7 @@ from typing import Any, NoReturn, Protocol, TypeAlias, TypeVar, cast
 
 from actorjobs import _codec as codec
 from actorjobs._codec.encryption import WAITS_FOR_KEY_SECONDS, check_decrypted
+from actorjobs._codec.lookalikes import find_ambiguity
 from actorjobs._codec.redaction import Mask
 from actorjobs._jobs.dispatch.envelopes import Envelopes, outline
 from actorjobs._jobs.dispatch.request import RunHandle
@@ -158,7 +159,7 @@ class AttemptSteps:
         """The keys that were asked for, each with those that it had in earlier releases."""
         self._values = list[tuple[codec.TypeCodec | frozenset[str], str]]()
         """The results and messages that the handler has got, each with its type or its secret fields."""
-        self._working = set[str]()
+        self._working: dict[str, codec.TypeCodec] = {}
         self.in_threads = 0
         """How many steps work in threads now."""
         self._in_tx = dict[str, tuple[str, Any]]()
@@ -236,7 +237,7 @@ class AttemptSteps:
         if known is None or not known.is_over:
             await self._catch_up()
             self._check_goes_on()
-            self._working.add(key)
+            self._working[key] = returns
             known = None
         elif known.error == GIVEN_UP:
             await self._until_canceled()
@@ -265,7 +266,7 @@ class AttemptSteps:
         raise asyncio.CancelledError
 
     def _ended(self, key: str) -> None:
-        self._working.discard(key)
+        self._working.pop(key, None)
         self._active_at = self._link.now()
         self._is_idle.set()
 
@@ -366,7 +367,8 @@ class AttemptSteps:
         key = step_at_work.get()
         if key not in self._working:
             raise InvalidOption("record_step_in() works inside a step")
-        text = codec.encode(value, what="result")
+        returns = self._working[key]
+        text = returns.encode(returns.conform(value))[1]
         if not await self._link.save_step_in(StepRecord(name=key, result=text), tx):
             raise LeaseLost(f"another attempt has done step {key!r}: do not commit")
         self._in_tx[key] = (text, tx)
@@ -407,13 +409,20 @@ class AttemptSteps:
             self._asked.discard(key)
             self._let_through += any(map(is_wait, self._asked))
 
-    async def wait_for(self, name: str, kind: Any, seconds: float | None) -> Any:
+    async def wait_for(self, name: str, kind: Any, seconds: float | None, *, declared: bool) -> Any:
         """The next message of this name. None if none has come in time."""
         returns, known = type_codec(kind), await self._message(self._key(wait_key(check_step_name(name))), seconds)
         if known is None:
             return None
         self._values.append((returns, known.result or "null"))
-        return decoded(returns, known)
+        value = decoded(returns, known)
+        # The sender has checked a declared message against this type.
+        if not declared and (ambiguity := find_ambiguity(codec.decode(known.result or "null"), value, kind)):
+            raise ResultInvalid(
+                f"Message {name!r} is ambiguous: {ambiguity}. Wait for its exact class, give the members of the union "
+                "a discriminator field, or declare the message with messages=."
+            )
+        return value
 
     async def _message(self, key: str, seconds: float | None) -> StepRecord | None:
         self._asked.add(key)

@@ -10,6 +10,7 @@ from enum import Enum
 from functools import cached_property
 from typing import Annotated, Any, Literal
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PlainSerializer, PrivateAttr, TypeAdapter
@@ -17,6 +18,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PlainSerializ
 import actorjobs as aj
 from actorjobs._codec import TypeCodec
 from actorjobs._codec.round_trip import RoundTripRisk
+from actorjobs._jobs.dispatch.signature import result_codec
 from actorjobs.testing import RecordingDispatcher, fake_context
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -40,6 +42,14 @@ class Refund(BaseModel):
 
 class PartialRefund(Refund):
     percent: int
+
+
+class Outcome(BaseModel):
+    payment: Refund
+
+
+class Booking(BaseModel):
+    payment: Charge | Refund
 
 
 class Offer(BaseModel):
@@ -79,6 +89,33 @@ class Plain(BaseModel):
     color: Color = Color.RED
 
 
+class Entity(BaseModel):
+    id: int
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Entity) and self.id == other.id
+
+    def __hash__(self) -> int:
+        return self.id
+
+
+class Customer(Entity):
+    name: str
+
+
+@dataclass
+class Counter:
+    hits: int = field(init=False, default=0, compare=False)
+
+
+class Attachment(BaseModel):
+    model_config = ConfigDict(ser_json_bytes="base64")
+    content: bytes
+
+
+REPEATED_HOUR = datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"))
+
+
 def with_attribute(value: Any, name: str, content: object) -> Any:
     setattr(value, name, content)
     return value
@@ -97,6 +134,11 @@ CHANGED = [
     (str | datetime, NOW, "payload is of type datetime, but would arrive as str"),
     (Any, {"colors": [Color.RED]}, r"payload\.colors\[0\] is of type Color"),
     (Any, Charge(order=7), "payload is of type Charge, but would arrive as dict"),
+    (dict[str, Entity], {"buyer": Customer(id=1, name="Ada")}, r"payload\.buyer is of type Customer"),
+    (Counter, with_attribute(Counter(), "hits", 5), r"payload\.hits .*init=False"),
+    (Attachment, Attachment(content=b"hi"), r"payload\.content would arrive with a different value"),
+    (dict[str | None, int], {None: 1}, "payload has a key of type NoneType"),
+    (dict[Any, int], {200: 5}, "payload has a key of type int, which would arrive as str"),
 ]
 
 
@@ -119,6 +161,7 @@ def test_a_value_that_would_change_is_rejected(annotation: Any, value: Any, mess
         (Offer, Offer()),
         (Normalized, with_attribute(Normalized(email="Ada@Example.org"), "domain", "cached")),
         (Sequence[int], (1, 2)),
+        (list[datetime | int], [REPEATED_HOUR, REPEATED_HOUR.replace(fold=1)]),
         (Any, {"pair": (1, None), "ratio": 0.1}),
     ],
 )
@@ -152,3 +195,66 @@ async def test_dispatches_steps_and_messages_are_checked() -> None:
         await fake_context().step("quote", quote)
     with pytest.raises(aj.ResultInvalid, match=r"result\.cents"):
         fake_context(messages={"price": [Price(cents=5)]})
+
+
+def test_only_the_untyped_parts_of_a_result_become_plain_json() -> None:
+    assert result_codec(dict[str, Any]).encode({"by_status": {200: 5}})[0] == {"by_status": {"200": 5}}
+    with pytest.raises(aj.ResultInvalid, match="is of type datetime, but would arrive as str"):
+        result_codec(str | datetime).encode(NOW)
+
+
+async def test_a_checkpoint_is_checked() -> None:
+    with pytest.raises(aj.PayloadInvalid, match=r"checkpoint\.since is of type datetime"):
+        await fake_context().checkpoint(since=NOW)
+
+
+@pytest.mark.parametrize(
+    ("sent", "kind", "message"),
+    [
+        (Refund(order=7), Charge | Refund, "Refund would arrive as Charge"),
+        ([Refund(order=7)], list[Charge | Refund], "Refund would arrive as Charge"),
+        (PartialRefund(order=7, percent=10), Refund, "PartialRefund would arrive as Refund"),
+    ],
+)
+async def test_an_ambiguous_undeclared_message_is_rejected(sent: object, kind: Any, message: str) -> None:
+    with pytest.raises(aj.ResultInvalid, match=message):
+        await fake_context(messages={"payment": [sent]}).wait_for("payment", kind)
+
+
+async def test_an_unambiguous_undeclared_message_arrives() -> None:
+    sent = [Refund(order=7), PartialRefund(order=7, percent=10)]
+    ctx = fake_context(messages={"payment": sent})
+    kind: Any = Refund | PartialRefund
+    assert [await ctx.wait_for("payment", kind), await ctx.wait_for("payment", kind)] == sent
+
+
+def test_a_chain_rejects_a_result_that_would_arrive_as_another_class() -> None:
+    @aj.job("test:charge")
+    async def charge() -> Charge:
+        return Charge(order=7)
+
+    @aj.job("test:refund")
+    async def refund() -> Refund:
+        return Refund(order=7)
+
+    @aj.job("test:book")
+    async def book(payment: Charge | Refund) -> None: ...
+
+    @aj.job("test:wrap")
+    async def wrap() -> Outcome:
+        return Outcome(payment=Refund(order=7))
+
+    @aj.job("test:book-field")
+    async def book_field(booking: Booking) -> None: ...
+
+    aj.chain(charge.step(), book.step())
+    for steps in ((refund.step(), book.step()), (wrap.step(), book_field.step())):
+        with pytest.raises(aj.InvalidOption, match="Refund would arrive as Charge"):
+            aj.chain(*steps)
+
+
+def test_a_record_in_an_untyped_position_is_checked_as_its_own_class() -> None:
+    with pytest.raises(aj.ResultInvalid, match=r"result\.cents would arrive with a different value"):
+        result_codec(Any).encode(Price(cents=5))
+    with pytest.raises(aj.ResultInvalid, match=r"result\.tea\.margin"):
+        fake_context(messages={"offers": [{"tea": Offer(margin=30)}]})

@@ -179,7 +179,7 @@ async def test_a_checkpoint_becomes_the_state() -> None:
     link = Link()
     ctx = a_context(link, _checkpoint='{"page": 3}')
     assert ctx.state == {"page": 3}
-    await ctx.checkpoint(page=4, seen=(1, 2), at=datetime(2030, 1, 1, tzinfo=UTC))
+    await ctx.checkpoint(page=4, seen=(1, 2), at=datetime(2030, 1, 1, tzinfo=UTC).isoformat())
     assert ctx.state == {"page": 4, "seen": [1, 2], "at": "2030-01-01T00:00:00+00:00"}
     assert link.saved == [ctx.state]
     await ctx.checkpoint(other=1)
