@@ -878,6 +878,13 @@ def engine() -> Any:
     return find_dispatcher("steps:job").store.engine
 
 
+@pytest.fixture
+def handler_does_io(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the virtual clock from advancing while a handler awaits a slow database."""
+    monkeypatch.setattr("actorjobs._worker.idle.STALLED_SECONDS", 60)
+
+
+@pytest.mark.usefixtures("handler_does_io")
 async def test_a_step_that_is_rolled_back_is_done_again_and_each_one_has_its_attempts(every_url: str) -> None:
     async def handler(ctx: aj.JobContext) -> None:
         async def book(name: str) -> None:
@@ -892,6 +899,7 @@ async def test_a_step_that_is_rolled_back_is_done_again_and_each_one_has_its_att
     assert (end.run.state, "".join(end.done)) == ("succeeded", "aabbccdd")
 
 
+@pytest.mark.usefixtures("handler_does_io")
 async def test_a_step_may_catch_its_own_rollback(every_url: str) -> None:
     async def handler(ctx: aj.JobContext) -> None:
         async def book() -> str:
