@@ -32,7 +32,7 @@ RESTART_SECONDS = 1.0
 NEW_PROBLEM_SECONDS = 60.0
 """The same error is logged again if the work has gone on for so long in between."""
 LONGEST_CALL_SECONDS = 30.0
-LONGEST_PAUSE_SECONDS = 5.0
+MAX_BACKOFF = 5.0
 """The longest pause after a failed call. What the function needs may be back at any moment."""
 
 
@@ -56,7 +56,7 @@ async def _on_the_next_turn(work: Coroutine[Any, Any, T]) -> T:
     return await work
 
 
-async def together(*works: Coroutine[Any, Any, None]) -> None:
+async def run_concurrently(*works: Coroutine[Any, Any, None]) -> None:
     """Run them at the same time. The first one that fails, or is canceled, ends the others."""
     tasks = [start_task(work) for work in works]
     try:
@@ -67,7 +67,7 @@ async def together(*works: Coroutine[Any, Any, None]) -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def is_set_within(event: asyncio.Event, seconds: float | None) -> bool:
+async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
     """Wait for the event for at most so long. Whether it was set."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
@@ -84,7 +84,7 @@ _answering = WeakSet[asyncio.AbstractEventLoop]()
 os.register_at_fork(after_in_child=_answering.clear)
 
 
-def answering_loop() -> asyncio.AbstractEventLoop:
+def portal_loop() -> asyncio.AbstractEventLoop:
     """The running event loop, for calls of `run_on_loop`."""
     loop = asyncio.get_running_loop()
     _answering.add(loop)
@@ -92,7 +92,7 @@ def answering_loop() -> asyncio.AbstractEventLoop:
 
 
 def run_on_loop(loop: asyncio.AbstractEventLoop, make: Callable[[], Awaitable[T]]) -> T:
-    """From another thread: await `make()` on an `answering_loop` and return its result. `NoRuntime` in a process that
+    """From another thread: await `make()` on an `portal_loop` and return its result. `NoRuntime` in a process that
     was forked since, because the loop's thread is not there. `InvalidOption` on the loop itself, which would block."""
     if loop not in _answering:
         raise NoRuntime(FORKED)
@@ -105,7 +105,7 @@ def run_on_loop(loop: asyncio.AbstractEventLoop, make: Callable[[], Awaitable[T]
     return wait_for_result(asyncio.run_coroutine_threadsafe(work(), loop))
 
 
-def run_apart(make: Callable[[], Awaitable[T]]) -> T:
+def run_in_new_loop(make: Callable[[], Awaitable[T]]) -> T:
     """Await `make()` in a thread with an event loop of its own, so that it works everywhere, and return its result."""
     if is_gevent_patched():
         return wait_for_result(start_native_loop(make))
@@ -121,7 +121,7 @@ class Canceled(ActorJobsError):
     """Something that a task waited for was canceled, not the task itself."""
 
 
-class ProblemLog:
+class ErrorLog:
     """The present problem of one part. It is logged when it changes and when it is over, not each time it occurs."""
 
     def __init__(self, logger: logging.Logger, *, failed: str, recovered: str = "") -> None:
@@ -129,19 +129,19 @@ class ProblemLog:
         self._logger = logger
         self._failed = failed
         self._recovered = recovered
-        self.problem: str | None = None
+        self.last_error: str | None = None
         """Type and message of the error; None when nothing is wrong."""
 
-    def note(self, error: BaseException | str) -> None:
+    def record(self, error: BaseException | str) -> None:
         problem, stack = (error, "") if isinstance(error, str) else _text_of(error)
-        if problem != self.problem:
+        if problem != self.last_error:
             self._logger.error("%s: %s%s", self._failed, problem, stack)
-        self.problem = problem
+        self.last_error = problem
 
-    def over(self) -> None:
-        if self.problem is not None and self._recovered:
+    def clear(self) -> None:
+        if self.last_error is not None and self._recovered:
             self._logger.info("%s", self._recovered)
-        self.problem = None
+        self.last_error = None
 
 
 def _text_of(error: BaseException) -> tuple[str, str]:
@@ -165,7 +165,7 @@ class Background:
         """Starts the task again after a failure."""
         self._is_wanted = False
         self._is_idle = False
-        self._log = ProblemLog(logger, failed=f"{name} failed, it is started again")
+        self._log = ErrorLog(logger, failed=f"{name} failed, it is started again")
         self._started_at = 0.0
 
     @property
@@ -173,13 +173,13 @@ class Background:
         return self._pause is not None or (self._task is not None and not self._task.done())
 
     @property
-    def problem(self) -> str | None:
+    def last_error(self) -> str | None:
         """The latest error, until the work calls `works`. None without one."""
-        return self._log.problem
+        return self._log.last_error
 
-    def works(self) -> None:
+    def mark_healthy(self) -> None:
         """For the work itself: what failed before has just succeeded."""
-        self._log.over()
+        self._log.clear()
 
     def start(self) -> None:
         """Start the task. If it is still ending, it starts again afterwards."""
@@ -242,8 +242,8 @@ class Background:
             self.start()
         elif isinstance(error, Exception):
             if time.monotonic() - self._started_at > NEW_PROBLEM_SECONDS:
-                self._log.over()
-            self._log.note(error)
+                self._log.clear()
+            self._log.record(error)
             if self._is_wanted:
                 # many processes must not start again at the same time
                 seconds = RESTART_SECONDS * random.uniform(0.5, 1.5)
@@ -284,7 +284,7 @@ class Periodic:
     """Calls `fn()` at the start, and again `interval` seconds after the end of each call.
 
     If `fn` returns True, there is more to do, and it is called again at once. A number is another interval, in seconds,
-    if that is shorter. Each failure in a row doubles the pause, up to `LONGEST_PAUSE_SECONDS`. A call that takes longer
+    if that is shorter. Each failure in a row doubles the pause, up to `MAX_BACKOFF`. A call that takes longer
     than `LONGEST_CALL_SECONDS` is canceled and has failed.
     `jitter` is the fraction by which a pause may be longer.
     """
@@ -302,11 +302,11 @@ class Periodic:
         self.name = name
         self._fn = fn
         self._interval = Exponential(interval, cap=interval, jitter=jitter)
-        self._retries = Exponential(min(interval, LONGEST_PAUSE_SECONDS), cap=LONGEST_PAUSE_SECONDS, jitter=jitter)
+        self._retries = Exponential(min(interval, MAX_BACKOFF), cap=MAX_BACKOFF, jitter=jitter)
         self._clock = clock
         self._random = random
         self._background = Background(name=name, work=self._repeat)
-        self._log = ProblemLog(logger, failed=f"{name} failed", recovered=f"{name} succeeded again")
+        self._log = ErrorLog(logger, failed=f"{name} failed", recovered=f"{name} succeeded again")
         self._failures_in_a_row = 0
         self._is_due = asyncio.Event()
         self.is_calling = False
@@ -317,9 +317,9 @@ class Periodic:
         """How long the latest call took."""
 
     @property
-    def problem(self) -> str | None:
+    def last_error(self) -> str | None:
         """Why the latest call failed; None if it did not."""
-        return self._log.problem
+        return self._log.last_error
 
     def start(self) -> None:
         self._background.start()
@@ -328,7 +328,7 @@ class Periodic:
         """Cancel the present call and wait for its end."""
         await self._background.stop()
 
-    def hurry(self) -> None:
+    def run_soon(self) -> None:
         """End the present pause, or leave out the next one if a call is under way."""
         self._is_due.set()
 
@@ -364,10 +364,10 @@ class Periodic:
             self.calls += 1
             self.last_seconds = self._clock.monotonic() - began
         self._failures_in_a_row = 0
-        self._log.over()
+        self._log.clear()
         return again
 
     def _note_failure(self, error: Exception) -> None:
         self.failures += 1
         self._failures_in_a_row += 1
-        self._log.note(error)
+        self._log.record(error)

@@ -84,7 +84,7 @@ class Settings(BaseSettings):
     """Separates applications that share a store."""
     grace: float = Field(default=25.0, ge=0, le=86400)
     """How long running handlers may go on after the runtime was told to stop."""
-    count_losses: bool = True
+    count_lost_attempts: bool = True
     """Whether a run that loses its worker again and again is held back, and dead-lettered in the end. Turn it off where
     machines are taken away all the time."""
     keep_succeeded: float | None = Field(default=7 * 86400.0, ge=0)

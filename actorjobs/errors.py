@@ -15,7 +15,6 @@ __all__ = [
     "AttemptTimedOut",
     "BrokerUnavailable",
     "Cancel",
-    "CanceledItself",
     "ContextMissing",
     "DuplicateJob",
     "DuplicateRun",
@@ -41,14 +40,15 @@ __all__ = [
     "SchemaOutdated",
     "Snooze",
     "StepFailed",
-    "StoreRefused",
+    "StorePermissionDenied",
     "StoreUnavailable",
     "TopologyMismatch",
     "TransactionRolledBack",
+    "UnexpectedCancellation",
     "UnknownJob",
     "UnknownQueue",
     "UnknownSchedule",
-    "ValueRefused",
+    "ValueRejected",
 ]
 
 
@@ -149,7 +149,7 @@ class BrokerUnavailable(ActorJobsError):
 class StoreUnavailable(ActorJobsError):
     """The database is unreachable or locked, or it failed a statement. The message names the cause."""
 
-    may_have_happened = False
+    may_have_committed = False
     """Whether the database got what was asked, and its answer was lost. A run that was dispatched may exist then."""
 
 
@@ -158,11 +158,11 @@ class TransactionRolledBack(ActorJobsError):
     change by another transaction. Nothing of it is kept: begin the whole transaction again."""
 
 
-class StoreRefused(StoreUnavailable):
+class StorePermissionDenied(StoreUnavailable):
     """The database user lacks a permission."""
 
 
-class ValueRefused(ActorJobsError, ValueError):
+class ValueRejected(ActorJobsError, ValueError):
     """The database cannot store a value, for example because it is too long. Trying again does not help."""
 
 
@@ -207,7 +207,7 @@ class IgnoredCancellation(ActorJobsError):
     """The handler was canceled but did not stop."""
 
 
-class CanceledItself(ActorJobsError):
+class UnexpectedCancellation(ActorJobsError):
     """The handler raised `CancelledError`, but its run was not canceled."""
 
 

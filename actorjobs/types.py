@@ -5,7 +5,7 @@ from actorjobs._jobs.declare.function import ArgsJob, JobDecorator, PayloadJob
 from actorjobs._jobs.declare.schedule import DjangoTask
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Callbacks
-from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable, JobClass, Step
+from actorjobs._jobs.dispatch.request import ArgsDispatchable, ChainLink, Dispatchable, JobClass
 from actorjobs._jobs.middleware import DispatchMiddleware, Middleware, Observer
 from actorjobs._jobs.options.isolation import Isolation
 from actorjobs._jobs.options.limits import By, Limit
@@ -31,6 +31,7 @@ __all__ = [
     "Backoff",
     "By",
     "Callbacks",
+    "ChainLink",
     "Definition",
     "DispatchMiddleware",
     "Dispatchable",
@@ -54,7 +55,6 @@ __all__ = [
     "Overlap",
     "PayloadJob",
     "Relation",
-    "Step",
     "StepName",
     "Timer",
     "Transaction",

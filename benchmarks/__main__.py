@@ -12,7 +12,7 @@ from __future__ import annotations
 import argparse
 
 from benchmarks.harness.command import parse
-from benchmarks.harness.rounds import add_options, finish, measure, new_report, say, size_of
+from benchmarks.harness.rounds import add_options, finish, measure, new_report, read_size, say
 from benchmarks.harness.workloads import WORKLOADS
 from benchmarks.overhead.import_time import measure_import
 from benchmarks.systems import OURS, ours
@@ -35,7 +35,7 @@ def main() -> None:
         if name in asked.systems
     ]
     workloads = [workload for workload in asked.workloads if workload != IMPORT]
-    measure(wanted, workloads, size_of(asked), report, asked.json)
+    measure(wanted, workloads, read_size(asked), report, asked.json)
     finish(report, asked.json)
     if IMPORT in asked.workloads:
         say(f"\n{measure_import()}")

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from benchmarks.harness.command import old_file, parse
 from benchmarks.harness.environments import ENVIRONMENTS, NotInstallable, install, is_installed, versions, why_missing
 from benchmarks.harness.plan import ROOT
-from benchmarks.harness.rounds import add_options, finish, measure, new_report, say, size_of
+from benchmarks.harness.rounds import add_options, finish, measure, new_report, read_size, say
 from benchmarks.harness.workloads import WORKLOADS
 from benchmarks.reporting.plot import chart
 from benchmarks.reporting.report import Report, render
@@ -37,7 +37,7 @@ def main() -> None:
     if asked.stored is None:
         report = new_report(asked.repeat)
         note_environments(asked.systems, report)
-        measure(asked.systems, asked.workloads, size_of(asked), report, asked.json)
+        measure(asked.systems, asked.workloads, read_size(asked), report, asked.json)
     else:
         report = Report.load(*asked.stored)
     finish(report, asked.json)

@@ -6,7 +6,7 @@
 -- Put your user in the place of jobs_worker. It must have no grant on the whole database or server: these servers
 -- cannot take such a right back for one table.
 SELECT CONCAT(
-  'GRANT ', IF(table_name = 'actorjobs_acts', 'SELECT, INSERT', 'SELECT, INSERT, UPDATE, DELETE'),
+  'GRANT ', IF(table_name = 'actorjobs_audit_log', 'SELECT, INSERT', 'SELECT, INSERT, UPDATE, DELETE'),
   ' ON ', table_name, ' TO jobs_worker;'
 )
 FROM information_schema.tables

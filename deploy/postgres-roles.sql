@@ -7,7 +7,7 @@
 --                 and no pausing of queues or changing of limits
 --   jobs_reader   dashboards: reads, and signs people in
 --
--- The audit trail, actorjobs_acts, is append-only for all but jobs_owner.
+-- The audit trail, actorjobs_audit_log, is append-only for all but jobs_owner.
 DO $$
 DECLARE
   role text;
@@ -46,16 +46,16 @@ BEGIN
     EXECUTE format('GRANT USAGE ON SEQUENCE public.%I TO jobs_worker, jobs_client', own);
   END LOOP;
   IF to_regclass('public.actorjobs_runs') IS NOT NULL THEN
-    GRANT INSERT, UPDATE, DELETE ON public.actorjobs_runs, public.actorjobs_steps, public.actorjobs_waits TO jobs_client;
+    GRANT INSERT, UPDATE, DELETE ON public.actorjobs_runs, public.actorjobs_steps, public.actorjobs_dependencies TO jobs_client;
     GRANT INSERT, UPDATE, DELETE ON public.actorjobs_batches TO jobs_client;
     GRANT INSERT, DELETE ON public.actorjobs_events TO jobs_client;
     GRANT DELETE ON public.actorjobs_attempts TO jobs_client;
     GRANT INSERT ON public.actorjobs_queues TO jobs_client;
     GRANT INSERT, UPDATE ON public.actorjobs_operations TO jobs_client;
     GRANT INSERT, DELETE ON public.actorjobs_sessions TO jobs_client, jobs_reader;
-    GRANT INSERT ON public.actorjobs_acts TO jobs_client, jobs_reader;
+    GRANT INSERT ON public.actorjobs_audit_log TO jobs_client, jobs_reader;
     GRANT USAGE ON SEQUENCE public.actorjobs_acts_id_seq TO jobs_reader;
-    REVOKE UPDATE, DELETE, TRUNCATE ON public.actorjobs_acts FROM jobs_worker, jobs_client, jobs_reader;
+    REVOKE UPDATE, DELETE, TRUNCATE ON public.actorjobs_audit_log FROM jobs_worker, jobs_client, jobs_reader;
     GRANT INSERT, UPDATE, DELETE ON public.actorjobs_schedules TO jobs_client;
   END IF;
 END $$;

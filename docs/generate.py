@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from actorjobs._model.lifecycle import (
-    LOSSES_UNTIL_POISON,
-    LOSSES_UNTIL_POISON_CANDIDATE,
+    POISON_CANDIDATE_THRESHOLD,
+    POISON_THRESHOLD,
     REOPENABLE,
     TABLE,
     TERMINAL,
@@ -41,9 +41,9 @@ def lifecycle() -> str:
         "",
         "A run whose worker died is rescued. A loss counts for the run that can have caused it: the one that blocked "
         "the worker, or its only run. Of several runs it counts for those that have not ended in more than "
-        f"{LOSSES_UNTIL_POISON_CANDIDATE} attempts. The first counted loss costs nothing, further ones back off, and "
-        f"{LOSSES_UNTIL_POISON} in a row make it a dead letter with the reason `poison`. After "
-        f"{LOSSES_UNTIL_POISON_CANDIDATE} losses it is a poison candidate: a process performs one of these at a time; "
+        f"{POISON_CANDIDATE_THRESHOLD} attempts. The first counted loss costs nothing, further ones back off, and "
+        f"{POISON_THRESHOLD} in a row make it a dead letter with the reason `poison`. After "
+        f"{POISON_CANDIDATE_THRESHOLD} losses it is a poison candidate: a process performs one of these at a time; "
         "when it dies, only the candidate is counted.",
         "",
     ]

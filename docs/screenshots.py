@@ -12,7 +12,7 @@ from playwright.sync_api import Page, sync_playwright
 
 from tests.conftest import SWITCHES
 
-FOLDER = Path(__file__).with_name("images")
+DIRECTORY = Path(__file__).with_name("images")
 SHOP = Path(__file__).with_name("teashop.py")
 
 
@@ -43,7 +43,7 @@ def main() -> None:
 def take(page: Page, name: str, address: str) -> None:
     page.goto(address)
     page.wait_for_timeout(300)
-    page.screenshot(path=FOLDER / f"{name}.png")
+    page.screenshot(path=DIRECTORY / f"{name}.png")
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ import httpx
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs._cli.deploy.dashboard import DEFAULT_PORT, make_site, serve
+from actorjobs._cli.deploy.dashboard import DEFAULT_PORT, create_dashboard, serve
 from actorjobs._support.clock import SystemClock
 from actorjobs.web import Dashboard, User
 
@@ -136,7 +136,7 @@ async def count_stock(item: str, left: int) -> None:
     await clock.sleep(0.1)
 
 
-@aj.job("catalogue:import-part", queue="stock", retry=THRICE, shows=("part", "of"))
+@aj.job("catalogue:import-part", queue="stock", retry=THRICE, display_fields=("part", "of"))
 async def import_part(part: Part, ctx: aj.JobContext) -> int:
     for done in range(0, 1000, 100):
         await ctx.progress(done / 1000, f"{done} of 1000 products")
@@ -226,7 +226,7 @@ async def count(runtime: aj.Runtime) -> None:
         await clock.sleep(10)
         await opened.counts.write()
         backlog = await runtime.store.queues.backlog()
-        await runtime.store.statistics.note_waiting({name: one.ready for name, one in backlog.queues.items()})
+        await runtime.store.statistics.record_backlog({name: one.ready for name, one in backlog.queues.items()})
 
 
 async def operate(web: httpx.AsyncClient) -> None:
@@ -257,7 +257,9 @@ async def main(path: str) -> None:
                 one.cancel()
     async with shop(store) as runtime:
         selling = asyncio.create_task(sell(3000))  # a key of the last hour would make no run
-        await serve(runtime, "127.0.0.1", DEFAULT_PORT, partial(make_site, name="teashop", environment="production"))
+        await serve(
+            runtime, "127.0.0.1", DEFAULT_PORT, partial(create_dashboard, name="teashop", environment="production")
+        )
         selling.cancel()
 
 

@@ -56,7 +56,7 @@ async def refuse(request: web.Request, handler: Handler) -> web.StreamResponse:
         raise web.HTTPNotFound(text=str(error)) from None
 
 
-def tenant_of(request: web.Request) -> str | None:
+def resolve_tenant(request: web.Request) -> str | None:
     """The caller's word, for the sake of the example: take it from what the request has proved instead."""
     return request.headers.get("x-tenant")
 
@@ -68,7 +68,7 @@ async def telemetry(app: web.Application) -> AsyncIterator[None]:
 
 
 runtime = aj.Runtime(jobs=[confirm])
-app = web.Application(middlewares=[trace_middleware, tenant_middleware(tenant_of), refuse])
+app = web.Application(middlewares=[trace_middleware, tenant_middleware(resolve_tenant), refuse])
 app.add_routes(
     [
         web.post("/orders", take),

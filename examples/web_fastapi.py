@@ -33,7 +33,7 @@ async def confirm(order: Order, ctx: aj.JobContext) -> str:
     return f"order {order.number} of {ctx.tenant} is confirmed"
 
 
-def tenant_of(x_tenant: Annotated[str, Header()]) -> str:
+def resolve_tenant(x_tenant: Annotated[str, Header()]) -> str:
     """The caller's word, for the sake of the example: take it from what the request has proved instead."""
     return x_tenant
 
@@ -48,7 +48,7 @@ async def life(app: FastAPI) -> AsyncGenerator[None]:
         yield
 
 
-app = FastAPI(lifespan=life, dependencies=[Depends(within_tenant(tenant_of))])
+app = FastAPI(lifespan=life, dependencies=[Depends(within_tenant(resolve_tenant))])
 app.add_middleware(TraceMiddleware)
 
 

@@ -55,7 +55,7 @@ def refuse(_request: Request, error: Exception) -> JSONResponse:
     return JSONResponse({"error": str(error)}, status_code=404 if isinstance(error, aj.RunNotFound) else 422)
 
 
-def tenant_of(request: HTTPConnection) -> str | None:
+def resolve_tenant(request: HTTPConnection) -> str | None:
     """The caller's word, for the sake of the example: take it from what the request has proved instead."""
     return request.headers.get("x-tenant")
 
@@ -78,7 +78,7 @@ app = Starlette(
     ],
     lifespan=life,
     exception_handlers={ValidationError: refuse, aj.PayloadInvalid: refuse, aj.RunNotFound: refuse},
-    middleware=[Middleware(TraceMiddleware), Middleware(TenantMiddleware, resolve=tenant_of)],
+    middleware=[Middleware(TraceMiddleware), Middleware(TenantMiddleware, resolve=resolve_tenant)],
 )
 
 if __name__ == "__main__":

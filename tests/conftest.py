@@ -25,7 +25,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import actorjobs as aj
-from tests.support.waiting import PATIENCE_SECONDS
+from tests.support.waiting import TIMEOUT_SECONDS
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser
@@ -70,7 +70,7 @@ LONG_TIMEOUT_SECONDS = 600
 SHARES_NOTHING = {"system", "test_pages.py"}
 """With `--dist loadgroup` the tests of a module run in one process, for which it starts its servers once. Only those in
 this folder and this file are spread."""
-LEFT_OUT = pytest.StashKey[dict[str, int]]()
+OMITTED = pytest.StashKey[dict[str, int]]()
 
 TIME_BUDGETS = (
     "actorjobs._engine.executor.LOOK_BACK_SECONDS",
@@ -110,7 +110,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             _leave_out(config, items, {item for item in items if item.get_closest_marker(mark)})
     if os.environ.get("CI") == "true":
         return  # The fixture of a missing server fails the test.
-    left_out = config.stash.setdefault(LEFT_OUT, {})
+    left_out = config.stash.setdefault(OMITTED, {})
     for need, reason in _find_missing_servers().items():
         needy = {item for item in items if need in _needs(item)}
         _leave_out(config, items, needy)
@@ -123,7 +123,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_testnodedown(node: Any) -> None:
     """Copy the counts from an xdist worker, because the controller collects no tests."""
     if left_out := getattr(node, "workeroutput", {}).get("left_out"):
-        node.config.stash[LEFT_OUT] = left_out
+        node.config.stash[OMITTED] = left_out
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -131,7 +131,7 @@ def generous_time_budgets() -> Iterator[None]:
     """Keep a slow machine from changing results. Tests of a budget set it themselves."""
     with pytest.MonkeyPatch.context() as patch:
         for name in TIME_BUDGETS:
-            patch.setattr(name, PATIENCE_SECONDS)
+            patch.setattr(name, TIMEOUT_SECONDS)
         yield
 
 
@@ -212,7 +212,7 @@ def _leave_out(config: pytest.Config, items: list[pytest.Item], some: set[pytest
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    for why, count in config.stash.get(LEFT_OUT, {}).items():
+    for why, count in config.stash.get(OMITTED, {}).items():
         if count:
             terminalreporter.write_line(f"{count} tests LEFT OUT: {why}", yellow=True, bold=True)
 
@@ -401,7 +401,7 @@ async def browser() -> AsyncGenerator[Browser]:
 
     if CHROMIUM is None:
         pytest.fail(NO_BROWSER)
-    expect.set_options(timeout=PATIENCE_SECONDS * 1000)
+    expect.set_options(timeout=TIMEOUT_SECONDS * 1000)
     async with async_playwright() as tools:
         browser = await tools.chromium.launch(executable_path=CHROMIUM, args=SWITCHES)
         yield browser

@@ -10,24 +10,24 @@ from dataclasses import fields
 from datetime import datetime
 from typing import Any, Final
 
-from actorjobs._admin.filters import check_words, moment
+from actorjobs._admin.filters import check_strings, to_utc
 from actorjobs._engine.group_commit import GroupCommit
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._jobs.context import running_context
 from actorjobs._jobs.options.spec import check_text
-from actorjobs._model.principal import current_operator
+from actorjobs._model.principal import current_principal
 from actorjobs._model.run import Run, RunFilter
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.admin.audit import PURGED_AT_ONCE, new_act
-from actorjobs._store.records import Act
+from actorjobs._store.admin.audit import PURGE_BATCH_SIZE, new_audit_entry
+from actorjobs._store.records import AuditEntry
 from actorjobs._support.validation import check_integer
 from actorjobs.errors import ActorJobsError, InvalidOption
 
 logger = logging.getLogger("actorjobs.audit")
 
-MOST_PER_PAGE: Final = 1000
+MAX_PAGE_SIZE: Final = 1000
 LONGEST_VERB: Final = 32
-LEFT_OUT: Final = "…"
+OMITTED: Final = "…"
 """Stands for what may come from a payload."""
 
 _is_covered = ContextVar("actorjobs_audit_covered", default=False)
@@ -38,8 +38,8 @@ class Audit:
     their entries themselves, in the name that `actorjobs.acting_as` has set. Reading it needs what the
     policy asks for a list of all runs."""
 
-    def __init__(self, core: Core) -> None:
-        self._acts = core.store.acts
+    def __init__(self, core: Services) -> None:
+        self._acts = core.store.audit
         self._guard = core.guard
         self._writes = GroupCommit[Mapping[str, Any], None]("audit trail", self._acts.add)
         """Changes that are made at the same time share a commit."""
@@ -48,90 +48,92 @@ class Audit:
         self,
         *,
         since: datetime | None = None,
-        by: str | None = None,
-        act: str | None = None,
+        principal: str | None = None,
+        action: str | None = None,
         limit: int = 100,
         cursor: int | None = None,
-    ) -> Sequence[Act]:
+    ) -> Sequence[AuditEntry]:
         """The newest entries first, at most 1,000. The id of the last one is the `cursor` for the next page."""
-        check_words(by=by, act=act)
-        check_integer(limit, "limit", low=1, high=MOST_PER_PAGE)
+        check_strings(principal=principal, action=action)
+        check_integer(limit, "limit", low=1, high=MAX_PAGE_SIZE)
         if cursor is not None:
             check_integer(cursor, "cursor", low=0, high=2**63 - 1)
         await self._guard.runs()
-        verbs = None if act is None else [act]
-        return await self._acts.list(limit, cursor=cursor, since=moment("since", since), by=by, verbs=verbs)
+        verbs = None if action is None else [action]
+        return await self._acts.list(
+            limit, cursor=cursor, since=to_utc("since", since), principal=principal, actions=verbs
+        )
 
-    async def export(self, *, since: datetime | None = None) -> AsyncIterator[Act]:
+    async def export(self, *, since: datetime | None = None) -> AsyncIterator[AuditEntry]:
         """All entries, the oldest first."""
-        since, cursor = moment("since", since), None
+        since, cursor = to_utc("since", since), None
         await self._guard.runs()
-        while page := await self._acts.list(MOST_PER_PAGE, cursor=cursor, since=since, is_oldest_first=True):
+        while page := await self._acts.list(MAX_PAGE_SIZE, cursor=cursor, since=since, oldest_first=True):
             for entry in page:
                 yield entry
             cursor = page[-1].id
 
     async def purge(self, before: datetime) -> int:
-        """Delete the entries from before this time, put that on record, and return their number. `StoreRefused` unless
+        """Delete the entries from before this time, put that on record, and return their number. `StorePermissionDenied` unless
         the database user may delete them."""
-        until = moment("before", before)
+        until = to_utc("before", before)
         if until is None:
             raise InvalidOption("purge needs a moment: datetime.now(UTC) - timedelta(days=365)")
         await self._guard.batch("delete", None)
         deleted = some = await self._acts.purge(until)
-        while some == PURGED_AT_ONCE:
+        while some == PURGE_BATCH_SIZE:
             some = await self._acts.purge(until)
             deleted += some
-        await self.note("purge", f"{deleted} entries of the audit trail from before {until.isoformat()}")
+        await self.record("purge", f"{deleted} entries of the audit trail from before {until.isoformat()}")
         return deleted
 
-    async def note(
-        self, act: str, target: str, *, runs: int | None = None, reason: str | None = None, tenant: str | None = None
+    async def record(
+        self, action: str, target: str, *, runs: int | None = None, reason: str | None = None, tenant: str | None = None
     ) -> None:
         """Write an entry of your own: `act` is a verb of at most 32 characters, `target` what it was done to.
         `StoreUnavailable` if it is not on record."""
-        check_text(act, "act", LONGEST_VERB)
-        check_words(target=target, reason=reason, tenant=tenant)
+        check_text(action, "action", LONGEST_VERB)
+        check_strings(target=target, reason=reason, tenant=tenant)
         if runs is not None:
             check_integer(runs, "runs", low=0, high=2**31 - 1)
-        await self._writes.put(new_act(_name(None), act, target, runs=runs, reason=reason, tenant=tenant))
+        await self._writes.put(new_audit_entry(_name(None), action, target, runs=runs, reason=reason, tenant=tenant))
 
-    async def begins(self, act: str, target: str, *, by: str | None = None, **details: Any) -> None:
+    async def record_start(self, action: str, target: str, *, by: str | None = None, **details: Any) -> None:
         """Record what is about to be done, unless it is a part of a larger change. `StoreUnavailable` if that fails:
         then it must not be done."""
         if not _is_covered.get():
-            await self._writes.put(new_act(_name(by), act, target, **details))
+            await self._writes.put(new_audit_entry(_name(by), action, target, **details))
 
-    async def done(self, act: str, target: str, *, by: str | None = None, **details: Any) -> None:
+    async def record_done(self, action: str, target: str, *, by: str | None = None, **details: Any) -> None:
         """The same for what has been done. If that fails, the entry goes to the log: after an error the caller would do
         it again."""
         try:
-            await self.begins(act, target, by=by, **details)
+            await self.record_start(action, target, by=by, **details)
         except ActorJobsError as error:
-            logger.error("not in the audit trail: %a did %s %a (%s)", _name(by), act, target, error)
+            logger.error("not in the audit trail: %a did %s %a (%s)", _name(by), action, target, error)
 
-    async def done_to(self, run: Run, act: str, more: str = "", **details: Any) -> None:
+    async def record_for_run(self, run: Run, action: str, more: str = "", **details: Any) -> None:
         """The same for one run."""
-        if not _is_routine(act):
-            await self.done(act, f"run {run.id} of {run.job}{more}", runs=1, tenant=run.tenant, **details)
+        if not _is_routine(action):
+            await self.record_done(action, f"run {run.id} of {run.job}{more}", runs=1, tenant=run.tenant, **details)
 
-    async def sent(self, run_id: str, name: str, tx: Transaction | None) -> None:
+    async def record_message(self, run_id: str, name: str, tx: Transaction | None) -> None:
         """The same for a message. With `tx` the entry is a part of that transaction."""
         if _is_routine("send"):
             return
         if tx is None:
-            await self.done("send", _message(run_id, name), runs=1)
+            await self.record_done("send", _message(run_id, name), runs=1)
         else:
-            await self._acts.add_in(new_act(_name(None), "send", _message(run_id, name), runs=1), tx)
+            await self._acts.add_in(new_audit_entry(_name(None), "send", _message(run_id, name), runs=1), tx)
 
-    def sent_here(self, run_id: str, name: str, tx: Transaction) -> None:
+    def record_message_sync(self, run_id: str, name: str, tx: Transaction) -> None:
         """The same in a synchronous transaction, in the caller's thread."""
         if not _is_routine("send"):
-            self._acts.add_here(new_act(_name(None), "send", _message(run_id, name), runs=1), tx)
+            self._acts.add_sync(new_audit_entry(_name(None), "send", _message(run_id, name), runs=1), tx)
 
 
 @contextmanager
-def covered() -> Generator[None]:
+def suppress_entries() -> Generator[None]:
     """The changes in this block are parts of one that has an entry: they get none of their own."""
     token = _is_covered.set(True)
     try:
@@ -140,16 +142,16 @@ def covered() -> Generator[None]:
         _is_covered.reset(token)
 
 
-def described(where: RunFilter) -> str:
+def describe_criteria(where: RunFilter) -> str:
     """The criteria in words, without what may come from a payload."""
     terms: list[str] = []
     for field in fields(where):
         value: Any = getattr(where, field.name)
         if field.name == "payload":
-            terms += [f"payload.{path}:{LEFT_OUT}" for path in where.payload or ()]
+            terms += [f"payload.{path}:{OMITTED}" for path in where.payload or ()]
         elif value is not None:
             if field.name in ("search", "idempotency_key", "tag"):
-                value = LEFT_OUT
+                value = OMITTED
             elif isinstance(value, tuple):
                 value = ",".join(getattr(where, field.name))
             terms.append(f"{field.name}:{value.isoformat() if isinstance(value, datetime) else value}")
@@ -157,13 +159,13 @@ def described(where: RunFilter) -> str:
 
 
 def _name(by: str | None) -> str:
-    operator = current_operator()
+    operator = current_principal()
     return by or "code" if operator is None else operator.name
 
 
 def _is_routine(act: str) -> bool:
     """Whether code does this as a part of its work, maybe as often as it dispatches."""
-    return current_operator() is None and (act == "send" or (act == "cancel" and running_context() is not None))
+    return current_principal() is None and (act == "send" or (act == "cancel" and running_context() is not None))
 
 
 def _message(run_id: str, name: str) -> str:

@@ -9,24 +9,24 @@ from datetime import datetime
 from itertools import groupby
 from typing import Any, Final, cast
 
-from actorjobs._admin.audit import Audit, covered
-from actorjobs._admin.filters import check_words
+from actorjobs._admin.audit import Audit, suppress_entries
+from actorjobs._admin.filters import check_strings
 from actorjobs._admin.runs import LIST_LIMIT, Runs
 from actorjobs._codec import decode, encode
 from actorjobs._engine.attempt import slot_loan
-from actorjobs._engine.dispatch import Acceptance
-from actorjobs._engine.services import Core
-from actorjobs._jobs import Batch, JobContext, Unique, check_text, request_for, unique_digest
+from actorjobs._engine.dispatch import DispatchPipeline
+from actorjobs._engine.services import Services
+from actorjobs._jobs import Batch, JobContext, Unique, build_request, check_text, unique_digest
 from actorjobs._jobs.context import ContextInternals, current_context, running_context
-from actorjobs._jobs.dispatch.batch import PAGE_RUNS, BatchDispatcher, Callback, Callbacks, tenants_of
-from actorjobs._jobs.dispatch.routing import AcceptMany, Dispatcher, current_tenant, step_at_work
+from actorjobs._jobs.dispatch.batch import PAGE_SIZE, BatchDispatcher, Callback, Callbacks, resolve_batch_tenants
+from actorjobs._jobs.dispatch.routing import AcceptMany, Dispatcher, current_step, current_tenant
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Outcome, Run, RunFilter, RunState, new_id
 from actorjobs._store import Store
 from actorjobs._store.sql.new_rows import fingerprint
-from actorjobs._store.workflows.batches import callbacks_of
-from actorjobs._worker.dependencies import Releases
+from actorjobs._store.workflows.batches import callback_batch_id
+from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs.errors import DuplicateRun, InvalidOption, PayloadInvalid, PolicyDenied, RunNotFound, RunStateConflict
 
 EVENT_POLL_SECONDS: Final = 0.2
@@ -37,20 +37,20 @@ class Batches:
 
     def __init__(
         self,
-        core: Core,
+        core: Services,
         audit: Audit,
         *,
         runs: Runs,
-        acceptance: Acceptance,
+        pipeline: DispatchPipeline,
         dispatcher: BatchDispatcher,
-        releases: Releases,
+        resolver: DependencyResolver,
     ) -> None:
         self._audit = audit
         self._store = core.store
         self._guard = core.guard
         self._dispatcher = dispatcher
-        self._releases = releases
-        self._acceptance = acceptance
+        self._resolver = resolver
+        self._pipeline = pipeline
         self._runs = runs
 
     @asynccontextmanager
@@ -74,13 +74,13 @@ class Batches:
         if tenant is not None:
             check_tenant(tenant)
         tenant = tenant or current_tenant()
-        tenants, handler, alike = tenants_of(tenant), running_context() if key is None else None, ""
+        tenants, handler, alike = resolve_batch_tenants(tenant), running_context() if key is None else None, ""
         has_steps = False
         if handler is not None:
             calls = sorted((word, one.job, fingerprint(one)) for word, some in callbacks.items() for one in some)
             rounds, has_steps = await self._rounds(handler)
             around = None if outer is None else outer.first_id
-            alike = encode([name, tenant, calls, around, len(rounds), step_at_work.get()])
+            alike = encode([name, tenant, calls, around, len(rounds), current_step.get()])
 
         async def enter() -> tuple[str, bool]:
             """The id of the next batch, and whether an earlier attempt of this handler has made it."""
@@ -91,7 +91,7 @@ class Batches:
                 if known is None:
                     return await self._open(own_id, name, outer, tenant=tenant, key=key)
                 own_id = known  # what it has dispatched to it is recorded, too
-                await self._store.batches.fill_again(known)
+                await self._store.batches.resume_filling(known)
                 return known
 
             batch_id = await (make(None, key) if handler is None else ContextInternals(handler).make_batch(alike, make))
@@ -100,7 +100,7 @@ class Batches:
             return batch_id, handler is not None and batch_id != own_id and not has_steps
 
         batch_id, is_again = await enter()
-        batch = Batch(batch_id, self._dispatcher, tenants, is_again=is_again)
+        batch = Batch(batch_id, self._dispatcher, tenants, resumed=is_again)
         if is_again:
             earlier = _Earlier(self._store, batch, self._dispatcher, enter=enter)
             batch.accept_rest, batch.enter_next = earlier.accept_rest, earlier.enter_next
@@ -119,7 +119,7 @@ class Batches:
     async def _rounds(self, handler: JobContext[Any]) -> tuple[Sequence[datetime], bool]:
         """When a handler has ended with `Snooze`, after which it begins anew unless it had not left a batch; whether it
         has steps. Then it goes on, and each dispatch is a step."""
-        if handler.attempt == 1 or (await self._store.steps.of([handler.run_id]))[0]:
+        if handler.attempt == 1 or (await self._store.steps.list_for_runs([handler.run_id]))[0]:
             return (), handler.attempt > 1
         attempts = await self._store.runs.attempts(handler.run_id)
         ended = next((one.ended_at for one in reversed(attempts) if one.ended_at), None)
@@ -128,8 +128,8 @@ class Batches:
             attempts = [one for one in attempts if (one.started_at or made) <= made][:-1]
         return [one.ended_at for one in attempts if one.outcome is Outcome.SNOOZED and one.ended_at], False
 
-    def going_past(self, batch: Batch) -> AcceptMany:
-        """See `BatchKeeper`."""
+    def skip_to(self, batch: Batch) -> AcceptMany:
+        """See `BatchClient`."""
         earlier: list[_Earlier] = []
 
         async def accept_rest(envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
@@ -137,7 +137,7 @@ class Batches:
             if not earlier:
                 rounds, has_steps = await self._rounds(handler)
                 if has_steps:
-                    batch.is_again = False
+                    batch.is_resumed = False
                     return await self._dispatcher.accept_many(envelopes)
                 since = max(rounds, default=None)
                 earlier.append(_Earlier(self._store, batch, self._dispatcher, parent=handler.run_id, since=since))
@@ -153,7 +153,7 @@ class Batches:
 
         async def commit(envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
             by_word = groupby(envelopes, lambda one: (one.batch or "").partition(":")[0])
-            await self._store.batches.call(batch_id, {word: [*some] for word, some in by_word})
+            await self._store.batches.set_callbacks(batch_id, {word: [*some] for word, some in by_word})
             return [Accepted(run_id=one.id, existing=False) for one in envelopes]
 
         def tied(one: Envelope, word: str) -> Envelope:
@@ -161,19 +161,19 @@ class Batches:
             return one.model_copy(update=own | {"unique": None})  # callbacks are never merged with others
 
         envelopes = [tied(one, word) for word, some in callbacks.items() for one in some]
-        await self._acceptance.accept_many(envelopes, commit=commit)
+        await self._pipeline.accept_many(envelopes, commit=commit)
 
     async def seal(self, batch_id: str) -> BatchInfo:
         """Let a batch end whose filling was given up: with the runs that it has."""
         info = await self.get(batch_id)
         await self._guard.batch("cancel", info.tenant)
         await self._seal(batch_id)
-        await self._audit.done("seal", f"batch {batch_id}", tenant=info.tenant)
+        await self._audit.record_done("seal", f"batch {batch_id}", tenant=info.tenant)
         return await self.get(batch_id)
 
     async def _seal(self, batch_id: str) -> None:
         await self._store.batches.seal(batch_id)
-        self._releases.look_after(batch_ids=[batch_id])
+        self._resolver.schedule_check(batch_ids=[batch_id])
 
     async def get(self, batch_id: str) -> BatchInfo:
         """The batch with its progress, which is counted now."""
@@ -209,10 +209,10 @@ class Batches:
         for tenant in (await self._store.batches.tenants([batch_id])).values() if self._guard.is_on else ():
             await self._guard.runs(tenant=tenant)
         where = RunFilter(batch=batch_id, state=(state,))
-        page = await self._store.runs.list(where, limit=limit, cursor=cursor, is_oldest_first=True)
+        page = await self._store.runs.list(where, limit=limit, cursor=cursor, oldest_first=True)
         found = [*page]
         if page.cursor is None:
-            others = await self._store.runs.get_each(await self._store.batches.others(batch_id))
+            others = await self._store.runs.get_each(await self._store.batches.list_adopted_runs(batch_id))
             found += [run for run in others if isinstance(run, Run) and run.state is state]
         return [run for run in found if await self._guard.may_read(run)], page.cursor
 
@@ -221,16 +221,16 @@ class Batches:
         runs."""
         info = await self.get(batch_id)
         await self._guard.batch("cancel", info.tenant)
-        check_words(reason=reason, by=by)
-        await self._audit.begins("cancel", f"batch {batch_id}", reason=reason, by=by, tenant=info.tenant)
+        check_strings(reason=reason, by=by)
+        await self._audit.record_start("cancel", f"batch {batch_id}", reason=reason, by=by, tenant=info.tenant)
         if info.ended_at is None:
             await self._store.batches.cancel(batch_id)
-            self._releases.look_after(batch_ids=[batch_id])
+            self._resolver.schedule_check(batch_ids=[batch_id])
         why = f"it waited for {batch_id}, which was canceled" + (f": {reason}" if reason else "")
-        with covered():
-            for run_id in await self._store.waits.after(batch_id):
+        with suppress_entries():
+            for run_id in await self._store.dependencies.list_dependents(batch_id):
                 await self._runs.cancel(run_id, reason=why, by=by)
-            for inner in await self._store.batches.inside(batch_id):
+            for inner in await self._store.batches.list_unfinished_children(batch_id):
                 await self.cancel(inner, reason=reason, by=by)
             for own in (batch_id, f"then:{batch_id}"):
                 await self._runs.cancel_many(batch=own, reason=reason, by=by)
@@ -240,16 +240,16 @@ class Batches:
         """Retry what has failed or was canceled. Then the batch goes on."""
         info = await self.get(batch_id)
         await self._guard.batch("retry", info.tenant)
-        check_words(reason=reason, by=by)
-        await self._audit.begins("retry", f"batch {batch_id}", reason=reason, by=by, tenant=info.tenant)
-        async with self._runs.holding(batch_id):
-            await self._store.waits.resume(batch_id)
-            with covered():
-                for inner in await self._store.batches.inside(batch_id):
+        check_strings(reason=reason, by=by)
+        await self._audit.record_start("retry", f"batch {batch_id}", reason=reason, by=by, tenant=info.tenant)
+        async with self._runs.hold_batch(batch_id):
+            await self._store.dependencies.resume(batch_id)
+            with suppress_entries():
+                for inner in await self._store.batches.list_unfinished_children(batch_id):
                     await self.retry(inner, reason=reason, by=by)
-                for own in (batch_id, *callbacks_of(batch_id)):
+                for own in (batch_id, *callback_batch_id(batch_id)):
                     await self._runs.retry_many(batch=own, reason=reason, by=by)
-                for run_id in await self._store.batches.others(batch_id):
+                for run_id in await self._store.batches.list_adopted_runs(batch_id):
                     # It has not failed, is gone, has another run in its place, or belongs to somebody else.
                     with suppress(RunStateConflict, RunNotFound, DuplicateRun, PolicyDenied):
                         await self._runs.retry(run_id, reason=reason, by=by)
@@ -260,7 +260,7 @@ def _envelopes(word: str, callbacks: Callback | Sequence[Callback]) -> Sequence[
     """The runs that callbacks ask for."""
     given = callbacks if isinstance(callbacks, list | tuple) else [cast("Callback", callbacks)]
     try:
-        envelopes = [request_for(callback).envelope for callback in given]
+        envelopes = [build_request(callback).envelope for callback in given]
     except (TypeError, PayloadInvalid):
         raise InvalidOption(f"{word} takes a job without arguments, or job.envelope(payload)") from None
     if any(one.after or one.idempotency_key is not None for one in envelopes):
@@ -355,10 +355,10 @@ class _Earlier:
     async def _has(self, index: int) -> bool:
         while index >= len(self._left) and not self._is_at_end:
             if self._cursor is None and self._enter is not None:  # first of all
-                others = await self._store.runs.get_each(await self._store.batches.others(self._batch.id))
+                others = await self._store.runs.get_each(await self._store.batches.list_adopted_runs(self._batch.id))
                 self._left += [run for run in others if isinstance(run, Run)]
             where = RunFilter(batch=self._batch.id, parent=self._parent, since=self._since)
-            page = await self._store.runs.list(where, limit=PAGE_RUNS, cursor=self._cursor, is_oldest_first=True)
+            page = await self._store.runs.list(where, limit=PAGE_SIZE, cursor=self._cursor, oldest_first=True)
             self._left += page
             self._cursor = page.cursor
             if page.cursor is None:
@@ -398,7 +398,7 @@ def _is_twin(run: Run, envelope: Envelope) -> bool:
 def _is_of(run: Run, envelope: Envelope) -> bool:
     """Whether the run does what the envelope asks for. It may have taken more of its payload from another run."""
     given, real = decode(encode(envelope.payload)), run.payload
-    if any(after.takes is not None for after in envelope.after) and isinstance(given, dict | None):
+    if any(after.input_fields is not None for after in envelope.after) and isinstance(given, dict | None):
         is_same = isinstance(real, dict) and (given or {}).items() <= real.items()
     else:
         is_same = given == real

@@ -11,12 +11,12 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, TypeAlias
 
-from actorjobs._admin.audit import Audit, covered, described
-from actorjobs._admin.filters import LOWEST_RATE, Criteria, chosen, has_criteria
-from actorjobs._engine.services import Core
+from actorjobs._admin.audit import Audit, describe_criteria, suppress_entries
+from actorjobs._admin.filters import MIN_RATE, Criteria, has_criteria, resolve_filter
+from actorjobs._engine.services import Services
 from actorjobs._jobs.policy import Action
 from actorjobs._model.run import Run, RunFilter, RunState
-from actorjobs._store.search.terms import words_of
+from actorjobs._store.search.terms import parse_words
 from actorjobs._support.validation import check_integer, check_number
 from actorjobs.errors import InvalidOption, PolicyDenied
 
@@ -30,9 +30,9 @@ REST = 2.0
 """Where the database has one writer at a time, the pause after a group is so many times as long as the group took. So
 other work goes on: see `benchmarks/scale/bulk.py`."""
 
-Fate: TypeAlias = Exception | bool
+ItemResult: TypeAlias = Exception | bool
 """What happened to a run: True if it was changed, False if there was nothing to do, or why it failed."""
-Act: TypeAlias = Callable[[Sequence[Run]], Awaitable[Sequence[Fate]]]
+BulkAction: TypeAlias = Callable[[Sequence[Run]], Awaitable[Sequence[ItemResult]]]
 OnProgress: TypeAlias = Callable[[int, int], object]
 
 
@@ -49,7 +49,7 @@ class BulkResult:
 
 class BulkOptions(Criteria, total=False):
     """`rate` is runs per second, None for as fast as possible. `dry_run` only counts. `limit` stops after so many runs.
-    `on_progress(so_far, of)` is called after each group. `everything=True` is needed if there is no criterion."""
+    `on_progress(processed, of)` is called after each group. `everything=True` is needed if there is no criterion."""
 
     everything: bool
     rate: float | None
@@ -69,17 +69,17 @@ class Plan:
     on_progress: OnProgress | None = None
 
 
-def plan(
+def build_plan(
     where: RunFilter | None, options: BulkOptions, *, possible: Collection[RunState], default: Collection[RunState]
 ) -> Plan:
     """Check the options. `InvalidOption` without any criterion unless `everything` is True, and for states that never
     allow the operation."""
     own: dict[str, Any] = {name: options[name] for name in _OWN if name in options}  # type: ignore[literal-required]
     _check_own(own)
-    where = chosen(where, {name: value for name, value in options.items() if name not in _OWN})
+    where = resolve_filter(where, {name: value for name, value in options.items() if name not in _OWN})
     if not own.pop("everything", False) and not has_criteria(where):
         raise InvalidOption("this would be done to every run: give a criterion like job=, or everything=True")
-    if where.search is not None and not words_of(where.search):
+    if where.search is not None and not parse_words(where.search):
         raise InvalidOption("search is empty, which every run would match: leave it out, or say what to look for")
     if where.state is None:
         where = replace(where, state=tuple(state for state in RunState if state in default))
@@ -90,7 +90,7 @@ def plan(
     return Plan(where=where, **own)
 
 
-def without_replayed(how: Plan) -> Plan:
+def exclude_replayed(how: Plan) -> Plan:
     """Their work may have been done by the new run. The caller can still ask for them."""
     return replace(how, where=replace(how.where, replayed=bool(how.where.replayed)))
 
@@ -105,7 +105,7 @@ def _check_own(own: Mapping[str, Any]) -> None:
     if own.get("on_progress") is not None and not callable(own["on_progress"]):
         raise InvalidOption("on_progress is a function, called with how many runs so far and of how many, or None")
     if own.get("rate") is not None:
-        check_number(own["rate"], "rate", low=LOWEST_RATE, high=HIGHEST_RATE)
+        check_number(own["rate"], "rate", low=MIN_RATE, high=HIGHEST_RATE)
     if own.get("limit") is not None:
         check_integer(own["limit"], "limit", low=1, high=MOST_RUNS)
 
@@ -117,7 +117,7 @@ class _Tally:
     skipped: int = 0
     failed: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
 
-    def count(self, run: Run, fate: Fate) -> None:
+    def count(self, run: Run, fate: ItemResult) -> None:
         if isinstance(fate, Exception):
             if len(self.failed) < FAILURES_KEPT:
                 self.failed.append((run.id, str(fate)))
@@ -133,14 +133,14 @@ class _Tally:
 class Bulk:
     """Goes through the runs and calls a function for each group."""
 
-    def __init__(self, core: Core, audit: Audit) -> None:
+    def __init__(self, core: Services, audit: Audit) -> None:
         self._audit = audit
         self._store = core.store
         self._guard = core.guard
         self._clock = core.clock
 
     async def run(
-        self, action: Action, plan: Plan, act: Act, *, reason: str | None = None, by: str | None = None
+        self, action: Action, plan: Plan, act: BulkAction, *, reason: str | None = None, by: str | None = None
     ) -> BulkResult:
         """Do it. `PolicyDenied` unless these runs may be listed. Runs for which the policy denies `action` are
         skipped. The audit trail gets its beginning, as the process may die, and its end with the number of runs."""
@@ -148,18 +148,18 @@ class Bulk:
         await self._guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
         if plan.dry_run:
             return await self._run(action, plan, act, tally)
-        target, early = described(where), "it ended early"
-        await self._audit.begins(action, target, reason=reason, by=by, tenant=where.tenant)
+        target, early = describe_criteria(where), "it ended early"
+        await self._audit.record_start(action, target, reason=reason, by=by, tenant=where.tenant)
         try:
-            with covered():
+            with suppress_entries():
                 result = await self._run(action, plan, act, tally)
             early = ""
             return result
         finally:
             ended: dict[str, Any] = {"runs": tally.done, "reason": early or None, "by": by, "tenant": where.tenant}
-            await self._audit.done(f"{action} ended", target, **ended)
+            await self._audit.record_done(f"{action} ended", target, **ended)
 
-    async def _run(self, action: Action, plan: Plan, act: Act, tally: _Tally) -> BulkResult:
+    async def _run(self, action: Action, plan: Plan, act: BulkAction, tally: _Tally) -> BulkResult:
         where = plan.where
         newest = await self._store.runs.list(RunFilter(), limit=1, cursor=None)
         if not newest.runs:
@@ -176,13 +176,13 @@ class Bulk:
         counted = sum((await self._store.runs.count_by_state(plan.where)).values())
         return counted if plan.limit is None else min(counted, plan.limit)
 
-    async def _through(self, action: Action, plan: Plan, act: Act, last_id: str, tally: _Tally) -> BulkResult:
+    async def _through(self, action: Action, plan: Plan, act: BulkAction, last_id: str, tally: _Tally) -> BulkResult:
         cursor, began = None, self._clock.monotonic()
         total = 0 if plan.on_progress is None else await self._count(plan)
         while True:
             group_began = self._clock.monotonic()
             page = await self._store.runs.list(
-                plan.where, limit=_group_size(plan, tally.matched), cursor=cursor, is_oldest_first=True
+                plan.where, limit=_group_size(plan, tally.matched), cursor=cursor, oldest_first=True
             )
             group = [run for run in page if run.id <= last_id]
             tally.matched += len(group)
@@ -195,7 +195,7 @@ class Bulk:
             await self._keep_pace(plan, tally.matched, began, group_began)
         return tally.result()
 
-    async def _do(self, action: Action, plan: Plan, act: Act, group: Sequence[Run], tally: _Tally) -> None:
+    async def _do(self, action: Action, plan: Plan, act: BulkAction, group: Sequence[Run], tally: _Tally) -> None:
         allowed = [run for run in group if await self._may(action, run)]
         tally.skipped += len(group) - len(allowed)
         if allowed and not plan.dry_run:

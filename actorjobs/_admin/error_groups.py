@@ -7,8 +7,8 @@ from datetime import datetime
 
 from typing_extensions import Unpack
 
-from actorjobs._admin.filters import Criteria, listable
-from actorjobs._engine.services import Core
+from actorjobs._admin.filters import Criteria, authorize_filter
+from actorjobs._engine.services import Services
 from actorjobs._model.run import Run
 from actorjobs._store.records import ErrorGroup
 from actorjobs.errors import RunNotFound
@@ -20,17 +20,19 @@ class Errors:
     A group has one job, one exception class, one place in the application, and a message that differs in numbers only.
     """
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Services) -> None:
         self._store = core.store
         self._guard = core.guard
 
     async def list(self, **criteria: Unpack[Criteria]) -> Sequence[ErrorGroup]:
         """The 200 largest groups, the largest first. With the criteria of `runs.list`, only such runs count."""
-        return await self._readable(await self._store.errors.list(None, await listable(self._guard, criteria)))
+        return await self._readable(await self._store.errors.list(None, await authorize_filter(self._guard, criteria)))
 
     async def get(self, group_id: str, **criteria: Unpack[Criteria]) -> ErrorGroup:
         """`RunNotFound` if no run fails for this cause any more."""
-        found = await self._readable(await self._store.errors.list(group_id, await listable(self._guard, criteria)))
+        found = await self._readable(
+            await self._store.errors.list(group_id, await authorize_filter(self._guard, criteria))
+        )
         if not found:
             raise RunNotFound(f"no run fails with an error of group {group_id[:16]!r} any more")
         return found[0]
@@ -46,6 +48,6 @@ class Errors:
             if isinstance(run, Run) and await self._guard.may_read(run)
         ]
 
-    async def lately(self, **criteria: Unpack[Criteria]) -> Mapping[str, Mapping[datetime, int]]:
+    async def recent_counts(self, **criteria: Unpack[Criteria]) -> Mapping[str, Mapping[datetime, int]]:
         """For each group, how many of the failing runs were accepted in each half hour of the last day."""
-        return await self._store.errors.lately(await listable(self._guard, criteria))
+        return await self._store.errors.recent_counts(await authorize_filter(self._guard, criteria))

@@ -10,10 +10,10 @@ from typing import Any, TypeAlias, TypedDict
 
 from actorjobs._jobs.policy import Guard
 from actorjobs._model.run import RunFilter, RunState
-from actorjobs._store.search.terms import words_of
+from actorjobs._store.search.terms import parse_words
 from actorjobs.errors import InvalidOption
 
-LOWEST_RATE = 0.01
+MIN_RATE = 0.01
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _HUNDRED_YEARS = 100 * 365 * 86400
 
@@ -59,18 +59,18 @@ def run_filter(
     **criteria: Any,
 ) -> RunFilter:
     """A checked filter. `InvalidOption` for an unknown state or a time without a time zone."""
-    times: dict[str, Any] = {name: moment(name, criteria.pop(name, None)) for name in ("since", "until", "ended_since")}
+    times: dict[str, Any] = {name: to_utc(name, criteria.pop(name, None)) for name in ("since", "until", "ended_since")}
     lists: dict[str, Any] = {name: _names(name, criteria.pop(name, None)) for name in _LISTS}
-    check_words(**criteria)
+    check_strings(**criteria)
     if criteria.get("job") == "*":
         raise InvalidOption(
             "job is '*', which every run would match: leave it out, or write how jobs begin, like mail*"
         )
-    words_of(criteria.get("search"))
+    parse_words(criteria.get("search"))
     if not (replayed is None or isinstance(replayed, bool)):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise InvalidOption("replayed is True, False or None")
     for text in (*(payload or {}), *(payload or {}).values()):
-        check_words(payload=text)
+        check_strings(payload=text)
     return RunFilter(state=_states(state), replayed=replayed, payload=payload, **lists, **times, **criteria)
 
 
@@ -84,18 +84,18 @@ def _names(criterion: str, given: Any) -> tuple[str, ...] | None:
     is_one = isinstance(given, str) or not hasattr(given, "__iter__")
     names: tuple[Any, ...] = (given,) if is_one else tuple(given)
     for name in names:
-        check_words(**{criterion: name})
+        check_strings(**{criterion: name})
     return names
 
 
-def check_words(**words: object) -> None:
+def check_strings(**words: object) -> None:
     """`InvalidOption` unless each is a string or None."""
     for name, word in words.items():
         if word is not None and not isinstance(word, str):
             raise InvalidOption(f"{name} is a string, not a value of type {type(word).__name__}")
 
 
-def chosen(where: RunFilter | None, criteria: Mapping[str, Any]) -> RunFilter:
+def resolve_filter(where: RunFilter | None, criteria: Mapping[str, Any]) -> RunFilter:
     """A checked filter from what a bulk operation was given: a `RunFilter` or single criteria."""
     if where is None:
         unknown = criteria.keys() - {field.name for field in fields(RunFilter)}
@@ -109,9 +109,9 @@ def chosen(where: RunFilter | None, criteria: Mapping[str, Any]) -> RunFilter:
     return run_filter(**{name: getattr(where, name) for name in _CRITERIA})
 
 
-async def listable(guard: Guard, criteria: Criteria) -> RunFilter:
+async def authorize_filter(guard: Guard, criteria: Criteria) -> RunFilter:
     """A checked filter. `PolicyDenied` unless these runs may be listed."""
-    where = chosen(None, criteria)
+    where = resolve_filter(None, criteria)
     await guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
     return where
 
@@ -124,7 +124,7 @@ def has_criteria(where: RunFilter) -> bool:
 _CRITERIA = tuple(field.name for field in fields(RunFilter))
 
 
-def moment(name: str, at: object) -> datetime | None:
+def to_utc(name: str, at: object) -> datetime | None:
     """The time in UTC. `InvalidOption` without a time zone."""
     if at is None:
         return None
@@ -136,13 +136,13 @@ def moment(name: str, at: object) -> datetime | None:
         raise InvalidOption(f"{name} lies outside the years that can be compared") from None
 
 
-def parse_time(option: str, given: str, *, is_ahead: bool = False) -> datetime:
-    """A time written as ISO 8601 with a time zone, a day (UTC), "now", or how long ago; with `is_ahead` how long from
+def parse_time(option: str, given: str, *, future: bool = False) -> datetime:
+    """A time written as ISO 8601 with a time zone, a day (UTC), "now", or how long ago; with `future` how long from
     now. `InvalidOption` for anything else."""
     number, unit = given[:-1], given[-1:]
     if unit in _UNITS and number.isascii() and number.isdigit() and len(number) < 9:
         span = timedelta(seconds=min(int(number) * _UNITS[unit], _HUNDRED_YEARS))
-        return datetime.now(UTC) + (span if is_ahead else -span)
+        return datetime.now(UTC) + (span if future else -span)
     if given == "now":
         return datetime.now(UTC)
     today = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
@@ -157,7 +157,7 @@ def parse_time(option: str, given: str, *, is_ahead: bool = False) -> datetime:
     if at is None or at.tzinfo is None:
         raise InvalidOption(
             f"{option} takes a time with its zone like 2026-01-31T12:00Z, a day like 2026-01-31, or how long "
-            f"{'from now' if is_ahead else 'ago'}, like 2h"
+            f"{'from now' if future else 'ago'}, like 2h"
         )
     return at
 
@@ -170,8 +170,8 @@ def parse_rate(text: str | None) -> float | None:
         rate = float(text.removesuffix("/s"))
     except ValueError:
         rate = 0.0
-    if not LOWEST_RATE <= rate < math.inf:
-        raise InvalidOption(f"a rate is a number of runs per second, at least {LOWEST_RATE}, like 20 or 20/s")
+    if not MIN_RATE <= rate < math.inf:
+        raise InvalidOption(f"a rate is a number of runs per second, at least {MIN_RATE}, like 20 or 20/s")
     return rate
 
 

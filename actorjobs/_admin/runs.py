@@ -14,21 +14,36 @@ from typing import Any
 from typing_extensions import Unpack
 
 from actorjobs._admin.audit import Audit
-from actorjobs._admin.bulk import Bulk, BulkOptions, BulkResult, Fate, plan, without_replayed
-from actorjobs._admin.diagnostics.explain import Explanation, details, explain, facts, last_error, verdict
-from actorjobs._admin.export import exported
-from actorjobs._admin.filters import Criteria, States, check_words, chosen, listable, moment, run_filter
+from actorjobs._admin.bulk import Bulk, BulkOptions, BulkResult, ItemResult, build_plan, exclude_replayed
+from actorjobs._admin.diagnostics.explain import (
+    Explanation,
+    explain,
+    get_status,
+    last_error,
+    load_details,
+    load_snapshot,
+)
+from actorjobs._admin.export import export_runs
+from actorjobs._admin.filters import (
+    Criteria,
+    States,
+    authorize_filter,
+    check_strings,
+    resolve_filter,
+    run_filter,
+    to_utc,
+)
 from actorjobs._admin.tail import Change, Reported, Tail, new_entries
 from actorjobs._codec import LIMITS, TypeCodec, clip
 from actorjobs._engine.attempt import slot_loan
 from actorjobs._engine.events import Events
 from actorjobs._engine.group_commit import GroupCommit
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._jobs import RunHandle
-from actorjobs._jobs.dispatch.request import failure_of
+from actorjobs._jobs.dispatch.request import run_failed_error
 from actorjobs._jobs.options.spec import check_text
 from actorjobs._jobs.policy import Action
-from actorjobs._jobs.steps.names import LONGEST_NAME, check_step_name, raised_in
+from actorjobs._jobs.steps.names import MAX_NAME_LENGTH, check_step_name, step_error_note
 from actorjobs._jobs.steps.values import message_text
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import (
@@ -40,10 +55,10 @@ from actorjobs._model.run import (
     RunFilter,
     RunState,
     StepRecord,
-    batch_id_of,
     in_trace,
     is_run_id,
     new_traceparent,
+    parse_batch_id,
 )
 from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
@@ -52,8 +67,8 @@ from actorjobs._store.search.pagination import cursor_after
 from actorjobs._store.workflows.steps import Message
 from actorjobs._support.clock import seconds
 from actorjobs._support.validation import check_integer, check_number
-from actorjobs._tasks import answering_loop, run_on_loop
-from actorjobs._worker.dependencies import Releases
+from actorjobs._tasks import portal_loop, run_on_loop
+from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.results import Results
 from actorjobs.errors import (
     ActorJobsError,
@@ -67,11 +82,11 @@ from actorjobs.errors import (
 )
 
 LIST_LIMIT = 100
-MOST_PER_PAGE = 1000
+MAX_PAGE_SIZE = 1000
 LONGEST_FILLING_SECONDS = 5.0
 LONGEST_SEARCH_SECONDS = 60.0
 MOST_COUNTED = 20_000
-SURE_CHARACTERS = 12
+UNIQUE_SUFFIX_LENGTH = 12
 """So many random characters have one run only, so the search for it ends there."""
 MOST_NAMED = 3
 """Runs that an error names."""
@@ -96,15 +111,15 @@ class Runs:
 
     def __init__(
         self,
-        core: Core,
+        core: Services,
         audit: Audit,
         *,
         accept: Callable[[Envelope], Awaitable[Accepted]],
         send: Callable[[Message], Awaitable[str | None]],
         results: Results,
-        releases: Releases,
+        resolver: DependencyResolver,
     ) -> None:
-        self._core = core
+        self._context = core
         self._store = core.store
         self._clock = core.clock
         self._registry = core.registry
@@ -113,7 +128,7 @@ class Runs:
         self._accept = accept
         self._audit = audit
         self._bulk = Bulk(core, audit)
-        self._loop = answering_loop()
+        self._loop = portal_loop()
         self._explaining = 0
         self._held = set[str]()
         """Batches whose runs are being retried."""
@@ -121,7 +136,7 @@ class Runs:
         """One query for all who ask at the same time. Thousands of waiters would otherwise take all connections."""
         self._send = send
         self._results = results
-        self._releases = releases
+        self._resolver = resolver
 
     async def get(self, run_id: str) -> Run:
         """The run in its present state."""
@@ -143,9 +158,9 @@ class Runs:
         `page.cursor` asks for the next page. A search takes about `search_seconds`, by default one, so a page may be
         short or empty although more runs follow. The end is reached when the cursor is None.
         """
-        check_integer(limit, "limit", low=1, high=MOST_PER_PAGE)
+        check_integer(limit, "limit", low=1, high=MAX_PAGE_SIZE)
         _check_seconds(search_seconds)
-        where = await listable(self._guard, criteria)
+        where = await authorize_filter(self._guard, criteria)
 
         async def load(number: int, after: str | None) -> RunPage:
             return await self._store.runs.list(where, limit=number, cursor=after, seconds=search_seconds)
@@ -153,18 +168,18 @@ class Runs:
         async def keep(runs: Sequence[Run]) -> Sequence[Run]:
             return [run for run in runs if await self._guard.may_read(run)]
 
-        return await (filtered(load, keep, limit, cursor) if self._guard.is_on else load(limit, cursor))
+        return await (filter_page(load, keep, limit, cursor) if self._guard.is_on else load(limit, cursor))
 
     async def count_by_state(self, **criteria: Unpack[Criteria]) -> Mapping[RunState, int]:
         """The number of runs in each of the eight states."""
-        return await self._store.runs.count_by_state(await listable(self._guard, criteria))
+        return await self._store.runs.count_by_state(await authorize_filter(self._guard, criteria))
 
     async def counts(self, *, search_seconds: float | None = None, **criteria: Unpack[Criteria]) -> RunCounts:
         """How many runs match, by state, queue, job and tenant, for menus of filters. It counts the newest 20,000, or
         as many as it finds in about `search_seconds`, by default one."""
         _check_seconds(search_seconds)
         return await self._store.runs.counts(
-            await listable(self._guard, criteria), most=MOST_COUNTED, seconds=search_seconds
+            await authorize_filter(self._guard, criteria), most=MOST_COUNTED, seconds=search_seconds
         )
 
     async def find(self, ending: str) -> str:
@@ -174,14 +189,14 @@ class Runs:
         `RunNotFound` if there is none. `InvalidOption` if there are several, or if ten seconds are not enough to look
         at all runs: it begins with the newest.
         """
-        check_words(ending=ending)
+        check_strings(ending=ending)
         if is_run_id(ending):
             return ending
         characters = ending.lower()
         if _ENDING.fullmatch(characters):
-            is_sure = len(characters) >= SURE_CHARACTERS
+            is_sure = len(characters) >= UNIQUE_SUFFIX_LENGTH
             most = 1 if is_sure else MOST_NAMED
-            ids, is_whole = await self._store.runs.ending(characters, most=most, seconds=LONGEST_FIND_SECONDS)
+            ids, is_whole = await self._store.runs.find_by_suffix(characters, most=most, seconds=LONGEST_FIND_SECONDS)
             known = await self._store.runs.get_each(ids)
             found = [run.id for run in known if isinstance(run, Run) and await self._guard.may_read(run)]
             if len(found) > 1:
@@ -202,15 +217,17 @@ class Runs:
             return (only is None or only(other)) and await self._guard.may_read(other)
 
         is_open = only is None and not self._guard.is_on
-        known = await details(self._store, run, await facts(self._store, [run]), None if is_open else may_see)
+        known = await load_details(
+            self._store, run, await load_snapshot(self._store, [run]), None if is_open else may_see
+        )
         return explain(run, known)
 
-    async def verdicts(self, runs: Iterable[Run]) -> dict[str, str]:
+    async def statuses(self, runs: Iterable[Run]) -> dict[str, str]:
         """The verdicts of `explain` on these runs, by id. The store is asked as often for a thousand runs as for
         one."""
         runs = [*runs]
-        known = await facts(self._store, runs)
-        return {run.id: verdict(run, known) for run in runs}
+        known = await load_snapshot(self._store, runs)
+        return {run.id: get_status(run, known) for run in runs}
 
     async def attempts(self, run_id: str) -> Sequence[Attempt]:
         """All attempts in order. The last one has the outcome `running` while the run runs."""
@@ -224,13 +241,13 @@ class Runs:
 
     async def cancel(self, run_id: str, *, reason: str | None = None, by: str | None = None) -> Run:
         """End a waiting run at once, or ask a running one to end. A finished run stays as it is."""
-        check_words(reason=reason, by=by)
+        check_strings(reason=reason, by=by)
         before = await self._store.runs.get(run_id)
         await self._guard.run("cancel", before)
         run = await self._store.runs.cancel(run_id, reason, by)
         if (before.state, before.cancel_requested_at) != (run.state, run.cancel_requested_at):
             _note_cancel(self._events, run, reason, by)
-            await self._audit.done_to(run, "cancel", reason=reason, by=by)
+            await self._audit.record_for_run(run, "cancel", reason=reason, by=by)
         return run
 
     async def cancel_many(
@@ -247,11 +264,11 @@ class Runs:
         Takes a filter or the criteria of `list`. Without any criterion it needs `everything=True`. `rate=` limits the
         runs per second, `dry_run=True` only counts. After `StoreUnavailable`, what was done stays done: call it again.
         """
-        check_words(reason=reason, by=by)
+        check_strings(reason=reason, by=by)
         live = frozenset(RunState) - TERMINAL
-        how = plan(filter, options, possible=live, default=live)
+        how = build_plan(filter, options, possible=live, default=live)
 
-        async def act(group: Sequence[Run]) -> Sequence[Fate]:
+        async def act(group: Sequence[Run]) -> Sequence[ItemResult]:
             answers = await self._store.runs.cancel_many([run.id for run in group], reason, by)
             for run in answers:
                 if run is not None:
@@ -295,13 +312,13 @@ class Runs:
         await self._check_step(run_id, from_step)
         if again.traceparent is not None:
             changes["tracestate"] = with_member(again.tracestate, Member("link", {"replay_of": again.traceparent}))
-        check_words(reason=reason)
+        check_strings(reason=reason)
         if delay is not None:
             changes["delay"] = seconds(delay, "delay")
         if payload is not None:
             definition = self._registry.jobs[again.job]
             changes |= {"payload": definition.encode_payload(payload), "version": definition.version}
-            changes["after"] = tuple(after.model_copy(update={"takes": None}) for after in again.after)
+            changes["after"] = tuple(after.model_copy(update={"input_fields": None}) for after in again.after)
         if reason is not None:
             changes["meta"] = again.meta | {"replay_reason": clip(reason, LIMITS.error_message)}
         asked = in_trace(again.model_copy(update=changes), new_traceparent(again.traceparent))
@@ -309,7 +326,7 @@ class Runs:
             await self._guard.run("replay", await self._store.runs.get(run_id), asked)
         new_id = (await self._accept(asked)).run_id
         target = f"run {run_id} of {again.job}, as run {new_id}" + ("" if payload is None else " with another payload")
-        await self._audit.done("replay", target, runs=1, reason=reason, tenant=again.tenant)
+        await self._audit.record_done("replay", target, runs=1, reason=reason, tenant=again.tenant)
         return new_id
 
     async def replay_many(
@@ -324,10 +341,10 @@ class Runs:
         """Replay all finished runs that match, oldest first. Without a state: dead letters. Runs that were replayed
         before are left out unless you say `replayed=True`. Other options as for `cancel_many`."""
         seconds(0.0 if delay is None else delay, "delay")
-        check_words(reason=reason)
-        how = without_replayed(plan(filter, options, possible=TERMINAL, default={RunState.DEAD_LETTERED}))
+        check_strings(reason=reason)
+        how = exclude_replayed(build_plan(filter, options, possible=TERMINAL, default={RunState.DEAD_LETTERED}))
 
-        async def one(run: Run) -> Fate:
+        async def one(run: Run) -> ItemResult:
             # Somebody else may replay or retry the same runs at this moment.
             only_if = None if how.where.replayed else run.state
             try:
@@ -340,13 +357,13 @@ class Runs:
                 return error
             return True
 
-        async def act(group: Sequence[Run]) -> Sequence[Fate]:
-            fates: list[Fate] = []
+        async def act(group: Sequence[Run]) -> Sequence[ItemResult]:
+            fates: list[ItemResult] = []
             for start in range(0, len(group), TOGETHER):
                 fates += await asyncio.gather(*(one(run) for run in group[start : start + TOGETHER]))
             return fates
 
-        async with self.holding(how.where.batch):
+        async with self.hold_batch(how.where.batch):
             return await self._bulk.run("replay", how, act, reason=reason)
 
     async def retry_many(
@@ -361,23 +378,23 @@ class Runs:
         """Retry all runs that match, oldest first. Without a state: those dead-lettered, canceled or expired. Runs that
         were replayed are left out unless you say `replayed=True`. Options as for `cancel_many`. A unique run fails if
         another run has its place."""
-        check_words(reason=reason, by=by)
-        how = without_replayed(plan(filter, options, possible=REOPENABLE, default=REOPENABLE))
+        check_strings(reason=reason, by=by)
+        how = exclude_replayed(build_plan(filter, options, possible=REOPENABLE, default=REOPENABLE))
 
-        async def act(group: Sequence[Run]) -> Sequence[Fate]:
+        async def act(group: Sequence[Run]) -> Sequence[ItemResult]:
             answers = await self._store.runs.reopen_many([run.id for run in group], reason, by)
             for run in answers:
                 if isinstance(run, Run):
                     self._events.run_changed("reopened", run, reason=reason, by=by)
             return [answer if isinstance(answer, Exception) else answer is not None for answer in answers]
 
-        async with self.holding(how.where.batch):
+        async with self.hold_batch(how.where.batch):
             return await self._bulk.run("retry", how, act, reason=reason, by=by)
 
     @asynccontextmanager
-    async def holding(self, batch: str | None) -> AsyncGenerator[None]:
+    async def hold_batch(self, batch: str | None) -> AsyncGenerator[None]:
         """Let a batch neither end nor call anything before this block does: it may retry the runs in many steps."""
-        batch_id = None if batch is None else batch_id_of(batch)
+        batch_id = None if batch is None else parse_batch_id(batch)
         if batch_id is None or batch_id in self._held:
             yield
             return
@@ -388,38 +405,38 @@ class Runs:
         finally:
             self._held.discard(batch_id)
             await self._store.batches.hold(batch_id, 0)
-            self._releases.look_after(batch_ids=[batch_id])
+            self._resolver.schedule_check(batch_ids=[batch_id])
 
     async def retry(
         self, run_id: str, *, reason: str | None = None, by: str | None = None, from_step: str | None = None
     ) -> Run:
         """Give a dead-lettered, canceled or expired run the attempts that were left, or one more. `RunStateConflict`
         otherwise. With `from_step` it does that step and all after it again."""
-        check_words(reason=reason, by=by)
+        check_strings(reason=reason, by=by)
         await self._check_allowed("retry", run_id)
         await self._check_step(run_id, from_step)
         run = await self._store.runs.reopen(run_id, reason, by, from_step)
         self._events.run_changed("reopened", run, reason=reason, by=by)
-        await self._audit.done_to(run, "retry", reason=reason, by=by)
+        await self._audit.record_for_run(run, "retry", reason=reason, by=by)
         return run
 
     async def _check_step(self, run_id: str, name: str | None) -> None:
         """`InvalidOption` unless the run has done this step, or has failed in it."""
         if name is None or name in {one.name for one in await self.steps(run_id)}:
             return
-        if not any(raised_in(name) in error.stack for error in (await self.get(run_id)).errors):
+        if not any(step_error_note(name) in error.stack for error in (await self.get(run_id)).errors):
             raise InvalidOption(f"run {run_id} has no step {name!r}: `actorjobs runs show {run_id}` lists its steps")
 
     async def reschedule(self, run_id: str, run_at: datetime, *, by: str | None = None) -> Run:
         """Change when a waiting run becomes due. `RunStateConflict` unless it waits."""
-        check_words(by=by)
-        due = moment("run_at", run_at)
+        check_strings(by=by)
+        due = to_utc("run_at", run_at)
         if due is None:
             raise InvalidOption("reschedule needs a moment: datetime.now(UTC) + timedelta(hours=1)")
         await self._check_allowed("reschedule", run_id)
         run = await self._store.runs.reschedule(run_id, due, by)
         self._events.run_changed("rescheduled", run, by=by)
-        await self._audit.done_to(run, "reschedule", f" to {due.isoformat()}", by=by)
+        await self._audit.record_for_run(run, "reschedule", f" to {due.isoformat()}", by=by)
         return run
 
     async def reschedule_many(
@@ -434,11 +451,11 @@ class Runs:
         """Make all runs that match due at another time, or now without `run_at`, oldest first. Without a state: those
         that wait for their next attempt. Runs that wait for others are skipped. Limits, pauses and the places of unique
         runs hold as before. Options as for `cancel_many`."""
-        check_words(by=by)
-        due = moment("run_at", run_at)
-        how = plan(filter, options, possible=WAITING, default={RunState.RETRYING})
+        check_strings(by=by)
+        due = to_utc("run_at", run_at)
+        how = build_plan(filter, options, possible=WAITING, default={RunState.RETRYING})
 
-        async def act(group: Sequence[Run]) -> Sequence[Fate]:
+        async def act(group: Sequence[Run]) -> Sequence[ItemResult]:
             answers = await self._store.runs.reschedule_many([run.id for run in group], due, by)
             for run in answers:
                 if isinstance(run, Run):
@@ -459,13 +476,13 @@ class Runs:
         except RunNotFound:
             if tx is None:
                 raise
-            message = await self._message(run_id, name, value, key, await self._store.steps.run_in(run_id, tx))
+            message = await self._message(run_id, name, value, key, await self._store.steps.get_run_in(run_id, tx))
         queue = await (self._send(message) if tx is None else self._store.steps.send_in(message, tx))
         if queue is not None and tx is None:
-            self._core.notifier.notify(queue)
+            self._context.notifier.notify(queue)
         elif queue is not None:
             self._events.due_in(tx, queue)
-        await self._audit.sent(message.run_id, name, tx)
+        await self._audit.record_message(message.run_id, name, tx)
 
     def send_sync(
         self, run_id: str, name: str, value: Any = None, *, key: str | None = None, tx: Transaction | None = None
@@ -478,15 +495,15 @@ class Runs:
         try:
             message = run_on_loop(self._loop, make)
         except RunNotFound:
-            message = run_on_loop(self._loop, partial(make, self._store.steps.run_here(run_id, tx)))
-        if (queue := self._store.steps.send_here(message, tx)) is not None:
+            message = run_on_loop(self._loop, partial(make, self._store.steps.get_run_sync(run_id, tx)))
+        if (queue := self._store.steps.send_sync(message, tx)) is not None:
             self._events.due_in(tx, queue)
-        self._audit.sent_here(message.run_id, name, tx)
+        self._audit.record_message_sync(message.run_id, name, tx)
 
     async def _message(self, run_id: str, name: str, value: Any, key: str | None, run: Run | None = None) -> Message:
         """The message, if the run may get it. The run is read only if something depends on its job or its tenant. Give
         `run` for one that the caller has dispatched and not committed yet."""
-        check_step_name(check_text(name, "the name of a message", LONGEST_NAME))
+        check_step_name(check_text(name, "the name of a message", MAX_NAME_LENGTH))
         if key is not None:
             check_text(key, "key", 255)
         declared: Mapping[str, TypeCodec] = {}
@@ -505,7 +522,7 @@ class Runs:
     async def steps(self, run_id: str) -> Sequence[StepRecord]:
         """What a run has done in steps, and what it waits for, in the order in which that was recorded."""
         run = await self.get(run_id)
-        [found] = await self._store.steps.of([run.id])
+        [found] = await self._store.steps.list_for_runs([run.id])
         return [*found.values()]
 
     async def delete(self, run_id: str) -> None:
@@ -514,14 +531,14 @@ class Runs:
         await self._guard.run("delete", run)
         await self._store.runs.delete(run_id)
         self._events.run_changed("deleted", run)
-        await self._audit.done_to(run, "delete")
+        await self._audit.record_for_run(run, "delete")
 
     async def delete_many(self, filter: RunFilter | None = None, /, **options: Unpack[BulkOptions]) -> BulkResult:
         """Delete all runs that match and are not running, oldest first. Without a state: those that are over. Options
         as for `cancel_many`."""
-        how = plan(filter, options, possible=WAITING | TERMINAL, default=TERMINAL)
+        how = build_plan(filter, options, possible=WAITING | TERMINAL, default=TERMINAL)
 
-        async def act(group: Sequence[Run]) -> Sequence[Fate]:
+        async def act(group: Sequence[Run]) -> Sequence[ItemResult]:
             deleted = await self._store.runs.delete_many([run.id for run in group])
             for run, is_deleted in zip(group, deleted, strict=True):
                 if is_deleted:
@@ -540,7 +557,7 @@ class Runs:
                 hint = " A virtual clock stands still until you call `advance()`." if self._clock.is_virtual else ""
                 raise ResultTimeout(f"run {run_id} was not over after {timeout:g} s; the run continues. {why}{hint}")
             with slot_loan.get():
-                is_over = await self._results.until_over(run_id, timeout)
+                is_over = await self._results.wait_until_finished(run_id, timeout)
             run = await self._reads.put(str(run_id))  # it may have ended at the last moment
             if run.state in TERMINAL:
                 break
@@ -549,14 +566,14 @@ class Runs:
 
     async def _check_not_stopped(self, run: Run) -> None:
         """Raise `RunFailed` if the run depends on a run or a batch that has failed."""
-        if run.waits_for_others and (by := (await self._store.waits.stopped([run.id])).get(run.id)):
+        if run.is_blocked and (by := (await self._store.dependencies.find_failed([run.id])).get(run.id)):
             raise await self._stopped(run, by)
 
     async def _stopped(self, run: Run, by: str) -> RunFailed:
         """The error for a run that waits for this run or batch, which has failed."""
         [failed] = await self._store.runs.get_each([by])
         if isinstance(failed, Run) and await self._guard.may_read(failed):
-            return failure_of(failed)
+            return run_failed_error(failed)
         return RunFailed(f"run {run.id} waits for {by}, which has failed", run_id=run.id, state=run.state)
 
     async def _explained(self, run_id: str) -> str:
@@ -599,11 +616,11 @@ class Runs:
                 if is_finished:
                     return
                 await self._check_not_stopped(run)
-                await self._results.until_over(run_id, EVENT_POLL_SECONDS)
+                await self._results.wait_until_finished(run_id, EVENT_POLL_SECONDS)
 
     def export(self, **criteria: Unpack[Criteria]) -> AsyncIterator[dict[str, Any]]:
         """Each run that matches, with its attempts, steps and history, the oldest first."""
-        return exported(self._core, self._audit, chosen(None, criteria))
+        return export_runs(self._context, self._audit, resolve_filter(None, criteria))
 
     def tail(
         self,
@@ -613,16 +630,16 @@ class Runs:
         queue: str | None = None,
         tenant: str | None = None,
         since: datetime | None = None,
-        on_left_out: Callable[[int], object] = lambda count: None,
+        on_skipped: Callable[[int], object] = lambda count: None,
     ) -> AsyncIterator[Change]:
         """What happens to all runs, in all processes, about twice a second, from now on or from `since`. Never ends.
 
         It watches the newest 2,000 runs, and up to 2,000 each that wait and that run. So it may miss a run that started
-        and ended between two looks. If more than 500 runs have changed, the rest is left out and `on_left_out` gets
+        and ended between two looks. If more than 500 runs have changed, the rest is left out and `on_skipped` gets
         their number.
         """
         where = run_filter(state=state, job=job, queue=queue, tenant=tenant)
-        return Tail(self._core, where=where, on_left_out=on_left_out).changes(moment("since", since))
+        return Tail(self._context, where=where, on_skipped=on_skipped).changes(to_utc("since", since))
 
     def handle(self, run_id: str, job: str, *, existing: bool = False) -> RunHandle[Any]:
         """A handle for the run. Its result is typed if the job is registered here, and plain JSON otherwise."""
@@ -639,7 +656,7 @@ def _check_seconds(search_seconds: float | None) -> None:
         check_number(search_seconds, "search_seconds", low=0, high=LONGEST_SEARCH_SECONDS)
 
 
-async def filtered(
+async def filter_page(
     load: Callable[[int, str | None], Awaitable[RunPage]],
     keep: Callable[[Sequence[Run]], Awaitable[Sequence[Run]]],
     limit: int,
@@ -658,7 +675,7 @@ async def filtered(
         if len(found) > limit:
             return RunPage(runs=found[:limit], cursor=cursor_after(found[limit - 1].id))
         cursor = page.cursor
-        is_full = len(page) >= min(limit + 1, MOST_PER_PAGE)  # otherwise the cursor tells how far the search got
+        is_full = len(page) >= min(limit + 1, MAX_PAGE_SIZE)  # otherwise the cursor tells how far the search got
         if cursor is None or not is_full or time.monotonic() - began > LONGEST_FILLING_SECONDS:
             return RunPage(runs=found, cursor=cursor)
 

@@ -8,14 +8,14 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 from actorjobs._admin.audit import Audit
-from actorjobs._admin.filters import check_words
-from actorjobs._engine.dispatch import Acceptance, prepared
-from actorjobs._engine.services import Core
+from actorjobs._admin.filters import check_strings
+from actorjobs._engine.dispatch import DispatchPipeline, prepare_envelope
+from actorjobs._engine.services import Services
 from actorjobs._jobs import RunHandle, Schedule
-from actorjobs._jobs.declare.schedule import meta_of
+from actorjobs._jobs.declare.schedule import schedule_meta
 from actorjobs._store.records import ScheduleInfo
-from actorjobs._store.schedules import Declaration, declared
-from actorjobs._worker.scheduler import tell_dropped
+from actorjobs._store.schedules import Declaration, build_declaration
+from actorjobs._worker.scheduler import log_missed_ticks
 from actorjobs.errors import InvalidOption, UnknownSchedule
 
 
@@ -26,24 +26,24 @@ class MakeHandle(Protocol):
 class Schedules:
     """The schedules of this namespace. `UnknownSchedule` for a name that does not exist."""
 
-    def __init__(self, core: Core, audit: Audit, *, acceptance: Acceptance, handle: MakeHandle) -> None:
+    def __init__(self, core: Services, audit: Audit, *, pipeline: DispatchPipeline, handle: MakeHandle) -> None:
         self._audit = audit
         self._store = core.store
         self._guard = core.guard
         self._clock = core.clock
         self._registry = core.registry
-        self._acceptance = acceptance
+        self._pipeline = pipeline
         self._handle = handle
 
     async def declare(self, schedules: Sequence[Schedule]) -> Declaration:
         """Write the schedules that the application has in its code."""
-        declaration = declared([self._prepared(one) for one in schedules])
-        tell_dropped(await self._store.schedules.declare(declaration))
+        declaration = build_declaration([self._prepared(one) for one in schedules])
+        log_missed_ticks(await self._store.schedules.declare(declaration))
         return declaration
 
     def _prepared(self, schedule: Schedule) -> Schedule:
         schedule = copy.copy(schedule)
-        schedule.envelope = prepared(schedule.envelope, self._registry)
+        schedule.envelope = prepare_envelope(schedule.envelope, self._registry)
         return schedule
 
     async def put(self, schedule: Schedule) -> ScheduleInfo:
@@ -57,8 +57,8 @@ class Schedules:
                     f"there is a schedule {schedule.name!r} of another tenant: take another name, such as "
                     f"{schedule.name}:{schedule.envelope.tenant or 'all'}, or delete that one first"
                 )
-        tell_dropped(await self._store.schedules.put(schedule))
-        await self._audit.done("put", f"schedule {schedule.name}", tenant=schedule.envelope.tenant)
+        log_missed_ticks(await self._store.schedules.put(schedule))
+        await self._audit.record_done("put", f"schedule {schedule.name}", tenant=schedule.envelope.tenant)
         return await self._store.schedules.get(schedule.name)
 
     async def list(self) -> Sequence[ScheduleInfo]:
@@ -74,17 +74,17 @@ class Schedules:
 
     async def pause(self, name: str, *, reason: str | None = None) -> ScheduleInfo:
         """Make no more runs until it is resumed."""
-        check_words(reason=reason)
+        check_strings(reason=reason)
         await self._guard.schedule("pause", await self._store.schedules.get(name))
         paused = await self._store.schedules.pause(name, reason)
-        await self._audit.done("pause", f"schedule {name}", reason=reason, tenant=paused.tenant)
+        await self._audit.record_done("pause", f"schedule {name}", reason=reason, tenant=paused.tenant)
         return paused
 
     async def resume(self, name: str) -> ScheduleInfo:
         """Go on from now. Ticks during the pause are not made up."""
         await self._guard.schedule("pause", await self._store.schedules.get(name))
         resumed = await self._store.schedules.resume(name)
-        await self._audit.done("resume", f"schedule {name}", tenant=resumed.tenant)
+        await self._audit.record_done("resume", f"schedule {name}", tenant=resumed.tenant)
         return resumed
 
     async def delete(self, name: str) -> None:
@@ -92,13 +92,15 @@ class Schedules:
         schedule = await self._store.schedules.get(name)
         await self._guard.schedule("delete", schedule)
         await self._store.schedules.delete(name)
-        await self._audit.done("delete", f"schedule {name}", tenant=schedule.tenant)
+        await self._audit.record_done("delete", f"schedule {name}", tenant=schedule.tenant)
 
     async def run_now(self, name: str) -> RunHandle[Any]:
         """Make a run at once, whatever the schedule says of times and overlaps."""
         envelope = await self._store.schedules.envelope(name)
-        meta = {**envelope.meta, **meta_of(name, self._clock.now())}
-        accepted = await self._acceptance.accept(envelope.model_copy(update={"meta": meta}))
-        await self._audit.done("run now", f"schedule {name}, as run {accepted.run_id}", runs=1, tenant=envelope.tenant)
-        await self._store.schedules.note_run(name, accepted.run_id)
+        meta = {**envelope.meta, **schedule_meta(name, self._clock.now())}
+        accepted = await self._pipeline.accept(envelope.model_copy(update={"meta": meta}))
+        await self._audit.record_done(
+            "run now", f"schedule {name}, as run {accepted.run_id}", runs=1, tenant=envelope.tenant
+        )
+        await self._store.schedules.record_run(name, accepted.run_id)
         return self._handle(accepted.run_id, envelope.job)

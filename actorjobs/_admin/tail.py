@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, TypeAlias
 
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import HistoryEntry, RunFilter
-from actorjobs._store.records import Mark
+from actorjobs._store.records import RunSummary
 from actorjobs.errors import RunNotFound
 
 POLL_SECONDS: Final = 0.5
@@ -54,13 +54,13 @@ class Change:
 class Tail:
     """Looks for changes again and again."""
 
-    def __init__(self, core: Core, *, where: RunFilter, on_left_out: Callable[[int], object]) -> None:
+    def __init__(self, core: Services, *, where: RunFilter, on_skipped: Callable[[int], object]) -> None:
         self._store = core.store
         self._guard = core.guard
         self._clock = core.clock
         self._where = where
-        self._on_left_out = on_left_out
-        self._marks: dict[str, Mark] = {}
+        self._on_left_out = on_skipped
+        self._marks: dict[str, RunSummary] = {}
         self._reported: OrderedDict[str, Reported] = OrderedDict()
 
     async def changes(self, since: datetime | None) -> AsyncIterator[Change]:
@@ -79,21 +79,21 @@ class Tail:
                 yield change
             await self._clock.sleep(POLL_SECONDS)
 
-    async def _changed(self) -> list[Mark]:
+    async def _changed(self) -> list[RunSummary]:
         """Runs that match and have changed since the last look."""
         before = self._marks
         live = [mark.run_id for mark in before.values() if mark.state not in TERMINAL]
-        self._marks = {mark.run_id: mark for mark in await self._store.runs.marks(live, WATCHED)}
+        self._marks = {mark.run_id: mark for mark in await self._store.runs.summaries(live, WATCHED)}
         return [mark for mark in self._marks.values() if before.get(mark.run_id) != mark and self._matches(mark)]
 
-    def _matches(self, mark: Mark) -> bool:
+    def _matches(self, mark: RunSummary) -> bool:
         job = self._where.job
         if job is not None and job.endswith("*"):
             job = mark.job if mark.job.startswith(job[:-1]) else job
         wanted = ((job, mark.job), (self._where.queue, mark.queue), (self._where.tenant, mark.tenant))
         return all(want is None or want == have for want, have in wanted)
 
-    async def _news(self, mark: Mark, since: datetime) -> list[Change]:
+    async def _news(self, mark: RunSummary, since: datetime) -> list[Change]:
         """The entries of the run's history that were not reported yet."""
         try:
             if self._guard.is_on and not await self._guard.may_read(await self._store.runs.get(mark.run_id)):

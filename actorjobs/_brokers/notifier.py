@@ -17,13 +17,13 @@ from random import Random
 from typing import Any
 
 from actorjobs._store import Store
-from actorjobs._store.records import SOON_SECONDS, Look, News
-from actorjobs._store.sql.database import Problem
+from actorjobs._store.records import SOON_SECONDS, Notification, PollResult
+from actorjobs._store.sql.database import OnError
 from actorjobs._support.clock import Clock
 
 POLL_SECONDS = 1.0
 """How often a queue is asked for runs whose notification was lost."""
-QUIET_SECONDS = 600.0
+IDLE_POLL_INTERVAL = 600.0
 """How often a queue is asked while looks are relied on to find its runs: see `tells`."""
 LOOKED_SECONDS = 3.0
 """For so long after a look the next one is relied on."""
@@ -43,7 +43,7 @@ DUE_MARGIN_SECONDS = 0.001
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BrokerFacts:
+class BrokerInfo:
     """The broker's version, and the parts that are missing or differ."""
 
     version: str
@@ -51,7 +51,7 @@ class BrokerFacts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BrokerFigures:
+class BrokerStats:
     """The state of the connection to the broker.
 
     `notifications` counts them since the start: `published`, `received`, `dropped` (there was no connection) and
@@ -70,7 +70,7 @@ class Listener:
 
     owner: Callable[[], str | None] = lambda: None
     has_room: Callable[[str], bool] = lambda _queue: True
-    look_now: Callable[[], None] = lambda: None
+    poll_now: Callable[[], None] = lambda: None
 
 
 class Notifier:
@@ -92,12 +92,12 @@ class Notifier:
         self._poll_seconds = math.inf if clock.is_virtual else POLL_SECONDS
         self._tells_store = not clock.is_virtual
         """Whether other processes hear of runs from the store."""
-        self._problem: Problem = lambda: None
+        self._problem: OnError = lambda: None
         self.listener = Listener()
         self._looked_at = self._rested_at = self._awake_until = -math.inf
         self._heard_at = defaultdict[str, float](lambda: -math.inf)
         """When all workers were last told of each queue."""
-        self._look: Look | None = None
+        self._look: PollResult | None = None
         self._told_at = defaultdict[str, float](lambda: -math.inf)
         self._named_at = defaultdict[str, float](lambda: -math.inf)
         """When the last run of each queue is due that this watcher tells only a few workers of."""
@@ -118,7 +118,7 @@ class Notifier:
         return None
 
     @property
-    def figures(self) -> BrokerFigures | None:
+    def stats(self) -> BrokerStats | None:
         """None without a broker."""
         return None
 
@@ -141,7 +141,7 @@ class Notifier:
         self._is_listening = False
         await self._listening.aclose()
 
-    def _heard(self, news: News) -> None:
+    def _heard(self, news: Notification) -> None:
         queue, named = news
         if queue and not named:
             self._heard_at[queue] = self._clock.monotonic()
@@ -150,7 +150,7 @@ class Notifier:
         if not named:
             self._awake_until = self._clock.monotonic() + AWAKE_SECONDS
             if self._rested_at > self._looked_at:
-                self.listener.look_now()
+                self.listener.poll_now()
         elif (owner := self.listener.owner()) not in named:
             return
         elif queue and owner in named[:-1] and not (self.listener.has_room(queue) or self.is_overdue(queue)):
@@ -171,7 +171,7 @@ class Notifier:
         if delay <= 0 and self._tells_store and self._store.has_notifications:
             self._store.notify(queue, count)
 
-    def rests(self) -> bool:
+    def can_skip_poll(self) -> bool:
         """Whether a worker that is no watcher and has no run may leave out this look. If so, it relies on the watchers
         until it asks again."""
         now, store = self._clock.monotonic(), self._store
@@ -181,7 +181,7 @@ class Notifier:
         self._rested_at = now
         return True
 
-    def looked(self, look: Look, *, for_all: bool = False) -> None:
+    def record_poll(self, look: PollResult, *, for_all: bool = False) -> None:
         """The worker has looked at all its queues. Call it again and again: then nobody has to ask for each queue. Runs
         that this worker cannot take wake it once a second. With `for_all` other workers are told what was found."""
         before, self._look, now = self._look, look, self._clock.monotonic()
@@ -215,7 +215,7 @@ class Notifier:
     def _name_some(self, queue: str) -> None:
         if self._is_listening:
             self._store.notify(queue, 1)
-            self._clock.call_later(2 * JUST_SECONDS, self.listener.look_now)
+            self._clock.call_later(2 * JUST_SECONDS, self.listener.poll_now)
 
     def is_overdue(self, queue: str) -> bool:
         """Whether nobody takes a run of this queue that is due, by the last look."""
@@ -225,7 +225,7 @@ class Notifier:
         """Whether runs with limits may wait in this queue, by the last look."""
         return self._look is None or queue in self._look.limited or self._look.due.get(queue, 1.0) <= 0
 
-    def tells(self, queue: str) -> bool:
+    def has_recent_poll(self, queue: str) -> bool:
         """Whether the looks tell all that is to know of this queue, so that a claim that finds nothing need not ask.
         They do not while a run is due or soon will be: a look knows only the first one, and others may follow it."""
         is_recent = self._clock.monotonic() - max(self._looked_at, self._rested_at) < LOOKED_SECONDS
@@ -239,7 +239,9 @@ class Notifier:
         """
         if timeout == 0 and self._clock.is_virtual:
             return 0  # waiting would be one more step of the clock
-        poll = (QUIET_SECONDS if self.tells(queue) else self._poll_seconds) * self._random.uniform(0.8, 1.2)
+        poll = (IDLE_POLL_INTERVAL if self.has_recent_poll(queue) else self._poll_seconds) * self._random.uniform(
+            0.8, 1.2
+        )
         woken = self._woken[queue]
         seconds = poll if timeout is None else min(timeout + DUE_MARGIN_SECONDS, poll)
         timer = self._clock.call_later(seconds, woken.set)
@@ -256,6 +258,6 @@ class Notifier:
             if queue in (None, name):
                 woken.set()
 
-    async def facts(self, queues: Sequence[str]) -> BrokerFacts | None:
+    async def info(self, queues: Sequence[str]) -> BrokerInfo | None:
         """What the broker has of these queues. None without a broker. `BrokerUnavailable`."""
         return None

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from actorjobs._cli.app_loader import load_app, service_name_of
+from actorjobs._cli.app_loader import get_service_name, load_app
 from actorjobs._cli.celery import canary as trial
 from actorjobs._cli.celery import commands as celery
 from actorjobs._cli.connection import AppArgument
@@ -20,7 +20,7 @@ from actorjobs._cli.manage import audit, batches, errors, keys, limits, privacy,
 from actorjobs._cli.manage.dispatch import dispatch
 from actorjobs._cli.scaffold import command as make
 from actorjobs._cli.worker.process import WorkerOptions, parse_queues, run_worker
-from actorjobs._cli.worker.supervisor import run_fleet
+from actorjobs._cli.worker.supervisor import run_supervisor
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.logs import FORMATS, configure_logs
 
@@ -52,11 +52,11 @@ app.command()(dispatch)
 app.command()(check)
 app.command()(doctor)
 app.command()(dashboard)
-app.command(hidden=True)(trial.trial)
+app.command(hidden=True)(trial.run_canary)
 
 
-def _show_version(is_asked: bool) -> None:
-    if is_asked:
+def _show_version(is_cancel_requested: bool) -> None:
+    if is_cancel_requested:
         typer.echo(f"actorjobs {version('actorjobs')}")
         raise typer.Exit
 
@@ -142,15 +142,17 @@ def worker(
         """The work of one worker process."""
         options = WorkerOptions(
             queues=only,
-            is_burst=burst,
+            burst=burst,
             health_port=health_port and health_port + index,
             metrics_port=metrics_port and metrics_port + index,
-            service_name=service_name_of(app_name),
+            service_name=get_service_name(app_name),
         )
         return run_worker(runtime, options)
 
     if processes > 1 or max_memory:
-        raise typer.Exit(run_fleet(runtime.settings, processes, perform, child, is_burst=burst, max_memory=max_memory))
+        raise typer.Exit(
+            run_supervisor(runtime.settings, processes, perform, child, burst=burst, max_memory=max_memory)
+        )
     raise typer.Exit(perform(0))
 
 

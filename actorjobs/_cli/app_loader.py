@@ -30,7 +30,7 @@ def load_object(name: str, kind: type[T]) -> T:
     module_name, colon, attribute = name.partition(":")
     if "/" in module_name or module_name.endswith(".py") or not (module_name and colon and attribute):
         raise InvalidOption(f"{name!r} does not name an object in a module: {HOW}")
-    look_here()
+    add_cwd_to_path()
     try:
         value: object = importlib.import_module(module_name)
     except Exception as error:
@@ -49,12 +49,12 @@ def load_app_if_any(app: str | None) -> Runtime:
     return load_app(app) if app or load_settings().app else Runtime()
 
 
-def service_name_of(app: str | None) -> str:
+def get_service_name(app: str | None) -> str:
     """The name of the application in telemetry, unless the environment gives one: its top-level package."""
     return (app or load_settings().app or "actorjobs").partition(":")[0].partition(".")[0]
 
 
-def look_here() -> None:
+def add_cwd_to_path() -> None:
     """Let modules in the current folder be imported."""
     if (folder := str(Path.cwd())) not in sys.path:
         sys.path.insert(0, folder)

@@ -12,7 +12,7 @@ from actorjobs._cli.output import print_error, print_json, print_line, progress_
 from actorjobs._cli.selection import Selection
 from actorjobs._model.run import Run, RunState
 from actorjobs._runtime import BulkResult, Runtime
-from actorjobs._runtime.redaction import shown
+from actorjobs._runtime.redaction import redact_runs
 
 ChangeOne = Callable[..., Awaitable[Run | None]]
 """Such as `Runs.cancel`; None if the run is gone then."""
@@ -34,7 +34,7 @@ def change(
 
         async def work(runtime: Runtime, run_id: str) -> tuple[str, Sequence[Run]]:
             run = await one(runtime.runs, run_id, **options)
-            return run_id, [] if run is None else await shown(runtime, [run])
+            return run_id, [] if run is None else await redact_runs(runtime, [run])
 
         run_id, changed = with_run(app_name, selection.run_id, work)
         if changed:
@@ -61,8 +61,8 @@ async def _change_many(
     with progress_bar(is_hidden=as_json) as bar:
         task = bar.add_task(verb, total=None)
 
-        def show(so_far: int, of: int) -> None:
-            bar.update(task, completed=so_far, total=of)
+        def show(processed: int, of: int) -> None:
+            bar.update(task, completed=processed, total=of)
 
         return await many(runtime.runs, **options, on_progress=None if bar.disable else show)
 
@@ -77,7 +77,7 @@ def print_change(run: Run, as_json: bool, *, replays: bool = False) -> None:
         print_line(f"run {run.id} is asked to end")
     else:
         due = f", due {run.available_at.isoformat()}" if run.state in (RunState.SCHEDULED, RunState.RETRYING) else ""
-        due = ", after others" if run.waits_for_others else due
+        due = ", after others" if run.is_blocked else due
         print_line(f"run {run.id} is {run.state}{due}")
 
 

@@ -15,8 +15,8 @@ import typer
 from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._model.principal import acting_as
 from actorjobs._runtime import Runtime
-from actorjobs._store import Store, masked, open_store
-from actorjobs._store.backends.registry import file_of, parse_url
+from actorjobs._store import Store, open_store, redact_store_url
+from actorjobs._store.backends.registry import database_path, parse_url
 from actorjobs._support.clock import SystemClock
 from actorjobs.config import Settings
 
@@ -34,14 +34,15 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of 
 def with_client(app: str | None, work: Callable[[Runtime], Awaitable[T]]) -> T:
     """Call `work` with an open client of the application's runtime and return its result."""
     runtime = load_app_if_any(app)
-    file = file_of(parse_url(runtime.settings.store_url))
+    file = database_path(parse_url(runtime.settings.store_url))
     is_new = file is not None and not Path(file).exists()
 
     async def connected() -> T:
         async with runtime.client():
             if is_new:
                 typer.echo(
-                    f"made the new store {masked(runtime.settings.store_url)}: is this the right folder?", err=True
+                    f"made the new store {redact_store_url(runtime.settings.store_url)}: is this the right folder?",
+                    err=True,
                 )
             return await work(runtime)
 

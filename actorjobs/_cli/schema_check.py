@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from actorjobs._cli.connection import connected_store
 from actorjobs._store import NEEDED_VERSION
-from actorjobs._store.backends.registry import file_of, parse_url
+from actorjobs._store.backends.registry import database_path, parse_url
 from actorjobs._store.sql.migrate import REVISIONS
 from actorjobs.config import Settings
 
@@ -26,10 +26,10 @@ class Outdated:
         return f"{self.url} {have}, version {NEEDED_VERSION} is needed"
 
 
-async def outdated(settings: Settings) -> Outdated | None:
+async def find_outdated(settings: Settings) -> Outdated | None:
     """The SQLite file if opening a runtime would upgrade it; None for other stores, which are never upgraded so."""
     url = parse_url(settings.store_url)
-    path = file_of(url)
+    path = database_path(url)
     if path is None:
         return None
     async with connected_store(settings) as store:

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from actorjobs._codec.error_info import (
+    clear_frames,
     clip,
     decode_error,
     decode_frames,
     encode_error,
-    forget_frames,
-    linked,
     truncate_error,
+    walk_exceptions,
 )
 from actorjobs._codec.fingerprint import error_group
-from actorjobs._codec.json_text import TypeCodec, decode, each, encode, parse
+from actorjobs._codec.json_text import TypeCodec, decode, encode, encode_each, parse
 from actorjobs._codec.size_limits import LIMITS, MAX_DEPTH, SizeLimits
 
 __all__ = [
@@ -20,16 +20,16 @@ __all__ = [
     "MAX_DEPTH",
     "SizeLimits",
     "TypeCodec",
+    "clear_frames",
     "clip",
     "decode",
     "decode_error",
     "decode_frames",
-    "each",
     "encode",
+    "encode_each",
     "encode_error",
     "error_group",
-    "forget_frames",
-    "linked",
     "parse",
     "truncate_error",
+    "walk_exceptions",
 ]

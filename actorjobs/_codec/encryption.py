@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 ENCRYPTED: Final = '{"$encrypted": "'
 """Each encrypted value begins with this. No other does, because our JSON has no space after a colon."""
 
-WAITS_FOR_KEY_SECONDS: Final = 60.0
+MISSING_KEY_DELAY: Final = 60.0
 """A worker that lacks the key of a run puts the run off for so long."""
 
 _KEY_BYTES, _ID_BYTES, _HEADER_BYTES, _NONCE_BYTES = 32, 4, 16, 12
@@ -109,14 +109,14 @@ def is_encrypted(value: object) -> bool:
     return isinstance(value, str) and value.startswith(ENCRYPTED)
 
 
-def key_id_of(stored: str) -> str:
+def parse_key_id(stored: str) -> str:
     """The id of the key that an encrypted value needs."""
     with suppress(ValueError):
         return a2b_base64(stored[len(ENCRYPTED) :][:8])[:_ID_BYTES].hex()
     return ""
 
 
-def key_missing(key_id: str) -> EncryptionKeyMissing:
+def missing_key_error(key_id: str) -> EncryptionKeyMissing:
     """The error for a value that needs this key."""
     return EncryptionKeyMissing(
         f"it is encrypted with the key {key_id}, which this process does not have: "
@@ -128,4 +128,4 @@ def check_decrypted(*texts: str | None) -> None:
     """`EncryptionKeyMissing` if one of these is still encrypted."""
     for text in texts:
         if text is not None and is_encrypted(text):
-            raise key_missing(key_id_of(text))
+            raise missing_key_error(parse_key_id(text))

@@ -11,7 +11,7 @@ from actorjobs._model.run import ErrorInfo
 
 FRAMES: Final = 3
 """How many of the application's own frames, the last ones, tell one place from another."""
-LONGEST_MESSAGE: Final = 300
+MAX_MESSAGE_LENGTH: Final = 300
 
 _FRAME = re.compile(r'^[^\S\n]*File "([^"\n]+)", line \d+, in (.+)$', re.MULTILINE)
 LIBRARY = re.compile(r"[/\\](site-packages|dist-packages|lib[/\\]python3\.\d+)[/\\]|^<")
@@ -33,4 +33,4 @@ def error_group(job: str, error: ErrorInfo) -> str:
 
 def message_of_group(message: str) -> str:
     """The first line of the message without what differs from run to run: numbers, ids, addresses, quoted words."""
-    return _VARIABLE.sub("#", message.partition("\n")[0][:LONGEST_MESSAGE])
+    return _VARIABLE.sub("#", message.partition("\n")[0][:MAX_MESSAGE_LENGTH])

@@ -34,7 +34,7 @@ class InvalidValue(NamedTuple):
     reason: str
 
 
-def path_of(what: str, path: Iterable[object]) -> str:
+def format_path(what: str, path: Iterable[object]) -> str:
     """A path as text, as in `payload.items[3].price`."""
     return what + "".join(_step(part) for part in path)
 
@@ -45,15 +45,15 @@ def _step(part: object) -> str:
     key = str(part)
     if _PLAIN_KEY.fullmatch(key) and len(key) <= _SHOWN_KEY_LENGTH:
         return f".{key}"
-    return f"[{shown_key(key)}]"
+    return f"[{format_key(key)}]"
 
 
-def shown_key(key: str) -> str:
+def format_key(key: str) -> str:
     """A key for an error message: ASCII, on one line and short."""
     return ascii(key if len(key) <= _SHOWN_KEY_LENGTH else key[:_SHOWN_KEY_LENGTH] + "...")
 
 
-def is_surely_valid(value: object, room: int = MAX_DEPTH) -> bool:
+def is_trivially_valid(value: object, room: int = MAX_DEPTH) -> bool:
     """A fast check for NaN, infinity and more than `room` levels. False means that the value must be searched."""
     kind = type(value)
     if kind is float:
@@ -69,7 +69,7 @@ def is_surely_valid(value: object, room: int = MAX_DEPTH) -> bool:
     if room == 0:
         return False
     for child in children:  # noqa: SIM110 - a generator for all() would cost twice as much
-        if type(child) not in _ATOMS and not is_surely_valid(child, room - 1):
+        if type(child) not in _ATOMS and not is_trivially_valid(child, room - 1):
             return False
     return True
 

@@ -15,7 +15,7 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 from pydantic.errors import PydanticInvalidForJsonSchema
 from pydantic_core import PydanticSerializationError
 
-from actorjobs._codec.invalid_values import EXACT_INTEGERS, find_invalid, is_surely_valid, path_of, shown_key
+from actorjobs._codec.invalid_values import EXACT_INTEGERS, find_invalid, format_key, format_path, is_trivially_valid
 from actorjobs._codec.round_trip import RoundTripRisk, find_change
 from actorjobs._codec.secret_fields import secret_fields
 from actorjobs._codec.size_limits import LIMITS, MAX_DEPTH
@@ -75,7 +75,7 @@ def parse(
         raise error(f"{what} {failure}") from None
 
 
-def each(encode: Callable[[T], str], values: Sequence[T]) -> list[str]:
+def encode_each(encode: Callable[[T], str], values: Sequence[T]) -> list[str]:
     """The JSON text of each value. The message of an error begins with the index of the bad one."""
     texts: list[str] = []
     for index, value in enumerate(values):
@@ -95,7 +95,7 @@ def _check(raw: bytes, value: object, *, what: str, limit: int, error: ErrorClas
         raise _too_large(raw, what, limit, error)
     has_nul = b"\\u0000" in raw
     may_be_invalid = b"null" in raw or raw.count(b"[") + raw.count(b"{") > MAX_DEPTH
-    if has_nul or (may_be_invalid and not is_surely_valid(value)):
+    if has_nul or (may_be_invalid and not is_trivially_valid(value)):
         _refuse_invalid(value, what, error)
 
 
@@ -116,7 +116,7 @@ def _refuse_invalid(value: object, what: str, error: ErrorClass, *, with_pydanti
     """Raise `error` if a part of the value cannot be stored as JSON."""
     invalid = find_invalid(value, with_pydantic=with_pydantic)
     if invalid is not None:
-        raise error(f"{path_of(what, invalid.path)} {invalid.reason}") from None
+        raise error(f"{format_path(what, invalid.path)} {invalid.reason}") from None
 
 
 def _too_large(raw: bytes, what: str, limit: int, error: ErrorClass) -> Exception:
@@ -147,7 +147,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     result = dict(pairs)
     if len(result) < len(pairs):
         twice = Counter(key for key, _ in pairs).most_common(1)[0][0]
-        raise _Ambiguous(f"has the key {shown_key(twice)} twice in one object")
+        raise _Ambiguous(f"has the key {format_key(twice)} twice in one object")
     return result
 
 
@@ -206,7 +206,7 @@ class TypeCodec:
         except Exception as failure:  # serializers are user code and may raise anything
             _refuse(value, self._what, self._error, with_pydantic=True, reason=_reason_of(failure))
         _check(raw, written, what=self._what, limit=self._limit, error=self._error)
-        if b"null" in raw and not is_surely_valid(value):  # in a field of type Any pydantic writes None for NaN
+        if b"null" in raw and not is_trivially_valid(value):  # in a field of type Any pydantic writes None for NaN
             _refuse_invalid(value, self._what, self._error, with_pydantic=True)
         received = self.decode(raw)
         if self.secret_names and b"**********" in raw:
@@ -220,7 +220,7 @@ class TypeCodec:
     def _check_unchanged(self, sent: object, received: object) -> None:
         change = find_change(sent, received, allow_untyped=self._allow_untyped)
         if change is not None:
-            raise self._error(f"{path_of(self._what, change.path)} {change.reason}")
+            raise self._error(f"{format_path(self._what, change.path)} {change.reason}")
 
     def encode_many(self, values: Sequence[object]) -> Sequence[str]:
         """The JSON texts of many instances of the type, with one call of pydantic for all of them. The error of a bad
@@ -236,7 +236,7 @@ class TypeCodec:
                 if self._may_change:
                     self._check_unchanged(list(values), received)
                 return [raw.decode() for raw in raws]
-        return each(lambda value: self.encode(value)[1], values)
+        return encode_each(lambda value: self.encode(value)[1], values)
 
     @cached_property
     def _many(self) -> TypeAdapter[Any]:
@@ -294,7 +294,7 @@ def _secret_names(adapter: TypeAdapter[Any], what: str) -> frozenset[str]:
     """The secrets that a serializer of the user writes. `InvalidOption` if pydantic would write one as asterisks."""
     for path in secret_fields(adapter, exposed_only=True):
         raise InvalidOption(
-            f"{path_of(what, path)} is a secret, which pydantic writes as asterisks: pass a reference to the secret, "
+            f"{format_path(what, path)} is a secret, which pydantic writes as asterisks: pass a reference to the secret, "
             "or add a serializer that writes the real value (the store then holds it in plain text)"
         )
     return frozenset(str(path[-1]) if path else "" for path in secret_fields(adapter, exposed_only=False))

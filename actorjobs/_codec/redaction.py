@@ -15,11 +15,11 @@ from urllib.parse import quote, quote_plus
 
 from actorjobs._codec.error_info import clip
 from actorjobs._codec.url_credentials import CREDENTIAL_NAMES, redact_urls
-from actorjobs._codec.url_credentials import MASK as MASK
+from actorjobs._codec.url_credentials import REDACTED as REDACTED
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run
 
-NOT_KNOWN: Final = "hidden: nothing here knows what is secret in it. Start a worker that knows the job, or use --app"
-LONGEST_TEXT: Final = 200_000
+UNKNOWN: Final = "hidden: nothing here knows what is secret in it. Start a worker that knows the job, or use --app"
+MAX_TEXT_LENGTH: Final = 200_000
 SHORTEST_SECRET: Final = 4
 """Shorter values are redacted in their fields, and in error text only as whole tokens."""
 MOST_SECRETS: Final = 200
@@ -57,12 +57,12 @@ def spellings(value: str) -> Iterator[str]:
     yield from (json.dumps(value, ensure_ascii=is_ascii)[1:-1] for is_ascii in (True, False))
 
 
-def is_telling(name: str) -> bool:
+def is_secret_name(name: str) -> bool:
     """Whether the name of a field says that it is secret."""
     return _TELLING.search(name) is not None
 
 
-class Mask:
+class Redactor:
     """Hides the secrets of one run."""
 
     def __init__(self, names: frozenset[str] | None, *contents: Any) -> None:
@@ -106,7 +106,7 @@ class Mask:
                 yield from self._secrets(
                     item,
                     is_marked=is_marked or key in self._marked,
-                    is_telling_name=is_telling_name or is_telling(key),
+                    is_telling_name=is_telling_name or is_secret_name(key),
                 )
         elif isinstance(value, list):
             for item in value:  # pyright: ignore[reportUnknownVariableType]
@@ -119,56 +119,56 @@ class Mask:
         if value in (None, {}):
             return value
         if self._names is None:
-            return NOT_KNOWN
-        return MASK if "" in self._names else self._masked(value)
+            return UNKNOWN
+        return REDACTED if "" in self._names else self._masked(value)
 
     def _masked(self, value: Any) -> Any:
         if isinstance(value, Mapping):
             masked = dict[str, Any]()
             for key, item in cast("Mapping[str, Any]", value).items():
-                is_hidden = item is not None and (key in self._marked or is_telling(key))
-                masked[self._key(key, len(masked))] = MASK if is_hidden else self._masked(item)
+                is_hidden = item is not None and (key in self._marked or is_secret_name(key))
+                masked[self._key(key, len(masked))] = REDACTED if is_hidden else self._masked(item)
             return masked
         if isinstance(value, list | tuple):
             return [self._masked(item) for item in cast("list[Any]", value)]
         if (isinstance(value, str) or _is_number(value)) and str(value) in self._values:
-            return MASK
+            return REDACTED
         if not isinstance(value, str):
             return value
-        text = clip(value, LONGEST_TEXT)  # hides passwords in addresses, too
-        return _ASSIGNED.sub(rf"\1{MASK}", text) if len(self._values) > MOST_SECRETS else self._redact_content(text)
+        text = clip(value, MAX_TEXT_LENGTH)  # hides passwords in addresses, too
+        return _ASSIGNED.sub(rf"\1{REDACTED}", text) if len(self._values) > MOST_SECRETS else self._redact_content(text)
 
     def _key(self, key: str, position: int) -> str:
         """A secret may be a key, too. Its position keeps it apart from others."""
         has_secret = key in self._values or (len(self._values) <= MOST_SECRETS and self._without_values(key) != key)
-        return f"{MASK} {position + 1}" if has_secret and key not in self._marked else key
+        return f"{REDACTED} {position + 1}" if has_secret and key not in self._marked else key
 
     def text(self, text: str) -> str:
         """A text, such as the message of an error, without the secrets."""
         return self._redact_short_values(self._redact_content(text))
 
     def _redact_content(self, text: str) -> str:
-        return _ASSIGNED.sub(rf"\1{MASK}", redact_urls(self._without_values(text)))
+        return _ASSIGNED.sub(rf"\1{REDACTED}", redact_urls(self._without_values(text)))
 
     def _redact_short_values(self, text: str) -> str:
         if not text or not self._short_values:
             return text
         if len(self._short_values) > MOST_SECRETS:
-            return MASK
-        return self._short_tokens.sub(lambda match: match["frame"] or MASK, text)
+            return REDACTED
+        return self._short_tokens.sub(lambda match: match["frame"] or REDACTED, text)
 
     def _without_values(self, text: str) -> str:
         if text and len(self._values) > MOST_SECRETS:
-            return MASK
+            return REDACTED
         for value in self._longest_first:
-            text = text.replace(value, MASK)
+            text = text.replace(value, REDACTED)
         return text
 
     def error(self, error: ErrorInfo) -> ErrorInfo:
         """An error without the secrets."""
         return self._redact_error(error, self._redact_content)
 
-    def recorded(self, error: ErrorInfo) -> ErrorInfo:
+    def recorded_error(self, error: ErrorInfo) -> ErrorInfo:
         """An error as it is written to the record, the log and the trace. Its traceback keeps lines of code such as
         `token = load()`."""
         return self._redact_error(error, self._without_values)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-MASK: Final = "••••••"
+REDACTED: Final = "••••••"
 CREDENTIAL_NAMES: Final = r"passw|pwd|secret|token|api_?key"
 """A pattern for the words that mark the value in `name=value` as a credential."""
 
@@ -26,4 +26,4 @@ _QUERY_PARAMETER: Final = re.compile(
 
 def redact_urls(text: str) -> str:
     """Redact passwords and credential query parameters in every URL in `text`."""
-    return _QUERY_PARAMETER.sub(rf"\1{MASK}", _PASSWORD.sub(r"\1***@", text))
+    return _QUERY_PARAMETER.sub(rf"\1{REDACTED}", _PASSWORD.sub(r"\1***@", text))

@@ -8,7 +8,7 @@ from typing import Any, Final, cast, get_args
 from pydantic import ValidationError
 from pydantic_core import core_schema
 
-from actorjobs._codec.invalid_values import path_of
+from actorjobs._codec.invalid_values import format_path
 from actorjobs._support.text import one_line
 
 _SHOWN_PROBLEMS: Final = 5
@@ -29,7 +29,7 @@ _SAFE_TYPES: Final = frozenset(get_args(core_schema.ErrorType)) - _TYPES_WITH_IN
 def explain(failure: ValidationError, what: str) -> str:
     """All errors in one line, as in `payload.title: String should have at least 3 characters`."""
     problems = failure.errors(include_url=False, include_context=False)
-    lines = [f"{path_of(what, problem['loc'])}: {_reason(problem)}" for problem in problems[:_SHOWN_PROBLEMS]]
+    lines = [f"{format_path(what, problem['loc'])}: {_reason(problem)}" for problem in problems[:_SHOWN_PROBLEMS]]
     hidden = len(problems) - len(lines)
     return "; ".join(lines) + (f"; and {hidden} more" if hidden else "")
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
-from actorjobs._engine.framework_hooks import surrounded
+from actorjobs._engine.framework_hooks import call_with_hooks
 from actorjobs._jobs.options.queue import Actor
 
 THREAD_POLL_SECONDS = 0.1
@@ -44,7 +44,7 @@ class ActorStarter:
         timer = None if seconds is None else loop.call_later(seconds, expire)
         try:
             async with deadline:
-                await surrounded(actor.on_start)
+                await call_with_hooks(actor.on_start)
         except TimeoutError as error:
             if not deadline.expired():
                 raise

@@ -19,8 +19,8 @@ from actorjobs._jobs.context import JobContext
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._model.claims import Claim, Settlement
-from actorjobs._model.lifecycle import AttemptResult, Standing, decide
-from actorjobs._model.run import CancelReason, Outcome, new_traceparent, trace_id_of
+from actorjobs._model.lifecycle import AttemptCounters, AttemptResult, decide
+from actorjobs._model.run import CancelReason, Outcome, new_traceparent, parse_trace_id
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._tasks import start_task
 from actorjobs.errors import IgnoredCancellation
@@ -66,8 +66,8 @@ class Slot:
 
     name: str
     own: Actor | None = None
-    is_to_renew: bool = False
-    renews_all: bool = False
+    needs_restart: bool = False
+    restarts_pool: bool = False
     loan: SlotLoan | None = None
 
 
@@ -214,7 +214,7 @@ class RunningAttempt:
         if not self._end.done():
             self._end.set_result(result)
         elif isinstance(result, BaseException):
-            codec.forget_frames(result)  # the handler was given up before
+            codec.clear_frames(result)  # the handler was given up before
 
     def success(self, definition: Definition, value: Any) -> Settlement:
         """Return the settlement for a success that the handler commits itself.
@@ -231,15 +231,17 @@ class RunningAttempt:
     def settlement(self, result: AttemptResult) -> Settlement:
         """Return the settlement for a result, with the decision about the run's next state."""
         claim, ctx, trace_id = self.claim, getattr(self, "ctx", None), None
-        standing: Standing = claim
+        counters: AttemptCounters = claim
         if ctx is not None and ctx.failures != claim.failures:  # progress resets the count
-            standing = Standing(failures=ctx.failures, max_attempts=claim.max_attempts, losses=claim.losses)
-        if self._span is not None and trace_id_of(self.traceparent) != trace_id_of(claim.traceparent):
-            trace_id = trace_id_of(self.traceparent)
+            counters = AttemptCounters(
+                failures=ctx.failures, max_attempts=claim.max_attempts, lost_attempts=claim.lost_attempts
+            )
+        if self._span is not None and parse_trace_id(self.traceparent) != parse_trace_id(claim.traceparent):
+            trace_id = parse_trace_id(self.traceparent)
         return Settlement(
             claim=claim,
             outcome=result.outcome,
-            decision=decide(standing, result),
+            decision=decide(counters, result),
             awaits=result.awaits,
             result=result.value,
             error=result.error,

@@ -9,10 +9,10 @@ from functools import partial
 
 from actorjobs._engine.extensions import Authorizer
 from actorjobs._engine.group_commit import GroupCommitWriter
-from actorjobs._engine.services import Core
-from actorjobs._jobs.dispatch.envelopes import Envelopes, changed, outline
-from actorjobs._jobs.dispatch.routing import inherited
-from actorjobs._jobs.envelope_validation import check_made_by_hand
+from actorjobs._engine.services import Services
+from actorjobs._jobs.dispatch.envelopes import Envelopes, map_envelopes, outline
+from actorjobs._jobs.dispatch.routing import inherited_fields
+from actorjobs._jobs.envelope_validation import validate_envelope
 from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
 from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import Accepted, Envelope, in_trace, new_traceparent
@@ -24,15 +24,15 @@ from actorjobs.telemetry._metrics.runs import RunMetrics
 AcceptAll = Callable[[Sequence[Envelope]], Awaitable[Sequence[Accepted]]]
 
 
-class Acceptance:
+class DispatchPipeline:
     """What every dispatch goes through. It is answered when its run is committed, or, with `tx`, when its run is part
     of the caller's transaction."""
 
     def __init__(
-        self, core: Core, *, writer: GroupCommitWriter, metrics: RunMetrics | None, authorize: Authorizer | None
+        self, core: Services, *, writer: GroupCommitWriter, metrics: RunMetrics | None, authorize: Authorizer | None
     ) -> None:
         self._authorize = authorize
-        self._core = core
+        self._context = core
         self._middleware = core.hooks.dispatch_middleware
         self._writer = writer
         self._metrics = metrics
@@ -42,40 +42,40 @@ class Acceptance:
     ) -> Accepted:
         """Accept one envelope. For a replay, the policy was asked about the old run already. With `is_inner`, all
         middleware has passed it on."""
-        core = self._core
+        core = self._context
         if self._middleware and not is_inner:
 
             async def accept(given: Envelope) -> Accepted:
                 # What a middleware has changed is checked like an envelope made by hand.
-                sound = given if given is envelope else checked(given, core.registry)
+                sound = given if given is envelope else check_envelope(given, core.registry)
                 return await self.accept(sound, tx, is_replay=is_replay, is_inner=True)
 
             return await _around(accept, self._middleware)(envelope)
-        envelope = completed(envelope, core.registry)
+        envelope = complete_envelope(envelope, core.registry)
         with core.tracer.sending([envelope]) if self._is_tracing else nullcontext([envelope]) as traced:
             if self._authorize and not is_replay:
                 await self._authorize(traced[0])
             [accepted] = await self._commit(traced, tx)
             if accepted.existing:
-                core.tracer.found_existing(accepted)
+                core.tracer.mark_existing(accepted)
             return accepted
 
     @property
     def _is_tracing(self) -> bool:
         """Whether a dispatch from here gets a span, or goes on with the trace of the caller."""
-        tracer = self._core.tracer
-        return tracer.is_on or tracer.span_here() is not tracer.no_span
+        tracer = self._context.tracer
+        return tracer.is_on or tracer.current_span() is not tracer.no_span
 
     async def accept_many(
         self, envelopes: Sequence[Envelope], tx: Transaction | None = None, *, commit: AcceptAll | None = None
     ) -> Sequence[Accepted]:
         """Accept all or none, in one transaction. The error of a bad envelope names its index. `commit` stores them in
         another way."""
-        core = self._core
+        core = self._context
         # Does anything here treat a run by its payload, or give each run a span?
         looks_at_each = self._middleware or self._authorize or core.registry.reads_payloads or self._is_tracing
         if isinstance(envelopes, Envelopes) and not looks_at_each:
-            return await self._commit(changed(envelopes, partial(completed, registry=core.registry)), tx)
+            return await self._commit(map_envelopes(envelopes, partial(complete_envelope, registry=core.registry)), tx)
         envelopes = list(envelopes)
         accept_all = partial(self._accept_all, commit=commit or partial(self._commit, tx=tx))
         if self._middleware and envelopes:
@@ -86,14 +86,14 @@ class Acceptance:
         ready: list[Envelope] = []
         for index, envelope in enumerate(envelopes):
             try:
-                ready.append(prepared(envelope, self._core.registry))
+                ready.append(prepare_envelope(envelope, self._context.registry))
                 if self._authorize:
                     await self._authorize(ready[-1])
             except ActorJobsError as error:
                 raise type(error)(f"envelope {index}: {error}") from None
         if not ready:
             return []
-        with self._core.tracer.sending(ready, is_batch=True) as traced:
+        with self._context.tracer.sending(ready, is_batch=True) as traced:
             return await commit(traced)
 
     async def _commit(self, envelopes: Sequence[Envelope], tx: Transaction | None = None) -> Sequence[Accepted]:
@@ -103,60 +103,60 @@ class Acceptance:
                 if tx is None and len(envelopes) == 1:
                     answers.append(await self._writer.accept(envelopes[0]))
                     return answers
-                answers.extend(await self._core.store.dispatches.insert_all(envelopes, tx))
+                answers.extend(await self._context.store.dispatches.insert_all(envelopes, tx))
             except StoreUnavailable as error:
-                raise telling(error) from error
+                raise annotate_uncertain_dispatch(error) from error
         dispatches = list(zip(outline(envelopes), answers, strict=True))
         if tx is None:
-            self._core.events.accepted(dispatches)
+            self._context.events.accepted(dispatches)
         else:
-            self._core.events.accepted_in(tx, dispatches)
+            self._context.events.accepted_in(tx, dispatches)
         return answers
 
     def accept_in(self, envelopes: Sequence[Envelope], tx: Transaction) -> Sequence[Accepted]:
         """Accept all or none in the caller's synchronous transaction and in the caller's thread."""
-        core = self._core
+        core = self._context
         if self._authorize or self._middleware:
             raise InvalidOption("a policy and dispatch middleware run on the loop: use `await dispatch(..., tx=...)`")
-        with core.tracer.sending([completed(one, core.registry) for one in envelopes], is_batch=True) as traced:
+        with core.tracer.sending([complete_envelope(one, core.registry) for one in envelopes], is_batch=True) as traced:
             with self._metrics.sending(traced) if self._metrics else nullcontext(list[Accepted]()) as answers:
                 answers.extend(core.store.dispatches.insert_in(traced, tx))
             core.events.accepted_in(tx, list(zip(traced, answers, strict=True)))
             if len(answers) == 1 and answers[0].existing:
-                core.tracer.found_existing(answers[0])
+                core.tracer.mark_existing(answers[0])
             return answers
 
 
-def prepared(envelope: Envelope, registry: Registry) -> Envelope:
+def prepare_envelope(envelope: Envelope, registry: Registry) -> Envelope:
     """The envelope, checked, as it will be stored."""
-    return completed(checked(envelope, registry), registry)
+    return complete_envelope(check_envelope(envelope, registry), registry)
 
 
-def checked(envelope: Envelope, registry: Registry) -> Envelope:
+def check_envelope(envelope: Envelope, registry: Registry) -> Envelope:
     """The envelope itself. `InvalidOption` or `PayloadInvalid` for what no dispatch would have built."""
     job = getattr(envelope, "job", None)
     definition = registry.jobs.get(job) if isinstance(job, str) else None
     if definition is not None and envelope in definition.validated:
         return envelope
-    return check_made_by_hand(envelope, definition)
+    return validate_envelope(envelope, definition)
 
 
-def completed(envelope: Envelope, registry: Registry) -> Envelope:
+def complete_envelope(envelope: Envelope, registry: Registry) -> Envelope:
     """The envelope as it will be stored. `UnknownQueue` for a registered job on a queue that was not declared."""
     if envelope.queue not in registry.queue_names and envelope.job in registry.jobs:
         registry.check_queue(envelope.queue)
     if envelope.traceparent is None:  # it was made by hand
-        envelope = in_trace(envelope, inherited().get("traceparent") or new_traceparent())
+        envelope = in_trace(envelope, inherited_fields().get("traceparent") or new_traceparent())
     return registry.complete(envelope)
 
 
-def telling(error: StoreUnavailable) -> StoreUnavailable:
+def annotate_uncertain_dispatch(error: StoreUnavailable) -> StoreUnavailable:
     """The error, with whether the dispatch may have been accepted."""
     known = "Nothing was accepted"
-    if error.may_have_happened:
+    if error.may_have_committed:
         known = "It may have accepted the dispatch: repeat that with the same idempotency key, or the same envelope"
     told = type(error)(f"{error}. {known}")
-    told.may_have_happened = error.may_have_happened
+    told.may_have_committed = error.may_have_committed
     return told
 
 

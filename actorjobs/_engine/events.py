@@ -20,17 +20,17 @@ from actorjobs._model.run import (
     Observation,
     Run,
     RunState,
-    trace_id_of,
+    parse_trace_id,
 )
-from actorjobs._store import when_over
-from actorjobs._store.records import Mark, observation_of
+from actorjobs._store import after_transaction
+from actorjobs._store.records import RunSummary, to_observation
 from actorjobs._support.clock import Clock
 from actorjobs._support.text import blank_unprintable
 from actorjobs.errors import Cancel
 
 logger = logging.getLogger("actorjobs.runtime")
 
-LONGEST_MESSAGE = 300
+MAX_MESSAGE_LENGTH = 300
 """Characters of an error's message in the log; the record has all of it."""
 
 MOST_SHOWN = 1000
@@ -124,7 +124,7 @@ class Events:
                 with suppress(RuntimeError):
                     loop.call_soon_threadsafe(call)
 
-        when_over(tx, on_loop)
+        after_transaction(tx, on_loop)
 
     def started(self, claim: Claim) -> None:
         """An attempt began here."""
@@ -148,11 +148,11 @@ class Events:
         for call in self._calls["changed"]:
             call(change)
 
-    def run_changed(self, event: str, run: Run | Mark, **detail: Any) -> None:
+    def run_changed(self, event: str, run: Run | RunSummary, **detail: Any) -> None:
         """`event` is one of `Observation.event`. A detail of None is left out."""
-        if isinstance(run, Run) and event in ("reopened", "rescheduled") and not run.waits_for_others:
+        if isinstance(run, Run) and event in ("reopened", "rescheduled") and not run.is_blocked:
             self._notifier.notify(run.queue, delay=max((run.available_at - self._clock.now()).total_seconds(), 0.0))
-        self.changed(observation_of(run, event, self._clock.now(), _given(detail)))
+        self.changed(to_observation(run, event, self._clock.now(), _given(detail)))
 
     def setting_changed(self, event: str, queue: str | None = None, **detail: Any) -> None:
         """Report an operator's change as an `Observation`, omitting details that are `None`."""
@@ -173,7 +173,7 @@ def _log_failure(settlement: Settlement, error: ErrorInfo, state: RunState, show
     level = logging.WARNING if is_serious else logging.INFO
     if not logger.isEnabledFor(level):
         return
-    problem = f"{error.name}: {blank_unprintable(error.message[:LONGEST_MESSAGE])}"
+    problem = f"{error.name}: {blank_unprintable(error.message[:MAX_MESSAGE_LENGTH])}"
     if state is RunState.SUCCEEDED:
         ending = f"succeeded, but its result cannot be kept: {problem}"
     else:
@@ -184,7 +184,7 @@ def _log_failure(settlement: Settlement, error: ErrorInfo, state: RunState, show
         "job": claim.job,
         "attempt": claim.attempt,
         "tenant": claim.tenant,
-        "trace_id": settlement.trace_id or trace_id_of(claim.traceparent),
+        "trace_id": settlement.trace_id or parse_trace_id(claim.traceparent),
         "span_id": settlement.span_id,
     }
     record = logger.makeRecord(logger.name, level, __file__, 0, text, (), None, extra=fields)

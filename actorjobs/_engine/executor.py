@@ -17,13 +17,13 @@ from typing import Any
 import orjson
 
 from actorjobs import _codec as codec
-from actorjobs._codec.encryption import WAITS_FOR_KEY_SECONDS, check_decrypted
-from actorjobs._codec.redaction import Mask
+from actorjobs._codec.encryption import MISSING_KEY_DELAY, check_decrypted
+from actorjobs._codec.redaction import Redactor
 from actorjobs._engine.attempt import RunningAttempt, Slot
 from actorjobs._engine.extensions import ContextFactory, Runner
 from actorjobs._engine.invoke import InProcessRunner
 from actorjobs._engine.outcome import RetryBudget, classify, failed
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.definition import Definition
 from actorjobs._model.claims import Claim, Settlement
@@ -48,7 +48,7 @@ class Executor:
 
     def __init__(
         self,
-        core: Core,
+        core: Services,
         *,
         settle: Callable[[Settlement], asyncio.Future[RunState | None]],
         new_context: ContextFactory,
@@ -63,7 +63,7 @@ class Executor:
             isolated_runner: Runs the jobs that set `isolation=`. Without it, they run
                 in this process.
         """
-        self._core = core
+        self._context = core
         self.settle = settle
         self._new_context = new_context
         self._runner: Runner = InProcessRunner(core)
@@ -78,7 +78,7 @@ class Executor:
 
         The attempt stays in `running` until the pool has recorded the settlement.
         """
-        clock = self._core.clock
+        clock = self._context.clock
         claimed = clock.monotonic()
         span = None if self._tracer is None else await self._start_span(self._tracer, claim, slot)
         attempt = RunningAttempt(claim=claim, slot=slot, span=span, claimed=claimed, clock=clock)
@@ -107,7 +107,7 @@ class Executor:
         """
         claim = attempt.claim
         check_decrypted(claim.payload, claim.checkpoint, claim.constructor_args, claim.meta)
-        definition = self._core.registry.jobs[claim.job]
+        definition = self._context.registry.jobs[claim.job]
         runner = self._runner if definition.isolation is None else self._isolated_runner
         attempt.configure(definition, isolated=runner.is_isolated)
         attempt.ctx = await self._new_context(attempt, definition)
@@ -119,24 +119,24 @@ class Executor:
             # The run was rescued and claimed again, so the earlier attempt is stale.
             self.running[run_id].cancel(CancelReason.LOST)
         self.running[run_id] = attempt
-        self._core.events.started(attempt.claim)
+        self._context.events.started(attempt.claim)
 
     async def _classify(self, error: BaseException, attempt: RunningAttempt, definition: Definition) -> AttemptResult:
         """Turn the error that the handler raised into the result of the attempt."""
         internals = ContextInternals(attempt.ctx)
         claim, slot, retry = attempt.claim, attempt.slot, definition.retry
-        slot.renews_all = isinstance(sole_error(error), RestartActor)
+        slot.restarts_pool = isinstance(sole_error(error), RestartActor)
         # It was interrupted while it used its actor, whose connection may still get the answer.
-        slot.is_to_renew = slot.renews_all or (slot.own is not None and attempt.ctx.cancel_reason is not None)
+        slot.needs_restart = slot.restarts_pool or (slot.own is not None and attempt.ctx.cancel_reason is not None)
         if claim.retry is not None:
             retry = retry.overridden_by(orjson.loads(claim.retry))
         budget = RetryBudget(
             retry=retry,
             own_delay=lambda failures, error: definition.backoff_override(failures, error, claim.constructor_args),
-            random=self._core.random.random,
+            random=self._context.random.random,
             failures=attempt.ctx.failures,
             elapsed=(attempt.now() - (internals.last_progress_at or claim.inserted_at)).total_seconds(),
-            may_restart_actor=slot.renews_all and not await has_restarted_actor(self._core.store, claim),
+            may_restart_actor=slot.restarts_pool and not await has_restarted_actor(self._context.store, claim),
         )
         return internals.redact(classify(error, attempt.ctx.cancel_reason, budget))
 
@@ -146,15 +146,15 @@ class Executor:
         def work() -> ErrorInfo:
             names, contents = frozenset[str](), list[Any]()
             with suppress(UnknownJob, PayloadInvalid):  # the error says so
-                names = self._core.registry.jobs[claim.job].hidden_fields
+                names = self._context.registry.jobs[claim.job].hidden_fields
                 contents = [codec.decode(text) for text in (claim.payload, claim.constructor_args) if text]
-            return Mask(names, *contents).recorded(error)
+            return Redactor(names, *contents).recorded_error(error)
 
         return work() if len(claim.payload) < LARGE_PAYLOAD else await asyncio.to_thread(work)
 
     async def _start_span(self, tracer: Tracer, claim: Claim, slot: Slot) -> AttemptSpan | None:
         try:
-            previous = await attempt_before(self._core.store, claim)
+            previous = await previous_attempt(self._context.store, claim)
             return tracer.attempt(claim, actor=slot.name, previous=previous)
         except Exception:  # a corrupt row, which will also fail the attempt itself
             logger.exception("run %s (%s) cannot be traced", claim.run_id, claim.job)
@@ -180,14 +180,14 @@ def _cannot_perform(claim: Claim, error: Exception) -> AttemptResult:
     """Return the result of an attempt that failed outside its handler."""
     if isinstance(error, EncryptionKeyMissing):  # during a deploy, other workers may have the key
         logger.error("run %s (%s) is put off: %s", claim.run_id, claim.job, error)
-        return replace(failed(error), outcome=Outcome.SNOOZED, delay=WAITS_FOR_KEY_SECONDS)
+        return replace(failed(error), outcome=Outcome.SNOOZED, delay=MISSING_KEY_DELAY)
     if not isinstance(error, UnknownJob | PayloadInvalid):
         # An internal error or a corrupt row. Fail the run: releasing it would retry forever.
         logger.error("run %s (%s) cannot be performed", claim.run_id, claim.job, exc_info=error)
     return failed(error)
 
 
-async def attempt_before(store: Store, claim: Claim) -> Attempt | None:
+async def previous_attempt(store: Store, claim: Claim) -> Attempt | None:
     """Return the previous attempt, or `None` if there is none or the store is unavailable."""
     return next(iter(await _attempts_before(store, claim)), None)
 

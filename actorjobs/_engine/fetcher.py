@@ -9,9 +9,9 @@ from dataclasses import replace
 from functools import partial
 
 from actorjobs._engine.extensions import ClaimStrategy
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
-from actorjobs._tasks import Background, ProblemLog
+from actorjobs._tasks import Background, ErrorLog
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -107,7 +107,7 @@ class Fetcher:
 
     def __init__(
         self,
-        core: Core,
+        core: Services,
         *,
         queue: str,
         jobs: Mapping[str, int],
@@ -119,7 +119,7 @@ class Fetcher:
         owner: Callable[[], str | None],
     ) -> None:
         """`jobs` maps each known job to its newest version. `owner()` is None while this worker has no valid lease."""
-        self._core = core
+        self._context = core
         self._strategy = strategy
         self._queue = queue
         self._jobs = jobs
@@ -129,16 +129,16 @@ class Fetcher:
         self._candidates = candidates
         self._owner = owner
         self._background = Background(name=f"fetcher of {queue}", work=self._fetch)
-        self._log = ProblemLog(
+        self._log = ErrorLog(
             logger,
             failed=f"queue {queue}: no run can be claimed",
             recovered=f"queue {queue}: runs can be claimed again",
         )
 
     @property
-    def problem(self) -> str | None:
+    def last_error(self) -> str | None:
         """Why no run can be claimed at present."""
-        return None if self._log.problem is None else f"no run can be claimed: {self._log.problem}"
+        return None if self._log.last_error is None else f"no run can be claimed: {self._log.last_error}"
 
     @property
     def is_running(self) -> bool:
@@ -153,7 +153,7 @@ class Fetcher:
         await self._background.ended()
 
     async def _fetch(self) -> None:
-        notifier, named = self._core.notifier, 0
+        notifier, named = self._context.notifier, 0
         while True:
             slots = await self._background.idle(self._load.free_slots)
             result = await self._claim(slots)
@@ -170,16 +170,16 @@ class Fetcher:
         owner = self._owner()
         if owner is None:
             return ClaimResult(claims=(), next_due=NO_LEASE_SECONDS)
-        asks_next = not self._core.notifier.tells(self._queue)
-        request = ClaimRequest(queue=self._queue, jobs=self._jobs, limit=slots, asks_next=asks_next)
+        include_next_due = not self._context.notifier.has_recent_poll(self._queue)
+        request = ClaimRequest(queue=self._queue, jobs=self._jobs, limit=slots, include_next_due=include_next_due)
         try:
             result = await self._strategy.claim(request, partial(self._send, owner))
         except Exception as error:  # whatever the error, the pool must keep trying
-            self._log.note(error)
+            self._log.record(error)
             return ClaimResult(claims=(), next_due=STORE_DOWN_SECONDS)
         self._load.has_expensive_claims = self._strategy.is_expensive
-        if self._log.problem is not None:
-            self._log.over()
+        if self._log.last_error is not None:
+            self._log.clear()
         return result
 
     async def _send(self, owner: str, request: ClaimRequest) -> ClaimResult:

@@ -20,7 +20,7 @@ first_imports: list[str] = []
 """Modules that a child process imports before those with handlers."""
 
 
-async def surrounded(work: Callable[[], Awaitable[T]]) -> T:
+async def call_with_hooks(work: Callable[[], Awaitable[T]]) -> T:
     """Await the application's `work` within `around_calls`."""
     async with AsyncExitStack() as surroundings:
         for around in around_calls:

@@ -22,14 +22,14 @@ from contextvars import Context
 from dataclasses import replace
 from typing import Any, Generic, TypeAlias, TypeVar
 
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._model.claims import ClaimRequest, ClaimResult, Fence, Settlement
-from actorjobs._model.lifecycle import RESULT_REFUSED
+from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, RunState, has_exclusive_key
-from actorjobs._store.engine.attempts import Note
-from actorjobs._store.sql.database import LockHeld, RowLocked
-from actorjobs._tasks import ProblemLog, start_task
-from actorjobs.errors import NoRuntime, StoreUnavailable, ValueRefused
+from actorjobs._store.engine.attempts import ProgressUpdate
+from actorjobs._store.sql.database import LockTimeout, RowLocked
+from actorjobs._tasks import ErrorLog, start_task
+from actorjobs.errors import NoRuntime, StoreUnavailable, ValueRejected
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -48,11 +48,11 @@ LATE_ANSWER_SECONDS = 5.0
 """A claim that was answered later than this is checked again before its runs start."""
 
 
-class TryAgain(Exception):
+class RetryItem(Exception):
     """The answer for an item that has to be sent again after `AGAIN_SECONDS`."""
 
 
-class TryApart(Exception):
+class SplitGroup(Exception):
     """Raised by a commit that fails because of some items: each half of the group is then tried alone."""
 
 
@@ -60,11 +60,11 @@ class GroupCommit(Generic[I, O]):
     """Commits one group at a time."""
 
     def __init__(
-        self, name: str, commit: Callable[[Sequence[I]], Awaitable[Sequence[O | Exception]]], patience: float = math.inf
+        self, name: str, commit: Callable[[Sequence[I]], Awaitable[Sequence[O | Exception]]], timeout: float = math.inf
     ) -> None:
         self._name = name
         self._commit = commit
-        self.patience = patience
+        self.timeout = timeout
         """For how many seconds an item is tried again while `commit` answers it with `RowLocked`."""
         self._waiting: deque[_Entry[I, O]] = deque()
         self._locked: list[_Entry[I, O]] = []
@@ -111,15 +111,15 @@ class GroupCommit(Generic[I, O]):
                 raise
             for entry, answer in zip(group, answers, strict=True):
                 _, future, put_at = entry
-                if isinstance(answer, TryAgain):
+                if isinstance(answer, RetryItem):
                     self._resting += 1
                     loop.call_later(AGAIN_SECONDS, self._send_again, entry)
-                elif isinstance(answer, RowLocked) and time.monotonic() - put_at < self.patience:
+                elif isinstance(answer, RowLocked) and time.monotonic() - put_at < self.timeout:
                     self._locked.append(entry)
                 elif future.done():
                     continue
                 elif isinstance(answer, RowLocked):
-                    future.set_exception(LockHeld("another open transaction has locked the run: commit that first"))
+                    future.set_exception(LockTimeout("another open transaction has locked the run: commit that first"))
                 elif isinstance(answer, Exception):
                     future.set_exception(answer)
                 else:
@@ -164,16 +164,16 @@ class GroupCommit(Generic[I, O]):
 class GroupCommitWriter:
     """The group commits of one process."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Services) -> None:
         self._store = core.store
         self._clock = core.clock
         self._events = core.events
         self._is_stopping = False
-        self.has_given_up = False
+        self.is_abandoned = False
         """Whether shutdown has stopped waiting for the store. Failed writes are no longer retried."""
         self._kept: set[Fence] = set()
         """Results that could not be written yet."""
-        self._log = ProblemLog(
+        self._log = ErrorLog(
             logger,
             failed="outcomes cannot be written, they are kept",
             recovered="every outcome that was kept has been written",
@@ -188,14 +188,16 @@ class GroupCommitWriter:
         self.settlements = GroupCommit[Settlement, RunState | None]("settlements", self._settle)
         """Records the ends of attempts. The answer is the run's new state, or None if another worker owns the run by
         then."""
-        self.notes = GroupCommit[Note, bool]("checkpoints", self._store.attempts.save_notes, LOCKED_SECONDS)
+        self.progress_updates = GroupCommit[ProgressUpdate, bool](
+            "checkpoints", self._store.attempts.save_progress_updates, LOCKED_SECONDS
+        )
         """Saves the progress and the checkpoints of running attempts."""
         self._registered: list[GroupCommit[Any, Any]] = []
 
     @property
-    def problem(self) -> str | None:
+    def last_error(self) -> str | None:
         """Why results cannot be written at present."""
-        return self._log.problem
+        return self._log.last_error
 
     async def stop(self) -> None:
         """Take no more dispatches, and wait a few seconds for what is being written. Runs whose result cannot be
@@ -204,9 +206,9 @@ class GroupCommitWriter:
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_CHANCE_SECONDS):
                 await self.drained()
-        self.has_given_up = True
+        self.is_abandoned = True
         for group in self._groups:
-            group.patience = 0
+            group.timeout = 0
         await self.drained()
 
     async def drained(self) -> None:
@@ -221,7 +223,7 @@ class GroupCommitWriter:
     @property
     def _groups(self) -> Sequence[GroupCommit[Any, Any]]:
         claims = (self._claims, *self._blocking_claims.values())
-        return *claims, *self._registered, self.notes, self.settlements, self._keyed, self._dispatches
+        return *claims, *self._registered, self.progress_updates, self.settlements, self._keyed, self._dispatches
 
     def register(self, *groups: GroupCommit[Any, Any]) -> None:
         """Drain and stop a feature's group commits together with the engine's."""
@@ -254,11 +256,11 @@ class GroupCommitWriter:
         try:
             answers = await self._store.dispatches.insert(envelopes)
         except StoreUnavailable as error:
-            error.may_have_happened |= first.may_have_happened
+            error.may_have_committed |= first.may_have_committed
             return [error] * len(envelopes)
         for answer in answers:
             if isinstance(answer, StoreUnavailable):
-                answer.may_have_happened |= first.may_have_happened
+                answer.may_have_committed |= first.may_have_committed
         return [
             replace(answer, existing=False) if isinstance(answer, Accepted) and answer.run_id == envelope.id else answer
             for answer, envelope in zip(answers, envelopes, strict=True)
@@ -281,15 +283,15 @@ class GroupCommitWriter:
     async def _settle(self, settlements: Sequence[Settlement]) -> Sequence[RunState | Exception | None]:
         try:
             try:
-                states = await self._store.attempts.settle(settlements, skips_locked=True)
-            except ValueRefused as error:
+                states = await self._store.attempts.settle(settlements, skip_locked=True)
+            except ValueRejected as error:
                 if len(settlements) > 1:
                     raise
                 settlements = [_without_content(settlements[0], error)]
                 states = [await self._settle_without_content(settlements[0])]
         except Exception as error:
             if len(settlements) > 1 and await self._is_store_alive():
-                raise TryApart from error  # one bad result must not delay the others
+                raise SplitGroup from error  # one bad result must not delay the others
             return self._not_recorded(settlements, error)
         for settlement, state in zip(settlements, states, strict=True):
             if not isinstance(state, RowLocked):
@@ -297,14 +299,14 @@ class GroupCommitWriter:
         if self._kept:
             self._kept.difference_update(settlement.fence for settlement in settlements)
             if not self._kept:
-                self._log.over()
+                self._log.clear()
         return states
 
     async def _settle_without_content(self, settlement: Settlement) -> RunState | RowLocked | None:
         try:
-            [state] = await self._store.attempts.settle([settlement], skips_locked=True)
-        except ValueRefused as error:  # it is the row of the run
-            return await self._store.attempts.set_aside(settlement.fence, str(error))
+            [state] = await self._store.attempts.settle([settlement], skip_locked=True)
+        except ValueRejected as error:  # it is the row of the run
+            return await self._store.attempts.quarantine(settlement.fence, str(error))
         return state
 
     async def _is_store_alive(self) -> bool:
@@ -316,15 +318,15 @@ class GroupCommitWriter:
 
     def _not_recorded(self, settlements: Sequence[Settlement], error: Exception) -> list[Exception]:
         """Keep the results to write them later. If the runtime closes first, other workers rescue the runs."""
-        if self.has_given_up:
+        if self.is_abandoned:
             return [error] * len(settlements)
-        self._log.note(error)
+        self._log.record(error)
         self._kept.update(settlement.fence for settlement in settlements)
-        return [TryAgain()] * len(settlements)
+        return [RetryItem()] * len(settlements)
 
 
-def _without_content(settlement: Settlement, error: ValueRefused) -> Settlement:
+def _without_content(settlement: Settlement, error: ValueRejected) -> Settlement:
     """The same end of an attempt without the result or error that the database cannot store."""
     refused = ErrorInfo(name="ResultInvalid", message=str(error))
-    decision = replace(settlement.decision, reason=settlement.decision.reason or RESULT_REFUSED)
+    decision = replace(settlement.decision, reason=settlement.decision.reason or RESULT_REJECTED)
     return replace(settlement, decision=decision, result=None, error=refused, span_id=None)

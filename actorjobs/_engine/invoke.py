@@ -20,9 +20,9 @@ from anyio import CapacityLimiter
 
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
-from actorjobs._engine.framework_hooks import around_calls, around_threads, surrounded
+from actorjobs._engine.framework_hooks import around_calls, around_threads, call_with_hooks
 from actorjobs._engine.outcome import CallResult
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._jobs.context import ContextInternals, JobContext
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.routing import Dispatcher, bind_handler
@@ -37,7 +37,7 @@ class InProcessRunner:
 
     is_isolated = False
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Services) -> None:
         self._dispatcher = core.dispatcher
         self._middleware = core.hooks.middleware
         # The actors limit concurrency. A thread that ignores its cancellation must not hold a token.
@@ -78,17 +78,17 @@ async def handle(
     if middleware:
         call = with_middleware(call, ctx, middleware)
     try:
-        value = await (surrounded(call) if around_calls else call())
+        value = await (call_with_hooks(call) if around_calls else call())
         if internals.has_pending_work:
             await internals.finish(failed=False)
-        return result_for(definition, value)
+        return build_result(definition, value)
     except BaseException as error:
         if internals.has_pending_work:
             await internals.finish(failed=not isinstance(error, asyncio.CancelledError))
         return error
 
 
-def result_for(definition: Definition, value: Any) -> CallResult:
+def build_result(definition: Definition, value: Any) -> CallResult:
     """Return the result of a handler that returned `value`.
 
     A value that cannot be stored does not fail the run, because a retry would repeat the work.

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TypeAlias
 
-from actorjobs._codec import forget_frames, truncate_error
+from actorjobs._codec import clear_frames, truncate_error
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import Retry, sole_error
 from actorjobs._model.run import CancelReason, Outcome
@@ -15,7 +15,6 @@ from actorjobs.errors import (
     AttemptCanceled,
     AttemptTimedOut,
     Cancel,
-    CanceledItself,
     Fail,
     FlowControl,
     LeaseLost,
@@ -23,6 +22,7 @@ from actorjobs.errors import (
     RestartActor,
     RetryLater,
     Snooze,
+    UnexpectedCancellation,
 )
 
 CallResult: TypeAlias = AttemptResult | BaseException
@@ -52,7 +52,7 @@ class RetryBudget:
             return failed(error, outcome)
         own = self.own_delay(failures, error)
         delay = self.retry.delay(failures, error, self.random) if own is None else own
-        is_over = self.retry.is_over(self.elapsed, delay)
+        is_over = self.retry.exceeds_max_elapsed(self.elapsed, delay)
         return AttemptResult(outcome=outcome, delay=delay, permanent=is_over, error=truncate_error(error))
 
 
@@ -69,7 +69,7 @@ def classify(error: BaseException, reason: CancelReason | None, budget: RetryBud
     try:
         return _classify(_flow_control(error), reason, budget)
     finally:
-        forget_frames(error)
+        clear_frames(error)
 
 
 def _classify(error: BaseException, reason: CancelReason | None, budget: RetryBudget) -> AttemptResult:
@@ -85,12 +85,12 @@ def _classify(error: BaseException, reason: CancelReason | None, budget: RetryBu
         case RestartActor() if budget.may_restart_actor:
             return AttemptResult(outcome=Outcome.INTERRUPTED, error=truncate_error(error))
         case RetryLater():
-            is_over = budget.retry.is_over(budget.elapsed, error.delay)
+            is_over = budget.retry.exceeds_max_elapsed(budget.elapsed, error.delay)
             return AttemptResult(
                 outcome=Outcome.FAILED, delay=error.delay, permanent=is_over, error=truncate_error(error)
             )
         case asyncio.CancelledError():
-            return budget.after(CanceledItself("the handler raised CancelledError, but was not canceled"))
+            return budget.after(UnexpectedCancellation("the handler raised CancelledError, but was not canceled"))
         case _:
             return budget.after(error)
 

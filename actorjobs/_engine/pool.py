@@ -17,21 +17,21 @@ from actorjobs._engine.attempt import Slot, SlotLoan
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.extensions import ClaimStrategy
 from actorjobs._engine.fetcher import SLOW_SECONDS, ClaimDue, Fetcher, Load, PoisonCandidates
-from actorjobs._engine.framework_hooks import surrounded
-from actorjobs._engine.services import Core
+from actorjobs._engine.framework_hooks import call_with_hooks
+from actorjobs._engine.services import Services
 from actorjobs._jobs.options.queue import Actor, Queue
-from actorjobs._model.claims import Claim, Settlement, released
+from actorjobs._model.claims import Claim, Settlement, release_claim
 from actorjobs._model.retry import Exponential
 from actorjobs._model.run import RunState
 from actorjobs._store.records import QueueInfo
 from actorjobs._support.clock import Clock, Timer
-from actorjobs._tasks import Background, ProblemLog, uncanceled
+from actorjobs._tasks import Background, ErrorLog, uncanceled
 
 logger = logging.getLogger("actorjobs.worker")
 
 LONGEST_HOLD = 500
 
-AHEAD_SECONDS = 1.0
+PREFETCH_SECONDS = 1.0
 """If no actor takes a run for one to two seconds, the runs before it have become slow. Then it is handed back for other
 workers."""
 
@@ -70,7 +70,7 @@ class PoolStatistics:
     failed: int
     """Of these, attempts that ended with an error."""
     is_paused: bool
-    hold: str | None
+    unavailable_reason: str | None
     """Why the pool performs nothing."""
 
 
@@ -84,20 +84,20 @@ class PoolActor:
         name: str,
         claims: asyncio.Queue[Claim],
         perform: Perform,
-        put_back: Callable[[Claim], None],
+        release: Callable[[Claim], None],
         load: Load,
         make: MakeOwn | None,
-        start_problem: ProblemLog,
+        start_error: ErrorLog,
         clock: Clock,
     ) -> None:
-        """`put_back` takes a run that this actor cannot perform. `start_problem` is shared by the actors of a pool."""
+        """`release` takes a run that this actor cannot perform. `start_error` is shared by the actors of a pool."""
         self.name = name
         self._claims = claims
         self._perform = perform
-        self._put_back = put_back
+        self._put_back = release
         self._load = load
         self._make = make
-        self._start_problem = start_problem
+        self._start_problem = start_error
         self._clock = clock
         self._background = Background(name=name, work=self._work)
         self._is_stopping_own = False
@@ -136,7 +136,7 @@ class PoolActor:
             self._load.ready += 1
             self._load.changed.set()
             try:
-                while not slot.is_to_renew:
+                while not slot.needs_restart:
                     free_since = self._clock.monotonic()
                     claim = await self._background.idle(self._claims.get)
                     was_idle = self._clock.monotonic() - free_since >= IDLE_SECONDS
@@ -173,11 +173,11 @@ class PoolActor:
                 raise
             except BaseException as error:  # `exit()` in the application's code must not end the worker
                 self.failed_starts += 1
-                self._start_problem.note(error)
+                self._start_problem.record(error)
             else:
                 self.failed_starts = 0
                 self.is_starting = False
-                self._start_problem.over()
+                self._start_problem.clear()
                 return own
             await self._starter.wait_for_threads()
             await self._clock.sleep(START_AGAIN.after(self.failed_starts, random.random))
@@ -185,7 +185,7 @@ class PoolActor:
     async def _stop_own(self, own: Actor) -> None:
         self._is_stopping_own = True
         try:
-            await uncanceled(surrounded(own.on_stop))
+            await uncanceled(call_with_hooks(own.on_stop))
         except asyncio.CancelledError:
             raise
         except BaseException:
@@ -199,7 +199,7 @@ class Pool:
 
     def __init__(
         self,
-        core: Core,
+        core: Services,
         *,
         name: str,
         options: Queue,
@@ -236,7 +236,7 @@ class Pool:
         self._claims_timer: Timer | None = None
         self._begun = 0
         """Runs that an actor has taken."""
-        self._start_problem = ProblemLog(
+        self._start_problem = ErrorLog(
             logger, failed=f"queue {name}: an actor cannot start", recovered=f"queue {name}: an actor has started"
         )
         self._numbers = itertools.count(1)
@@ -248,10 +248,10 @@ class Pool:
             name=f"{self.queue}/{next(self._numbers)}",
             claims=self._claims,
             perform=self._perform,
-            put_back=self._put_back,
+            release=self._put_back,
             load=self.load,
             make=None if self._actor is None else partial(self._new_own, self._actor),
-            start_problem=self._start_problem,
+            start_error=self._start_problem,
             clock=self._clock,
         )
 
@@ -262,16 +262,16 @@ class Pool:
         return own
 
     @property
-    def hold(self) -> str | None:
+    def unavailable_reason(self) -> str | None:
         """Why the pool performs nothing: no actor can start, or no runs can be claimed."""
-        if self.load.ready == 0 and self._start_problem.problem is not None:
-            return clip(f"an actor cannot start: {self._start_problem.problem}", LONGEST_HOLD)
-        return self.fetcher.problem
+        if self.load.ready == 0 and self._start_problem.last_error is not None:
+            return clip(f"an actor cannot start: {self._start_problem.last_error}", LONGEST_HOLD)
+        return self.fetcher.last_error
 
     @property
     def is_starting(self) -> bool:
         """Whether the application's own actors have not started yet."""
-        has_tried = self.load.ready > 0 or self._start_problem.problem is not None
+        has_tried = self.load.ready > 0 or self._start_problem.last_error is not None
         return self._actor is not None and self.fetcher.is_running and not has_tried
 
     @property
@@ -293,7 +293,7 @@ class Pool:
             performed=self.load.settled,
             failed=self.load.failed,
             is_paused=self.load.is_paused,
-            hold=self.hold,
+            unavailable_reason=self.unavailable_reason,
         )
 
     def start(self) -> None:
@@ -312,7 +312,7 @@ class Pool:
                 actor.cancel()
             for actor in actors:
                 await actor.ended()
-            self.hand_back()
+            self.release_unstarted()
 
     async def idle(self) -> None:
         """Return when no run is in hand."""
@@ -350,7 +350,7 @@ class Pool:
                 self._lend(-1)
             slot.loan.is_over = True
         self.load.average_seconds += 0.1 * (self._clock.monotonic() - began - self.load.average_seconds)
-        if slot.renews_all and self.fetcher.is_running:
+        if slot.restarts_pool and self.fetcher.is_running:
             self._renew_others(slot.name)
         self._settle(settlement)
 
@@ -379,7 +379,7 @@ class Pool:
             del self._executor.running[claim.run_id]
         if settled is not None and not settled.cancelled() and settled.exception() is not None:
             logger.warning("run %s has ended, but its outcome was not recorded: the run will be rescued", claim.run_id)
-        if claim.losses:
+        if claim.lost_attempts:
             self._candidates.ended(claim)
         self._strategy.settled(claim)
         self.load.settling -= 1
@@ -388,7 +388,7 @@ class Pool:
 
     def _watch_claims(self) -> None:
         look = partial(self._look_after_claims, self._begun)
-        self._claims_timer = self._clock.call_later(AHEAD_SECONDS, look)
+        self._claims_timer = self._clock.call_later(PREFETCH_SECONDS, look)
 
     def _look_after_claims(self, begun: int) -> None:
         """Hand waiting runs back if no actor has taken one since `begun` was counted."""
@@ -399,14 +399,14 @@ class Pool:
             self._watch_claims()
             return
         self.load.average_seconds = SLOW_SECONDS
-        self.hand_back()
+        self.release_unstarted()
 
-    def hand_back(self) -> None:
+    def release_unstarted(self) -> None:
         """Hand back the runs that no actor has taken yet."""
         while not self._claims.empty():
-            self._settle(released(self._claims.get_nowait()))
+            self._settle(release_claim(self._claims.get_nowait()))
 
-    def follow(self, settings: QueueInfo | None) -> None:
+    def apply_settings(self, settings: QueueInfo | None) -> None:
         """Apply what operators have set for the queue, if anything."""
         self.load.is_paused = settings is not None and settings.is_paused
         if self.fetcher.is_running:

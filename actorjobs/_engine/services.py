@@ -17,7 +17,7 @@ from actorjobs.telemetry._tracing.tracer import Tracer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class Core:
+class Services:
     """The application's jobs and hooks, and what they are dispatched and performed with."""
 
     registry: Registry

@@ -9,12 +9,12 @@ from typing import Any
 
 from actorjobs import _codec as codec
 from actorjobs._engine.framework_hooks import first_imports
-from actorjobs._isolation.import_names import find, main_script, name_of
-from actorjobs._isolation.logs import LONGEST_TEXT, levels
+from actorjobs._isolation.import_names import find, get_import_name, main_script
+from actorjobs._isolation.logs import MAX_TEXT_LENGTH, levels
 from actorjobs._isolation.messages import Message
-from actorjobs._jobs import Definition, definition_of
+from actorjobs._jobs import Definition, get_definition
 from actorjobs.errors import InvalidOption
-from actorjobs.telemetry.setup import service_name_here
+from actorjobs.telemetry.setup import current_service_name
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,22 +30,22 @@ class ChildSetup:
     def message(self) -> Message:
         return {
             "say": "setup",
-            "argv": [codec.clip(argument, LONGEST_TEXT) for argument in sys.argv],
+            "argv": [codec.clip(argument, MAX_TEXT_LENGTH) for argument in sys.argv],
             "jobs": self.jobs,
             "first": first_imports,
             "handlers": self.handlers,
             "context": self.context,
             "main": self.main,
             "levels": levels(),
-            "telemetry": service_name_here(),
+            "telemetry": current_service_name(),
         }
 
 
-def setup_for(
+def build_child_setup(
     definitions: Iterable[Definition], context: Callable[..., Any] | None, names: tuple[str, ...]
 ) -> ChildSetup | None:
     """What child processes need to know. None when no job needs a child process that can perform it."""
-    isolated = [one for one in definitions if one.isolation is not None and why_no_child(one, context) is None]
+    isolated = [one for one in definitions if one.isolation is not None and find_isolation_error(one, context) is None]
     if not isolated:
         return None
     return ChildSetup(
@@ -56,7 +56,7 @@ def setup_for(
     )
 
 
-def why_no_child(definition: Definition, context: Callable[..., Any] | None) -> str | None:
+def find_isolation_error(definition: Definition, context: Callable[..., Any] | None) -> str | None:
     """Why child processes cannot perform this job. None if they can, or if it needs none."""
     try:
         if definition.isolation is not None and _needs_main(definition, context):
@@ -70,11 +70,11 @@ def _needs_main(definition: Definition, context: Callable[..., Any] | None) -> b
     """Whether something that a child needs for this job is in the main script. `InvalidOption` for what a child could
     not import."""
     places = [_place_of_job(definition), "" if context is None else _place_of_context(context)]
-    places += [place for kinds in error_places(definition).values() for place in kinds or ()]
+    places += [place for kinds in exception_paths(definition).values() for place in kinds or ()]
     return any(place.startswith("__main__:") for place in places)
 
 
-def error_places(definition: Definition) -> dict[str, list[str] | None]:
+def exception_paths(definition: Definition) -> dict[str, list[str] | None]:
     """The exception classes of a retry policy from the runtime's defaults. A child knows those of the job itself."""
     if "retry" in definition.declared:
         return {}
@@ -88,7 +88,7 @@ def error_places(definition: Definition) -> dict[str, list[str] | None]:
 def _place_of_job(definition: Definition) -> str:
     place = definition.script or ""
     try:
-        if definition_of(find(place)).name == definition.name:
+        if get_definition(find(place)).name == definition.name:
             return place
     except (ImportError, AttributeError, ValueError):
         pass
@@ -99,7 +99,7 @@ def _place_of_job(definition: Definition) -> str:
 
 
 def _place_of_context(factory: Callable[..., Any]) -> str:
-    place = name_of(factory)
+    place = get_import_name(factory)
     if place is None:
         raise InvalidOption(
             "context= is entered in child processes too, which have to import it: make it a function or class at the "
@@ -109,7 +109,7 @@ def _place_of_context(factory: Callable[..., Any]) -> str:
 
 
 def _place_of_error(kind: type[BaseException]) -> str:
-    place = name_of(kind)
+    place = get_import_name(kind)
     if place is None:
         raise InvalidOption(
             f"defaults: retry= names {kind.__qualname__}, which a child process cannot import: define it at the top "

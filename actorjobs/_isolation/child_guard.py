@@ -18,7 +18,7 @@ def has_imported() -> None:
     _is_importing = False
 
 
-def refuse_in_child(*, pools: bool) -> None:
+def forbid_runtime_in_child(*, pools: bool) -> None:
     """`InvalidOption` for a runtime that every child would open again: one with pools always, a client while the child
     imports the application."""
     if _is_child and _is_importing:

@@ -21,7 +21,7 @@ def find(name: str) -> Any:
     return value
 
 
-def name_of(thing: Any) -> str | None:
+def get_import_name(thing: Any) -> str | None:
     """The name `module:qualname`. None if importing it does not give this very object."""
     name = f"{getattr(thing, '__module__', None)}:{getattr(thing, '__qualname__', None)}"
     try:

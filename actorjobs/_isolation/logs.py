@@ -10,11 +10,11 @@ from actorjobs import _codec as codec
 
 logger = logging.getLogger("actorjobs.worker")
 
-LONGEST_TEXT: Final = 64 * 1024
+MAX_TEXT_LENGTH: Final = 64 * 1024
 _SPELLED_OUT: Final = frozenset({"args", "exc_info", "exc_text", "message", "msg"})
 
 
-class Forwarding(logging.Handler):
+class ForwardingHandler(logging.Handler):
     """Sends records to the worker. A process that a handler forked has no pipe and writes to stderr."""
 
     def __init__(self, send: Callable[[Mapping[str, Any]], bool]) -> None:
@@ -31,9 +31,9 @@ class Forwarding(logging.Handler):
 
     def _fields(self, record: logging.LogRecord) -> dict[str, Any]:
         fields = {name: _sound(value) for name, value in vars(record).items() if name not in _SPELLED_OUT}
-        fields["msg"] = codec.clip(record.getMessage(), LONGEST_TEXT)
+        fields["msg"] = codec.clip(record.getMessage(), MAX_TEXT_LENGTH)
         if record.exc_info:
-            fields["exc_text"] = codec.clip(self._formatter.formatException(record.exc_info), LONGEST_TEXT)
+            fields["exc_text"] = codec.clip(self._formatter.formatException(record.exc_info), MAX_TEXT_LENGTH)
         return fields
 
 
@@ -43,14 +43,14 @@ def _sound(value: object) -> object:
     if isinstance(value, int):
         return value if -(1 << 63) <= value < 1 << 63 else repr(value)
     if isinstance(value, str):
-        return codec.clip(value, LONGEST_TEXT)
+        return codec.clip(value, MAX_TEXT_LENGTH)
     try:
-        return codec.decode(codec.encode(value, limit=LONGEST_TEXT))
+        return codec.decode(codec.encode(value, limit=MAX_TEXT_LENGTH))
     except Exception:  # `extra` may hold anything
-        return codec.clip(repr(value), LONGEST_TEXT)
+        return codec.clip(repr(value), MAX_TEXT_LENGTH)
 
 
-def write_again(fields: Mapping[str, Any]) -> None:
+def replay_record(fields: Mapping[str, Any]) -> None:
     """Write a child's record, if this process logs its level."""
     record = logging.makeLogRecord(dict(fields))
     try:

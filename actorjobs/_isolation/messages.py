@@ -20,7 +20,7 @@ HEADER: Final = struct.Struct(">I")
 LARGEST_BYTES: Final = 16 * 1024 * 1024
 
 
-class Garbled(Exception):  # never leaves this package
+class ProtocolError(Exception):  # never leaves this package
     """The data is not a valid message."""
 
 
@@ -30,11 +30,11 @@ def pack(message: Mapping[str, Any]) -> bytes:
     return HEADER.pack(len(body)) + body
 
 
-def size_of(header: bytes) -> int:
-    """The size of the message that follows. `Garbled` if it is too large."""
+def read_size(header: bytes) -> int:
+    """The size of the message that follows. `ProtocolError` if it is too large."""
     (size,) = HEADER.unpack(header)
     if size > LARGEST_BYTES:
-        raise Garbled("it sent an invalid message")
+        raise ProtocolError("it sent an invalid message")
     return int(size)
 
 
@@ -42,25 +42,25 @@ def unpack(body: bytes) -> Message:
     try:
         message: object = orjson.loads(body)
     except orjson.JSONDecodeError:
-        raise Garbled("it sent an invalid message") from None
+        raise ProtocolError("it sent an invalid message") from None
     if not isinstance(message, dict) or not isinstance(cast("Message", message).get("say"), str):
-        raise Garbled("it sent an invalid message")
+        raise ProtocolError("it sent an invalid message")
     return cast("Message", message)
 
 
 async def read(reader: asyncio.StreamReader) -> Message:
-    """The next message. `IncompleteReadError` at the end, `Garbled` for invalid data."""
-    size = size_of(await reader.readexactly(HEADER.size))
+    """The next message. `IncompleteReadError` at the end, `ProtocolError` for invalid data."""
+    size = read_size(await reader.readexactly(HEADER.size))
     return unpack(await reader.readexactly(size))
 
 
-def failure_of(error: BaseException) -> Message:
+def encode_error(error: BaseException) -> Message:
     """An error as a message."""
     facts = {name: value for name, value in vars(error).items() if isinstance(value, str)}
     return {"type": type(error).__name__, "message": str(error), "facts": facts}
 
 
-def error_of(failure: Mapping[str, Any]) -> Exception:
+def decode_error(failure: Mapping[str, Any]) -> Exception:
     """The error from a message, with its own type if it is one of this library."""
     kind = getattr(errors, failure["type"], None)
     if isinstance(kind, type) and issubclass(kind, ActorJobsError):

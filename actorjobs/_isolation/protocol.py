@@ -11,11 +11,11 @@ from typing import Any
 import orjson
 
 from actorjobs import _codec as codec
-from actorjobs._isolation.bootstrap import error_places
+from actorjobs._isolation.bootstrap import exception_paths
 from actorjobs._isolation.import_names import find
-from actorjobs._isolation.messages import Garbled, Message
+from actorjobs._isolation.messages import Message, ProtocolError
 from actorjobs._jobs import Batch, Definition, JobContext
-from actorjobs._jobs.context import AttemptLink
+from actorjobs._jobs.context import AttemptBackend
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import AttemptResult
@@ -35,7 +35,7 @@ _CONTEXT = (
 )
 
 
-def message_for(
+def encode_attempt_message(
     definition: Definition,
     claim: Claim,
     ctx: JobContext[Any],
@@ -57,7 +57,7 @@ def message_for(
         "meta": claim.meta,
         "checkpoint": claim.checkpoint,
         "retry": replace(retry, on=None, never=()).to_json(),
-        "errors": error_places(definition),
+        "errors": exception_paths(definition),
         "claimed_at": claim.claimed_at.isoformat(),
         "inserted_at": claim.inserted_at.isoformat(),
         "is_replay": claim.replay_of is not None,
@@ -67,8 +67,8 @@ def message_for(
     }
 
 
-def context_of(
-    message: Message, definition: Definition, *, app: Any, link: AttemptLink, dispatcher: BatchDispatcher
+def build_context(
+    message: Message, definition: Definition, *, app: Any, link: AttemptBackend, dispatcher: BatchDispatcher
 ) -> JobContext[Any]:
     """The handler's context, created in the child."""
     deadline = message["deadline"]
@@ -84,7 +84,7 @@ def context_of(
     )
 
 
-def retry_of(message: Message, definition: Definition) -> Retry:
+def decode_retry(message: Message, definition: Definition) -> Retry:
     """The retry policy of the run: numbers from the worker, exception classes from the job or the defaults."""
     places: Mapping[str, Any] = message["errors"]
     if places:
@@ -95,7 +95,7 @@ def retry_of(message: Message, definition: Definition) -> Retry:
     return kinds.overridden_by(message["retry"])
 
 
-def message_of(result: AttemptResult) -> Message:
+def encode_result_message(result: AttemptResult) -> Message:
     return {
         "say": "ended",
         "outcome": result.outcome.value,
@@ -107,8 +107,8 @@ def message_of(result: AttemptResult) -> Message:
     }
 
 
-def result_of(message: Message) -> AttemptResult:
-    """The result that the child sent. `Garbled` if it is invalid."""
+def decode_result_message(message: Message) -> AttemptResult:
+    """The result that the child sent. `ProtocolError` if it is invalid."""
     try:
         outcome, delay, error = Outcome(message["outcome"]), float(message["delay"]), message["error"]
         value, permanent = message["value"], message["permanent"] is True
@@ -125,4 +125,4 @@ def result_of(message: Message) -> AttemptResult:
             awaits=tuple(map(str, message["awaits"])),
         )
     except (KeyError, TypeError, ValueError):
-        raise Garbled("it sent an invalid message") from None
+        raise ProtocolError("it sent an invalid message") from None

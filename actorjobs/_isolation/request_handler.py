@@ -10,7 +10,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from actorjobs._isolation.messages import Message
-from actorjobs._isolation.steps import answer as answer_step
+from actorjobs._isolation.steps import handle_step_request as answer_step
 from actorjobs._jobs import JobContext
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
@@ -36,9 +36,9 @@ class RequestHandler:
         self._ctx = ctx
         self._dispatcher = dispatcher
         self._tracer = tracer
-        self._steps = cache(ContextInternals(ctx).new_step_link)
+        self._steps = cache(ContextInternals(ctx).new_step_backend)
 
-    async def answer(self, ask: Message) -> Any:
+    async def handle(self, ask: Message) -> Any:
         """The answer as a JSON value. Raises what the same call would raise here, and `KeyError` for an unknown
         request."""
         match ask["what"]:
@@ -50,7 +50,7 @@ class RequestHandler:
                 return await answer_step(self._steps(), ask)
             case "accept":
                 if self._tracer is not None and ask["trace"] is not None:
-                    self._tracer.carry_on(ask["trace"])
+                    self._tracer.attach_context(ask["trace"])
                 envelopes, own = [Envelope.model_validate(one) for one in ask["envelopes"]], self._ctx.batch
                 if own is not None and all(one.batch == own.id for one in envelopes):
                     accepted = await own.accept_many(envelopes)
@@ -64,13 +64,13 @@ class RequestHandler:
             case "page":
                 given = (ask["batch_id"], RunState(ask["state"]))
                 found, cursor = await self._dispatcher.batches.page(*given, limit=ask["limit"], cursor=ask["cursor"])
-                return {"runs": [shown(run) for run in found], "cursor": cursor}
+                return {"runs": [encode_run(run) for run in found], "cursor": cursor}
             case "get":
-                return shown(await self._dispatcher.runs.get(ask["run_id"]))
+                return encode_run(await self._dispatcher.runs.get(ask["run_id"]))
             case "wait":
-                return shown(await self._dispatcher.runs.wait(ask["run_id"], ask["timeout"]))
+                return encode_run(await self._dispatcher.runs.wait(ask["run_id"], ask["timeout"]))
             case "cancel":
-                return shown(await self._dispatcher.runs.cancel(ask["run_id"], reason=ask["reason"]))
+                return encode_run(await self._dispatcher.runs.cancel(ask["run_id"], reason=ask["reason"]))
             case "replay":
                 runs = self._dispatcher.runs
                 return await runs.replay_run(ask["run_id"], delay=ask["delay"], reason=ask["reason"])
@@ -78,17 +78,17 @@ class RequestHandler:
                 raise KeyError(ask["what"])
 
 
-def shown(run: Run) -> Any:
+def encode_run(run: Run) -> Any:
     """A run as JSON."""
     return _runs().dump_python(run, mode="json")
 
 
-def read(value: Any) -> Run:
+def decode_run(value: Any) -> Run:
     """The run from what `shown` returned."""
     return _runs().validate_python(value)
 
 
-def read_batch(value: Any) -> BatchInfo:
+def decode_batch(value: Any) -> BatchInfo:
     """The batch in an answer."""
     return _batches().validate_python(value)
 

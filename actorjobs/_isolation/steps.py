@@ -15,20 +15,20 @@ from pydantic import TypeAdapter
 
 from actorjobs._isolation.messages import Message
 from actorjobs._jobs import JobContext
-from actorjobs._jobs.steps.runner import StepLink
+from actorjobs._jobs.steps.runner import StepBackend
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Outcome, StepRecord
 from actorjobs._model.transaction import Transaction
-from actorjobs._support.clock import LONGEST_SECONDS
+from actorjobs._support.clock import MAX_DURATION
 from actorjobs.errors import InvalidOption
 
 
 class Requests(Protocol):
     """Sends the requests of one attempt to the worker."""
 
-    def ask(self, what: str, **facts: Any) -> Future[Any]: ...
+    def send(self, what: str, **facts: Any) -> Future[Any]: ...
 
-    async def answer(self, what: str, **facts: Any) -> Any: ...
+    async def request(self, what: str, **facts: Any) -> Any: ...
 
 
 class PipeSteps:
@@ -45,11 +45,11 @@ class PipeSteps:
         self._claimed_at, self._began = claimed_at, time.monotonic()
 
     async def load_steps(self) -> Mapping[str, StepRecord]:
-        found = _steps().validate_python(await self._requests.answer("steps"))
+        found = _steps().validate_python(await self._requests.request("steps"))
         return {step.name: step for step in found}
 
     async def save_step(self, step: StepRecord) -> bool:
-        saved: bool = await self._requests.answer("save_step", step=written(step))
+        saved: bool = await self._requests.request("save_step", step=encode_step(step))
         return saved
 
     async def save_step_in(self, step: StepRecord, tx: Transaction) -> bool:
@@ -67,8 +67,8 @@ class PipeSteps:
     async def pause(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def fall_asleep(self, delay: float | None, awaits: tuple[str, ...]) -> None:
-        delay = LONGEST_SECONDS if delay is None else delay
+    def suspend(self, delay: float | None, awaits: tuple[str, ...]) -> None:
+        delay = MAX_DURATION if delay is None else delay
         self.sleeps = AttemptResult(outcome=Outcome.SNOOZED, delay=delay, awaits=awaits)
         assert self.ctx is not None
         assert self.task is not None
@@ -80,16 +80,16 @@ class PipeSteps:
         """The worker knows, and kills this process."""
 
 
-async def answer(link: StepLink, ask: Message) -> Any:
+async def handle_step_request(link: StepBackend, ask: Message) -> Any:
     """Do in the worker what `PipeSteps` asks for."""
     match ask["what"]:
         case "steps":
-            return [written(step) for step in (await link.load_steps()).values()]
+            return [encode_step(step) for step in (await link.load_steps()).values()]
         case _:
             return await link.save_step(_step().validate_python(ask["step"]))
 
 
-def written(step: StepRecord) -> Any:
+def encode_step(step: StepRecord) -> Any:
     """A step as JSON."""
     return _step().dump_python(step, mode="json")
 

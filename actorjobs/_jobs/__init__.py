@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from actorjobs._jobs.context import JobContext, current_context, running_context
 from actorjobs._jobs.declare.classes import Job
-from actorjobs._jobs.declare.discovery import definition_of, definitions_in
+from actorjobs._jobs.declare.discovery import find_definitions, get_definition
 from actorjobs._jobs.declare.function import ArgsJob, PayloadJob, job
 from actorjobs._jobs.declare.ref import JobRef
 from actorjobs._jobs.declare.schedule import Schedule
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.chain import Chain, chain
-from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable, RunHandle, request_for
+from actorjobs._jobs.dispatch.request import ArgsDispatchable, Dispatchable, RunHandle, build_request
 from actorjobs._jobs.middleware import CallNext, DispatchNext
 from actorjobs._jobs.options.defaults import JobDefaults
 from actorjobs._jobs.options.isolation import Process
@@ -28,7 +28,7 @@ from actorjobs._jobs.options.spec import (
     check_text,
 )
 from actorjobs._jobs.options.unique import Unique, unique_digest
-from actorjobs._jobs.partitions import Lanes, key_of, keys_in
+from actorjobs._jobs.partitions import Partitions, limit_key, parse_limit_keys
 from actorjobs._jobs.payloads import Traced
 
 __all__ = [
@@ -50,9 +50,9 @@ __all__ = [
     "JobDefaults",
     "JobOptions",
     "JobRef",
-    "Lanes",
     "Limit",
     "Options",
+    "Partitions",
     "PayloadJob",
     "Process",
     "Queue",
@@ -62,6 +62,7 @@ __all__ = [
     "Schedule",
     "Traced",
     "Unique",
+    "build_request",
     "chain",
     "check_concurrency",
     "check_job_name",
@@ -70,12 +71,11 @@ __all__ = [
     "check_setting",
     "check_text",
     "current_context",
-    "definition_of",
-    "definitions_in",
+    "find_definitions",
+    "get_definition",
     "job",
-    "key_of",
-    "keys_in",
-    "request_for",
+    "limit_key",
+    "parse_limit_keys",
     "running_context",
     "unique_digest",
 ]

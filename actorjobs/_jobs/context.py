@@ -27,13 +27,13 @@ from actorjobs._jobs.dispatch.request import (
     DispatchRequest,
     JobClass,
     RunHandle,
-    request_for,
+    build_request,
 )
-from actorjobs._jobs.dispatch.routing import AcceptMany, RunningHandler, running_handler, step_at_work, tenant
+from actorjobs._jobs.dispatch.routing import AcceptMany, RunningHandler, current_step, running_handler, tenant
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._jobs.options.spec import Options
-from actorjobs._jobs.steps.runner import AttemptSteps, StepLink, StepName
-from actorjobs._model.run import Accepted, CancelReason, Envelope, in_trace, new_traceparent, trace_id_of
+from actorjobs._jobs.steps.runner import AttemptSteps, StepBackend, StepName
+from actorjobs._model.run import Accepted, CancelReason, Envelope, in_trace, new_traceparent, parse_trace_id
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Duration, seconds
 from actorjobs.errors import AttemptCanceled, ContextMissing, InvalidOption, describe
@@ -53,7 +53,7 @@ A = ParamSpec("A")
 _LOGGER = logging.getLogger("actorjobs.job")
 
 
-class AttemptLink(Protocol):
+class AttemptBackend(Protocol):
     """What a JobContext needs of the attempt it stands for."""
 
     async def save_progress(self, fraction: float, message: str | None) -> None: ...
@@ -63,7 +63,7 @@ class AttemptLink(Protocol):
     async def complete_in(self, tx: Transaction, result: Any) -> None: ...
 
     @property
-    def steps(self) -> Callable[[], StepLink]: ...
+    def steps(self) -> Callable[[], StepBackend]: ...
 
     def run_on_loop(self, make: Callable[[], Any]) -> Any:
         """From a worker thread: await `make()` on the runtime's loop and return what it gives."""
@@ -92,7 +92,7 @@ class JobContext(DispatchMixin, Generic[C]):
     _idempotency_key: str
     batch: Batch | None = None
     cancel_reason: CancelReason | None = None
-    _link: AttemptLink
+    _link: AttemptBackend
     _meta: str | None = None
     """JSON text."""
     _checkpoint: str | None = None
@@ -113,7 +113,7 @@ class JobContext(DispatchMixin, Generic[C]):
     def idempotency_key(self) -> str:
         """The key of the dispatch, or the id of the run without one, and in a step the name of that. It is the same in
         every attempt and in a replay: pass it to a payment or mail service that recognizes repeated requests."""
-        return f"{self._idempotency_key}/{step}" if (step := step_at_work.get()) else self._idempotency_key
+        return f"{self._idempotency_key}/{step}" if (step := current_step.get()) else self._idempotency_key
 
     @property
     def is_last_attempt(self) -> bool:
@@ -123,7 +123,7 @@ class JobContext(DispatchMixin, Generic[C]):
     @property
     def trace_id(self) -> str | None:
         """The trace id of this attempt, 32 hex digits."""
-        return trace_id_of(self.traceparent)
+        return parse_trace_id(self.traceparent)
 
     @property
     def log(self) -> JobLogger:
@@ -227,7 +227,7 @@ class JobContext(DispatchMixin, Generic[C]):
         await self._link.complete_in(tx, result)
 
     async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
-        return await self._send(self._as_child(request_for(job, *args, **kwargs)))
+        return await self._send(self._as_child(build_request(job, *args, **kwargs)))
 
     def progress_sync(self, fraction: float, message: str | None = None) -> None:
         """`progress` from a `def` handler."""
@@ -240,9 +240,9 @@ class JobContext(DispatchMixin, Generic[C]):
     def step_sync(self, name: StepName, work: Callable[A, T], /, *args: A.args, **kwargs: A.kwargs) -> T:
         """`step` from a `def` handler, in its own thread."""
         step = self._on_loop(lambda: self._own_steps.begin(name, work))
-        if step.is_known:
-            return cast("T", step.answer())
-        with step.at_work():
+        if step.is_recorded:
+            return cast("T", step.recorded_result())
+        with step.running():
             try:
                 value = work(*args, **kwargs)
             except BaseException as error:
@@ -279,7 +279,7 @@ class JobContext(DispatchMixin, Generic[C]):
 
     def dispatch_sync(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
         """`dispatch` from a `def` handler."""
-        request = self._as_child(request_for(job, *args, **kwargs))
+        request = self._as_child(build_request(job, *args, **kwargs))
         return self._on_loop(lambda: self._send(request))
 
     def check_canceled(self) -> None:
@@ -329,7 +329,7 @@ class ContextInternals:
     def last_progress_at(self) -> datetime | None:
         """The time of the last recorded step, from which `max_elapsed` counts."""
         steps = self.context._steps
-        return None if steps is None else steps.moved_at
+        return None if steps is None else steps.last_progress_at
 
     async def finish(self, *, failed: bool) -> None:
         """Wait for the steps that a failed handler left running, and allow no more."""
@@ -340,9 +340,9 @@ class ContextInternals:
         steps = self.context._steps
         if steps is None or result.error is None:
             return result
-        return replace(result, error=steps.without_secrets(result.error))
+        return replace(result, error=steps.redact(result.error))
 
-    def new_step_link(self) -> StepLink:
+    def new_step_backend(self) -> StepBackend:
         """Return an object that records the steps of this attempt."""
         return self.context._link.steps()
 
@@ -430,7 +430,7 @@ def running_context() -> JobContext[Any] | None:
     return _context_of(running_handler.get())
 
 
-def context_in(variables: Context) -> JobContext[Any] | None:
+def get_context_from(variables: Context) -> JobContext[Any] | None:
     """The `JobContext` in these context variables, or None. Can be called from any thread."""
     return _context_of(variables.get(running_handler))
 

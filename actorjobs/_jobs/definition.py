@@ -42,9 +42,9 @@ class Definition(JobSignature):
     timeout: float | None = None
     aliases: tuple[str, ...] = ()
     title: str | None = None
-    shows: tuple[str, ...] = ()
+    display_fields: tuple[str, ...] = ()
     encrypt: bool = True
-    readable: tuple[str, ...] = ()
+    plaintext_fields: tuple[str, ...] = ()
     upcast: Upcast | None = field(default=None, repr=False)
     messages: Mapping[str, TypeCodec] = field(default_factory=dict[str, TypeCodec], repr=False)
     isolation: Process | None = None
@@ -116,7 +116,7 @@ class Definition(JobSignature):
 
     def with_defaults(self, defaults: JobDefaults) -> Definition:
         """This job with the runtime's defaults for what it does not set."""
-        given = {name: value for name, value in defaults.given().items() if name in ("retry", "timeout")}
+        given = {name: value for name, value in defaults.explicit_options().items() if name in ("retry", "timeout")}
         missing = {name: value for name, value in given.items() if name not in self.declared}
         return replace(self, **missing) if missing else self
 
@@ -190,7 +190,7 @@ def define(
     if payload.fields is not None:
         limited = [field for limit in checked.get("limits", ()) for field in limit.fields]
         _check_fields("limits", limited, {*payload.fields, "tenant"})
-        for option in ("shows", "readable"):
+        for option in ("display_fields", "plaintext_fields"):
             _check_fields(option, [path.partition(".")[0] for path in checked.get(option, ())], payload.fields)
     if "isolation" in checked and "<locals>" in script:
         raise InvalidOption("isolation= needs a handler at the top level of a module: a child process must import it")
@@ -226,7 +226,7 @@ def _replace_retries(options: dict[str, Any]) -> None:
 
 
 @contextmanager
-def errors_of(job: str) -> Generator[None]:
+def prefix_errors(job: str) -> Generator[None]:
     """Begin the message of every `InvalidOption` below with the job's name."""
     try:
         yield

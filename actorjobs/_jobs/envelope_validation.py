@@ -18,7 +18,7 @@ _OPTIONS = EnvelopeOptions.__annotations__.keys() & Envelope.model_fields.keys()
 _TRACEPARENT = re.compile(r"[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
 
 
-def check_made_by_hand(envelope: object, definition: Definition | None) -> Envelope:
+def validate_envelope(envelope: object, definition: Definition | None) -> Envelope:
     """Return the envelope. `InvalidOption` or `PayloadInvalid` for values that no dispatch would build. The payload is
     checked if the job is known here."""
     if not isinstance(envelope, Envelope):
@@ -35,7 +35,7 @@ def check_made_by_hand(envelope: object, definition: Definition | None) -> Envel
     check_version(envelope.version)
     if envelope.unique is not None:
         unique_digest(envelope)
-    if definition is not None and all(after.takes is None for after in envelope.after):
+    if definition is not None and all(after.input_fields is None for after in envelope.after):
         constructor_args = codec.encode(envelope.constructor_args, what="constructor_args")
         definition.decode_payload(codec.encode(envelope.payload), constructor_args, version=envelope.version)
     return envelope

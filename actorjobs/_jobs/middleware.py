@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from actorjobs._model.run import Accepted, Envelope, Observation
-from actorjobs._support.annotations import signature_of
+from actorjobs._support.annotations import get_signature
 from actorjobs.errors import InvalidOption
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def _is_async(value: object) -> bool:
 
 def _takes_two(value: Any) -> bool:
     try:
-        signature_of(value).bind("ctx", "call_next")
+        get_signature(value).bind("ctx", "call_next")
     except (TypeError, ValueError):
         return False
     return True

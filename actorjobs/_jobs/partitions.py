@@ -20,7 +20,7 @@ import orjson
 
 from actorjobs._codec import encode
 from actorjobs._jobs.definition import Definition
-from actorjobs._jobs.options.limits import LONGEST_VALUE, By, Limit, Rule, names_in, rule_of
+from actorjobs._jobs.options.limits import MAX_VALUE_LENGTH, By, Limit, Rule, field_names, limit_to_rule
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._model.run import Envelope
 from actorjobs.errors import ActorJobsError, InvalidOption
@@ -50,23 +50,23 @@ class _Key:
 
 
 @lru_cache(65536)
-def keys_in(lane: str) -> tuple[str, ...]:
+def parse_limit_keys(partition_key: str) -> tuple[str, ...]:
     """The keys of a lane's limits."""
-    return tuple(key for key in lane.split(SEPARATOR)[1:] if key != AWAKE)
+    return tuple(key for key in partition_key.split(SEPARATOR)[1:] if key != AWAKE)
 
 
 @lru_cache(65536)
-def share_of(lane: str) -> str:
+def parse_fairness_key(partition_key: str) -> str:
     """The share of a fair queue that a lane belongs to. "" in other queues."""
-    return lane.partition(SEPARATOR)[0][2:]
+    return partition_key.partition(SEPARATOR)[0][2:]
 
 
-def name_of(key: str) -> str:
+def limit_name(key: str) -> str:
     """The name that all keys of one limit share: `customer_id` for `customer_id=42`."""
     return key.partition("=")[0]
 
 
-def key_of(name: str, value: object) -> str:
+def limit_key(name: str, value: object) -> str:
     """The key that a limit has for this value, as in `tenant=acme`. A long or unusual value becomes a digest."""
     return f"{name}={_text(value)}"
 
@@ -80,7 +80,7 @@ class _Known(NamedTuple):
     fitting: dict[tuple[str, str, str, str | None], bool]
 
 
-class Lanes:
+class Partitions:
     """The limits that this code declares, with the settings of operators."""
 
     def __init__(self, jobs: Mapping[str, Definition], queues: Mapping[str, Queue]) -> None:
@@ -108,7 +108,7 @@ class Lanes:
         }
         for name, queue in queues.items():
             self._check_fields(
-                name, {*names_in(queue.fair_by), *(one for limit in queue.limits for one in limit.fields)}
+                name, {*field_names(queue.fair_by), *(one for limit in queue.limits for one in limit.fields)}
             )
         limited = {jobs[name].queue for name in self._of_job}
         self.governed = limited.union(name for name, one in queues.items() if one.limits or one.fair_by is not None)
@@ -129,7 +129,7 @@ class Lanes:
     ) -> tuple[_Key, ...]:
         keys: dict[str, _Key] = {}
         for limit in limits:
-            name, rule = limit.key or default, rule_of(limit)
+            name, rule = limit.key or default, limit_to_rule(limit)
             counts_by = limit.by is not None
             if self._counts_by.setdefault(name, counts_by) != counts_by or (name in keys and keys[name].by != limit.by):
                 raise InvalidOption(
@@ -144,7 +144,7 @@ class Lanes:
                         f"({Rule(**{field.name: before})}; {rule}): "
                         "give both the same, or use key= to tell them apart"
                     )
-            self.declared[name] = known.under(rule)
+            self.declared[name] = known.overridden_by(rule)
             keys[name] = _Key(name=name, by=limit.by, is_hidden=bool(limit.fields & hidden))
         # What many runs share comes first: see `next_lanes` of the store.
         return tuple(sorted(keys.values(), key=lambda key: (key.by is not None, key.name)))
@@ -157,7 +157,7 @@ class Lanes:
     @settings.setter
     def settings(self, settings: Mapping[str, Rule]) -> None:
         self._known = _Known(settings, {}, {})
-        self._is_dynamic = any(name_of(key) in DYNAMIC for key in settings)
+        self._is_dynamic = any(limit_name(key) in DYNAMIC for key in settings)
         self.has_any = bool(self.governed or self._is_dynamic)
 
     def rule(self, key: str) -> Rule | None:
@@ -167,10 +167,10 @@ class Lanes:
         if rule is None:
             if len(rules) > MOST_RULES:
                 rules.clear()
-            name = name_of(key)
+            name = limit_name(key)
             declared = self.declared.get(key) or self.declared.get(name)
             declared = declared or self._adopted.get(key) or self._adopted.get(name) or NO_RULE
-            rule = declared.under(settings.get(name)).under(settings.get(key))
+            rule = declared.overridden_by(settings.get(name)).overridden_by(settings.get(key))
             if key == f"{name}=" or rule == NO_RULE:  # without a value there is no limit
                 rule = NO_RULE
             rules[key] = rule
@@ -198,7 +198,7 @@ class Lanes:
         }
         for queue in filter(self.is_fair, self._queues):
             parts.setdefault(f"queue {queue}", []).append("=")
-        return {name: digest_of(SEPARATOR.join(keys)) for name, keys in parts.items()}
+        return {name: digest_value(SEPARATOR.join(keys)) for name, keys in parts.items()}
 
     def governs(self, queue: str) -> bool:
         """Whether all due runs of the queue wait in lanes."""
@@ -220,51 +220,59 @@ class Lanes:
         found = self._queues.get(queue)
         return found is not None and found.fair_by is not None
 
-    def placed(self, envelope: Envelope) -> Envelope:
+    def assign(self, envelope: Envelope) -> Envelope:
         """The envelope with the lane that its run will wait in. `InvalidOption` if a function of `by=` fails."""
         is_due = not (envelope.delay or envelope.run_at or envelope.after)
-        lane = self.lane(envelope) if is_due and envelope.job in self._jobs else ""  # else workers do this
-        return envelope if lane == envelope.lane else envelope.model_copy(update={"lane": lane})
+        partition_key = (
+            self.compute_key(envelope) if is_due and envelope.job in self._jobs else ""
+        )  # else workers do this
+        return (
+            envelope
+            if partition_key == envelope.partition_key
+            else envelope.model_copy(update={"partition_key": partition_key})
+        )
 
-    def lane(self, run: Envelope, *, is_strict: bool = True, is_awake: bool = False) -> str:
-        """The lane of a due run. Only the fields that tell its limits are read. Unless `is_strict`, all runs for which
-        a function of `by=` fails have one key. `is_awake`: see `AWAKE`."""
+    def compute_key(self, run: Envelope, *, strict: bool = True, resumed: bool = False) -> str:
+        """The lane of a due run. Only the fields that tell its limits are read. Unless `strict`, all runs for which
+        a function of `by=` fails have one key. `resumed`: see `AWAKE`."""
         if not (self.governs(run.queue) or self.is_limited(run.job)):
             return ""
         keys = self._dynamic(run.job, run.queue, run.tenant)
-        keys += [self._key(key, run, is_strict) for key in self._keys(run.job, run.queue)]
+        keys += [self._key(key, run, strict) for key in self._keys(run.job, run.queue)]
         fair_by = self._queues[run.queue].fair_by if run.queue in self._queues else None
-        share = "" if fair_by is None else f"={_text(self._value(fair_by, run, is_strict))}"
+        share = "" if fair_by is None else f"={_text(self._value(fair_by, run, strict))}"
         keys = [key for index, key in enumerate(keys) if key not in keys[:index]]
-        if is_awake:
+        if resumed:
             keys = [*(key for key in keys if not self._is_only_rate(key)), AWAKE]
-        lane = SEPARATOR.join([f"{9 - run.priority}{share}", *keys])
-        if len(lane) > LONGEST_LANE:
-            short = (f"{name_of(key)}={digest_of(key)}" if "=" in key else key for key in keys)
-            lane = SEPARATOR.join([f"{9 - run.priority}{share}", *short])
-        return lane
+        partition_key = SEPARATOR.join([f"{9 - run.priority}{share}", *keys])
+        if len(partition_key) > LONGEST_LANE:
+            short = (f"{limit_name(key)}={digest_value(key)}" if "=" in key else key for key in keys)
+            partition_key = SEPARATOR.join([f"{9 - run.priority}{share}", *short])
+        return partition_key
 
     def _is_only_rate(self, key: str) -> bool:
-        name = key if key in self.declared else name_of(key)  # such as `job=mail:send`
-        rule = self.declared.get(name, NO_RULE).under(self.settings.get(name))
+        name = key if key in self.declared else limit_name(key)  # such as `job=mail:send`
+        rule = self.declared.get(name, NO_RULE).overridden_by(self.settings.get(name))
         return rule.rate is not None and rule.concurrency is None and rule.breaker is None and not rule.is_paused
 
-    def fits(self, lane: str, job: str, queue: str, tenant: str | None) -> bool:
+    def is_current(self, partition_key: str, job: str, queue: str, tenant: str | None) -> bool:
         """Whether the lane has the limits that such a run has by now, and a share if the queue is fair."""
-        fitting, kind = self._known.fitting, (lane, job, queue, tenant)
+        fitting, kind = self._known.fitting, (partition_key, job, queue, tenant)
         if kind not in fitting:
             if len(fitting) > MOST_RULES:
                 fitting.clear()
             fitting[kind] = self._fits(*kind)
         return fitting.get(kind, True)
 
-    def _fits(self, lane: str, job: str, queue: str, tenant: str | None) -> bool:
+    def _fits(self, partition_key: str, job: str, queue: str, tenant: str | None) -> bool:
         keys = [key.name if key.by is None else f"{key.name}=" for key in self._keys(job, queue)]
         keys += self._dynamic(job, queue, tenant)
-        if lane.endswith(AWAKE):
+        if partition_key.endswith(AWAKE):
             keys = [key for key in keys if not self._is_only_rate(key)]
-        has_share = lane.partition(SEPARATOR)[0][1:2] == "="
-        return has_share == self.is_fair(queue) and {*map(_kind, keys)} == {*map(_kind, keys_in(lane))}
+        has_share = partition_key.partition(SEPARATOR)[0][1:2] == "="
+        return has_share == self.is_fair(queue) and {*map(_kind, keys)} == {
+            *map(_kind, parse_limit_keys(partition_key))
+        }
 
     def _keys(self, job: str, queue: str) -> tuple[_Key, ...]:
         return self._of_queue.get(queue, ()) + self._of_job.get(job, ())
@@ -274,30 +282,30 @@ class Lanes:
         if not self._is_dynamic:
             return []
         values = {"tenant": tenant, "queue": queue, "job": job}
-        keys = {name: key_of(name, value) for name, value in values.items() if value}
+        keys = {name: limit_key(name, value) for name, value in values.items() if value}
         return [key for name, key in keys.items() if name in self.settings or key in self.settings]
 
-    def _key(self, key: _Key, run: Envelope, is_strict: bool) -> str:
+    def _key(self, key: _Key, run: Envelope, strict: bool) -> str:
         if key.by is None:
             return key.name
-        text = _text(self._value(key.by, run, is_strict))
-        return f"{key.name}={digest_of(text) if key.is_hidden and text else text}"
+        text = _text(self._value(key.by, run, strict))
+        return f"{key.name}={digest_value(text) if key.is_hidden and text else text}"
 
-    def _value(self, by: By, run: Envelope, is_strict: bool) -> object:
+    def _value(self, by: By, run: Envelope, strict: bool) -> object:
         if by == "tenant":
             return run.tenant
         if not callable(by):
             if isinstance(by, str):
                 payload = run.payload
                 return cast("dict[str, Any]", payload).get(by) if isinstance(payload, dict) else None
-            values = [self._value(one, run, is_strict) for one in by]
+            values = [self._value(one, run, strict) for one in by]
             return None if None in values else "/".join(map(_text, values))
         name = getattr(by, "__name__", "by")
         try:
             value = by(self._jobs[run.job].decode_payload(encode(run.payload), version=run.version))
             return value if value is None else _text(value)
         except Exception as error:  # the user's code may raise anything, and its message may show the payload
-            if not is_strict:
+            if not strict:
                 if name not in self._failing:
                     self._failing.add(name)
                     logger.warning("limits of %s: %s() raised %s", run.job, name, type(error).__name__)
@@ -320,9 +328,9 @@ def _text(value: object) -> str:
     if value is None:
         return ""
     text = value if isinstance(value, str) else orjson.dumps(value, option=orjson.OPT_SORT_KEYS).decode()
-    return text if len(text) <= LONGEST_VALUE and text.isprintable() and text else digest_of(text)
+    return text if len(text) <= MAX_VALUE_LENGTH and text.isprintable() and text else digest_value(text)
 
 
-def digest_of(text: str) -> str:
+def digest_value(text: str) -> str:
     """What stands in a key for a value that is long, unusual or secret."""
     return "#" + sha256(text.encode()).hexdigest()[:16]

@@ -14,7 +14,7 @@ from pydantic.dataclasses import dataclass as pydantic_dataclass
 from pydantic.fields import FieldInfo
 from typing_extensions import TypedDict, is_typeddict
 
-from actorjobs._codec import LIMITS, TypeCodec, each
+from actorjobs._codec import LIMITS, TypeCodec, encode_each
 from actorjobs._jobs.options.spec import Options
 from actorjobs._support.annotations import unaliased
 from actorjobs.errors import InvalidOption, PayloadInvalid
@@ -107,7 +107,7 @@ class ModelPayload:
         }
         return PartialPayloads({name: info.rebuild_annotation() for name, info in fields.items()}, defaults)
 
-    def encode_some(self, /, **given: Any) -> tuple[Any, tuple[str, ...]]:
+    def encode_partial(self, /, **given: Any) -> tuple[Any, tuple[str, ...]]:
         """See `PartialPayloads.encode`. A payload without fields has no names: None and an empty tuple."""
         return self.partial.encode(given) if self.fields is not None or given else (None, ())
 
@@ -149,7 +149,7 @@ class ModelPayload:
         """The JSON texts of many payloads. The error of a bad one names its index."""
         if all(type(value) in self.models for value in values):
             return self.codec.encode_many(values)
-        return each(lambda value: self._written(value)[1], values)
+        return encode_each(lambda value: self._written(value)[1], values)
 
 
 class ParametersPayload:
@@ -173,7 +173,7 @@ class ParametersPayload:
         kind = unaliased(self._signature.parameters[name].annotation)
         return (get_origin(kind) or kind) in (dict, Mapping)
 
-    def encode_some(self, /, *args: Any, **kwargs: Any) -> tuple[Any, tuple[str, ...]]:
+    def encode_partial(self, /, *args: Any, **kwargs: Any) -> tuple[Any, tuple[str, ...]]:
         """The JSON value of these arguments, without defaults, and the names of the other parameters. `PayloadInvalid`
         if they do not fit."""
         try:
@@ -207,7 +207,7 @@ class ParametersPayload:
 
     def bind_many(self, calls: Sequence[Mapping[str, Any]]) -> Sequence[str]:
         """The JSON texts of many calls with keyword arguments. The error of a bad one names its index."""
-        return each(lambda arguments: self.bind(**self._mapping(arguments))[1], calls)
+        return encode_each(lambda arguments: self.bind(**self._mapping(arguments))[1], calls)
 
     def _mapping(self, arguments: object) -> Mapping[str, Any]:
         if not isinstance(arguments, Mapping):
@@ -230,7 +230,7 @@ class ParametersPayload:
                 codec.encode(codec.conform(parameter.default))
 
 
-def unprinted_fields(annotation: Any) -> set[str]:
+def no_repr_fields(annotation: Any) -> set[str]:
     """The fields and parameters with `repr=False` in this type, at any depth."""
     found, seen, types = set[str](), list[Any](), [annotation]
     for one in map(unaliased, types):  # what is found meanwhile, too

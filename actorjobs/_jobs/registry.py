@@ -9,13 +9,13 @@ from dataclasses import replace
 from types import ModuleType
 from typing import Any
 
-from actorjobs._jobs.declare.discovery import definition_of, definitions_in
+from actorjobs._jobs.declare.discovery import find_definitions, get_definition
 from actorjobs._jobs.definition import Definition
 from actorjobs._jobs.options.defaults import JobDefaults
-from actorjobs._jobs.options.limits import names_in
+from actorjobs._jobs.options.limits import field_names
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._jobs.options.spec import check_queue_name
-from actorjobs._jobs.partitions import Lanes
+from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.run import Envelope
 from actorjobs._support.text import did_you_mean
 from actorjobs.errors import DuplicateJob, InvalidOption, RegistrationClosed, UnknownJob, UnknownQueue
@@ -38,7 +38,7 @@ class Registry:
         self._declared = {name: _queue(name, value) for name, value in queues.items()}
         self.queue_names: Mapping[str, None] = dict.fromkeys(self._declared)
         """The declared queues and those of registered jobs."""
-        self.lanes = Lanes(self.jobs, self.queues)
+        self.partitions = Partitions(self.jobs, self.queues)
         self._is_closed = False
 
     def add(self, jobs: Iterable[Any]) -> None:
@@ -48,7 +48,7 @@ class Registry:
         for job in jobs:
             for definition in _definitions(job):
                 self._add(definition if self.defaults is None else definition.with_defaults(self.defaults))
-        self.lanes = Lanes(self.jobs, self.queues)
+        self.partitions = Partitions(self.jobs, self.queues)
 
     def _add(self, definition: Definition) -> None:
         for name in (definition.name, *definition.aliases):
@@ -63,30 +63,30 @@ class Registry:
     @property
     def reads_payloads(self) -> bool:
         """Whether `complete` may depend on the payload of an envelope."""
-        return self.lanes.has_any
+        return self.partitions.has_any
 
     def complete(self, envelope: Envelope) -> Envelope:
         """Apply the runtime's defaults to an envelope and assign its partition."""
         if self.defaults is not None:
             envelope = self.defaults.complete(envelope)
-        return self.lanes.placed(envelope) if self.lanes.has_any or envelope.lane else envelope
+        return self.partitions.assign(envelope) if self.partitions.has_any or envelope.partition_key else envelope
 
-    def check_readable(self) -> None:
+    def check_plaintext_fields(self) -> None:
         """`InvalidOption` if a job would store a field as plain text without saying so, or a secret: the store has the
         key of each limit as plain text, or as a digest if the field is secret."""
         queues = self.queues
         for job in self.definitions:
             queue, hidden = queues[job.queue], job.hidden_fields
-            counted = {*names_in(queue.fair_by)}.union(*(limit.fields for limit in (*job.limits, *queue.limits)))
+            counted = {*field_names(queue.fair_by)}.union(*(limit.fields for limit in (*job.limits, *queue.limits)))
             counted &= {*(job.payload.fields or counted)} - {"tenant"}
             counted -= hidden.intersection(name for limit in job.limits for name in limit.fields)
-            if job.encrypt and (plain := counted - {*job.readable}):
+            if job.encrypt and (plain := counted - {*job.plaintext_fields}):
                 raise InvalidOption(
                     f"job {job.name!r}: a limit or fair_by counts by {min(plain)!r}, so that cannot be encrypted: "
-                    f"say readable={sorted({*job.readable, *plain})}"
+                    f"say plaintext_fields={sorted({*job.plaintext_fields, *plain})}"
                 )
-            if secret := hidden.intersection(name for path in job.readable for name in path.split(".")):
-                raise InvalidOption(f"job {job.name!r}: {min(secret)!r} is secret: take it out of readable=")
+            if secret := hidden.intersection(name for path in job.plaintext_fields for name in path.split(".")):
+                raise InvalidOption(f"job {job.name!r}: {min(secret)!r} is secret: take it out of plaintext_fields=")
 
     def close(self) -> None:
         self._is_closed = True
@@ -150,7 +150,7 @@ def _definitions(job: Any) -> Iterable[Definition]:
         return _of_module(_imported(job))
     if isinstance(job, ModuleType):
         return _of_module(job)
-    return [definition_of(job)]
+    return [get_definition(job)]
 
 
 def _imported(path: str) -> ModuleType:
@@ -164,7 +164,7 @@ def _imported(path: str) -> ModuleType:
 
 def _of_module(module: ModuleType) -> Iterable[Definition]:
     """All jobs at the top level of the module, or of the modules of the package."""
-    return {id(found): found for each in with_submodules(module) for found in definitions_in(each)}.values()
+    return {id(found): found for each in with_submodules(module) for found in find_definitions(each)}.values()
 
 
 def with_submodules(module: ModuleType) -> list[ModuleType]:

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from datetime import datetime
 
-from actorjobs._model.lifecycle import WAITING, AttemptResult, Decision, Standing, decide
+from actorjobs._model.lifecycle import WAITING, AttemptCounters, AttemptResult, Decision, decide
 from actorjobs._model.run import ErrorInfo, Outcome
 from actorjobs._support.frozen import frozen
 
@@ -27,7 +27,7 @@ class Fence:
 
 
 @frozen
-class Claim(Standing):
+class Claim(AttemptCounters):
     """A run that a worker has claimed for one attempt, with everything that the attempt needs. JSON columns stay text
     until they are used."""
 
@@ -55,7 +55,7 @@ class Claim(Standing):
     inserted_at: datetime
     available_at: datetime
     claimed_at: datetime
-    lane: str = ""
+    partition_key: str = ""
     replay_of: str | None = None
 
     @property
@@ -68,8 +68,8 @@ class ClaimRequest:
     """Asks for up to `limit` due runs of `queue`.
 
     `jobs` maps each job that this process knows to the newest version of its payloads. `poison_candidates` asks only
-    for runs that were lost twice, of which a process performs one at a time. With `in_lanes`, the limits and
-    fair shares of the queue apply; without, only runs are claimed that have none. Without `asks_next` the answer may
+    for runs that were lost twice, of which a process performs one at a time. With `partitioned`, the limits and
+    fair shares of the queue apply; without, only runs are claimed that have none. Without `include_next_due` the answer may
     leave out what comes next.
     """
 
@@ -77,13 +77,13 @@ class ClaimRequest:
     jobs: Mapping[str, int]
     limit: int
     poison_candidates: bool = False
-    in_lanes: bool = False
-    asks_next: bool = True
+    partitioned: bool = False
+    include_next_due: bool = True
 
     @property
     def may_block(self) -> bool:
         """Whether the claim may wait for a lock, as it does for the keys of limits."""
-        return self.in_lanes
+        return self.partitioned
 
 
 @frozen
@@ -132,8 +132,8 @@ class Settlement:
         return is_begun and self.decision.state in WAITING
 
 
-def released(claim: Claim) -> Settlement:
+def release_claim(claim: Claim) -> Settlement:
     """The end of a claim whose run was not begun."""
     decision = decide(claim, AttemptResult(outcome=Outcome.INTERRUPTED))
-    decision = replace(decision, losses=claim.losses)  # nothing was tried that could have cleared them
+    decision = replace(decision, lost_attempts=claim.lost_attempts)  # nothing was tried that could have cleared them
     return Settlement(claim=claim, outcome=Outcome.INTERRUPTED, decision=decision)

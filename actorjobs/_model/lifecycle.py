@@ -44,11 +44,11 @@ WAITING = frozenset({S.SCHEDULED, S.QUEUED, S.RETRYING})
 TERMINAL = frozenset({S.SUCCEEDED, S.DEAD_LETTERED, S.CANCELED, S.EXPIRED})
 REOPENABLE = frozenset(state for state, transition in TABLE if transition is T.REOPEN)
 
-LOSSES_UNTIL_POISON_CANDIDATE = 2
-LOSSES_UNTIL_POISON = 5
+POISON_CANDIDATE_THRESHOLD = 2
+POISON_THRESHOLD = 5
 RESCUE_BACKOFF_SECONDS = 2.0
 
-RESULT_REFUSED = "result refused"
+RESULT_REJECTED = "result rejected"
 """The reason of a run that succeeded with a result that cannot be stored."""
 
 
@@ -72,12 +72,12 @@ def advance(state: RunState, transition: Transition) -> RunState:
 
 
 @frozen
-class Standing:
+class AttemptCounters:
     """The counters of a run that decide what happens after an attempt."""
 
     failures: int = 0
     max_attempts: int = 1
-    losses: int = 0
+    lost_attempts: int = 0
 
 
 @frozen
@@ -108,22 +108,22 @@ class Decision:
     state: RunState
     delay: float
     failures: int
-    losses: int
+    lost_attempts: int
     reason: str | None = None
 
 
-def decide(standing: Standing, result: AttemptResult) -> Decision:
+def decide(counters: AttemptCounters, result: AttemptResult) -> Decision:
     """Decide what happens to a running run after its attempt. Pure.
 
     Only failures and time-outs use up attempts. A loss (the worker died) is counted separately: the first has no
-    consequence, later ones delay the run, and after `LOSSES_UNTIL_POISON` in a row the run is assumed to kill its
+    consequence, later ones delay the run, and after `POISON_THRESHOLD` in a row the run is assumed to kill its
     workers.
     """
     match result.outcome:
         case Outcome.LOST:
-            return _rescue(standing, counts=result.counts)
+            return _rescue(counters, counts=result.counts)
         case Outcome.FAILED | Outcome.TIMED_OUT:
-            return _fail(standing, result)
+            return _fail(counters, result)
         case Outcome.RUNNING:
             raise RunStateConflict("an attempt that is still running has no outcome to decide on")
         case _:
@@ -132,15 +132,15 @@ def decide(standing: Standing, result: AttemptResult) -> Decision:
         transition=transition,
         state=TABLE[S.RUNNING, transition],
         delay=result.delay if transition is T.SNOOZE else 0.0,
-        failures=standing.failures,
-        losses=0,
-        reason=RESULT_REFUSED if transition is T.SUCCEED and result.error is not None else None,
+        failures=counters.failures,
+        lost_attempts=0,
+        reason=RESULT_REJECTED if transition is T.SUCCEED and result.error is not None else None,
     )
 
 
-def _fail(standing: Standing, result: AttemptResult) -> Decision:
-    failures = standing.failures + 1
-    exhausted = failures >= standing.max_attempts
+def _fail(counters: AttemptCounters, result: AttemptResult) -> Decision:
+    failures = counters.failures + 1
+    exhausted = failures >= counters.max_attempts
     ends = result.permanent or exhausted
     transition = T.DEAD_LETTER if ends else T.RETRY
     return Decision(
@@ -148,21 +148,21 @@ def _fail(standing: Standing, result: AttemptResult) -> Decision:
         state=TABLE[S.RUNNING, transition],
         delay=0.0 if ends else result.delay,
         failures=failures,
-        losses=0,
+        lost_attempts=0,
         reason=None if not ends else "permanent" if result.permanent else "exhausted",
     )
 
 
-def _rescue(standing: Standing, *, counts: bool) -> Decision:
-    losses = standing.losses + counts
-    poison = counts and losses >= LOSSES_UNTIL_POISON
+def _rescue(counters: AttemptCounters, *, counts: bool) -> Decision:
+    lost_attempts = counters.lost_attempts + counts
+    poison = counts and lost_attempts >= POISON_THRESHOLD
     transition = T.DEAD_LETTER if poison else T.RESCUE
-    backoff = RESCUE_BACKOFF_SECONDS * 2 ** (losses - 2) if counts and losses > 1 and not poison else 0.0
+    backoff = RESCUE_BACKOFF_SECONDS * 2 ** (lost_attempts - 2) if counts and lost_attempts > 1 and not poison else 0.0
     return Decision(
         transition=transition,
         state=TABLE[S.RUNNING, transition],
         delay=backoff,
-        failures=standing.failures,
-        losses=losses,
+        failures=counters.failures,
+        lost_attempts=lost_attempts,
         reason="poison" if poison else None,
     )

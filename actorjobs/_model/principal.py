@@ -12,17 +12,17 @@ from actorjobs.errors import InvalidOption
 Via: TypeAlias = Literal["dashboard", "api", "cli", "code"]
 
 
-class Operator(NamedTuple):
+class Principal(NamedTuple):
     """A person or a program, and the way by which its changes come."""
 
     name: str
     via: Via
 
 
-_operator: ContextVar[Operator | None] = ContextVar("actorjobs_operator", default=None)
+_operator: ContextVar[Principal | None] = ContextVar("actorjobs_operator", default=None)
 
 
-def current_operator() -> Operator | None:
+def current_principal() -> Principal | None:
     """Who was named by `acting_as`; None outside of it."""
     return _operator.get()
 
@@ -35,7 +35,7 @@ def acting_as(name: str, *, via: Via = "code") -> Generator[None]:
         raise InvalidOption('acting_as takes the name of a person or a program, like "ann@example.org"')
     if via not in get_args(Via):
         raise InvalidOption(f"via is one of {', '.join(get_args(Via))}")
-    token = _operator.set(Operator(name, via))
+    token = _operator.set(Principal(name, via))
     try:
         yield
     finally:

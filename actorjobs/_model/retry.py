@@ -12,7 +12,7 @@ from dataclasses import dataclass, fields, replace
 from datetime import timedelta
 from typing import Any, Final, TypeAlias, cast
 
-from actorjobs._support.clock import LONGEST_SECONDS, Duration, is_between, seconds
+from actorjobs._support.clock import MAX_DURATION, Duration, is_between, seconds
 from actorjobs._support.validation import check_integer, check_number, set_fields
 from actorjobs.errors import InvalidOption, describe
 
@@ -139,7 +139,7 @@ class Retry:
         cause = sole_error(error)
         return not isinstance(cause, self.never) and (self.on is None or isinstance(cause, self.on))
 
-    def is_over(self, elapsed: float, delay: float) -> bool:
+    def exceeds_max_elapsed(self, elapsed: float, delay: float) -> bool:
         """Whether a retry after another `delay` seconds would start later than `max_elapsed`."""
         return self.max_elapsed is not None and elapsed + delay > self.max_elapsed
 
@@ -195,7 +195,7 @@ def _retry_after(error: BaseException) -> float:
         value = getattr(sole_error(error), "retry_after", None)
         number = value.total_seconds() if isinstance(value, timedelta) else value
         is_valid = number != math.inf and is_between(number, 0, math.inf, above_low=True)
-        return float(min(cast("float", number), LONGEST_SECONDS)) if is_valid else 0.0
+        return float(min(cast("float", number), MAX_DURATION)) if is_valid else 0.0
     except Exception:  # `retry_after` may be a property of the user's: if it raises, the run is retried all the same
         return 0.0
 

@@ -16,7 +16,7 @@ from pydantic import AwareDatetime, BaseModel, ConfigDict, Field
 
 from actorjobs._support.frozen import frozen
 
-AFTER_OTHERS = datetime(9999, 1, 1, tzinfo=UTC)
+BLOCKED_UNTIL = datetime(9999, 1, 1, tzinfo=UTC)
 """The `available_at` of a run that waits for others: see `After`."""
 
 
@@ -82,7 +82,7 @@ class Frame:
     file: str
     line: int
     function: str
-    first: int
+    first_line: int
     code: tuple[str, ...] = ()
 
 
@@ -100,7 +100,7 @@ class ErrorInfo:
     attempted_at: datetime | None = None
 
     @property
-    def place(self) -> str | None:
+    def location(self) -> str | None:
         """The last place in the code of the application, as in "shop/mail.py:52". None if it was not there."""
         return f"{self.frames[-1].file}:{self.frames[-1].line}" if self.frames else None
 
@@ -140,7 +140,7 @@ class StepRecord:
     at: datetime | None = None
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether it was done, or has come."""
         return self.result is not None or self.error is not None
 
@@ -204,7 +204,7 @@ class Run:
     errors: tuple[ErrorInfo, ...] = ()
     attempt: int = 0
     failures: int = 0
-    losses: int = 0
+    lost_attempts: int = 0
     max_attempts: int
     timeout: float | None = None
     inserted_at: datetime
@@ -234,7 +234,7 @@ class Run:
     """The keys of the limits that it waits for or counts for, as in "crm-api" or "customer_id=42"."""
     tags: tuple[str, ...]
     meta: Mapping[str, Any]
-    damage: str | None = None
+    corruption: str | None = None
     """What cannot be read of its row, because somebody has changed it by hand. These fields then have another value.
     Such a run can be deleted."""
     missing_key: str | None = None
@@ -242,9 +242,9 @@ class Run:
     in a field `$encrypted`, beside the readable fields."""
 
     @property
-    def waits_for_others(self) -> bool:
+    def is_blocked(self) -> bool:
         """Whether it was dispatched with `after=` and may not start yet."""
-        return self.available_at >= AFTER_OTHERS and self.finished_at is None
+        return self.available_at >= BLOCKED_UNTIL and self.finished_at is None
 
     @property
     def finished_at(self) -> datetime | None:
@@ -255,14 +255,14 @@ class Run:
 class After(BaseModel):
     """What a run waits for: the id of a run or of a batch. It starts when that has succeeded.
 
-    `takes` names the fields of the payload that come from the result of that run; an empty tuple takes the whole
+    `input_fields` names the fields of the payload that come from the result of that run; an empty tuple takes the whole
     payload, None takes nothing. A string is the one field that gets the whole result.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     id: str
-    takes: tuple[str, ...] | str | None = None
+    input_fields: tuple[str, ...] | str | None = None
 
 
 class Envelope(BaseModel):
@@ -309,13 +309,13 @@ class Envelope(BaseModel):
     tags: tuple[str, ...] = ()
     meta: dict[str, Any] = Field(default_factory=dict)
     script: str | None = None
-    lane: str = ""
+    partition_key: str = ""
     """Derived from the job's limits when the run is accepted."""
 
     @property
     def trace_id(self) -> str | None:
         """The 32 hex digits of the run's trace."""
-        return trace_id_of(self.traceparent)
+        return parse_trace_id(self.traceparent)
 
 
 @frozen
@@ -383,8 +383,8 @@ class BatchInfo:
     created_at: datetime
     sealed_at: datetime | None = None
     ended_at: datetime | None = None
-    damage: str | None = None
-    """What cannot be read of its row: see `Run.damage`."""
+    corruption: str | None = None
+    """What cannot be read of its row: see `Run.corruption`."""
 
 
 def has_exclusive_key(envelope: Envelope) -> bool:
@@ -392,12 +392,12 @@ def has_exclusive_key(envelope: Envelope) -> bool:
     return envelope.idempotency_key is not None or envelope.unique is not None
 
 
-def batch_id_of(batch: str) -> str:
+def parse_batch_id(batch: str) -> str:
     """The id in `Run.batch`. The callbacks of a batch have a word before it, as in `then:ID`."""
     return batch[-36:]
 
 
-def trace_id_of(traceparent: str | None) -> str | None:
+def parse_trace_id(traceparent: str | None) -> str | None:
     """The trace id in a W3C `traceparent`. None without one."""
     return traceparent[3:35] if traceparent and len(traceparent) >= 55 else None
 

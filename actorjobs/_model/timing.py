@@ -19,7 +19,7 @@ Overlap: TypeAlias = Literal["allow", "skip", "queue", "cancel_running"]
 
 ON_TIME: Final = timedelta(seconds=60)
 """A tick that is no later than this has not been missed."""
-MOST_MADE_UP: Final = 100
+MAX_CATCH_UP: Final = 100
 """The most missed ticks for which `misfire="all"` makes runs."""
 MOST_COUNTED: Final = 1000
 """Missed ticks are counted up to this number."""
@@ -108,7 +108,7 @@ def plan(timing: Timing, first: datetime, now: datetime, *, is_active: bool, was
     due, next_at, total = due_ticks(timing, first, now)
     was_held = was_held and timing.overlap == "queue"  # else somebody has set `next_at` back by hand
     punctual = due if was_held else [tick for tick in due if now - tick <= ON_TIME]
-    chosen = {"one": punctual or due[-1:], "all": due[-MOST_MADE_UP:], "skip": punctual}[timing.misfire]
+    chosen = {"one": punctual or due[-1:], "all": due[-MAX_CATCH_UP:], "skip": punctual}[timing.misfire]
     waiting: list[datetime] = []
     match timing.overlap:
         case "allow":

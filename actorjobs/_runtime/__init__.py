@@ -3,7 +3,7 @@
 from actorjobs._admin.bulk import BulkResult
 from actorjobs._admin.diagnostics.doctor import Finding
 from actorjobs._admin.diagnostics.explain import Explanation
-from actorjobs._admin.diagnostics.pending import Misfit, PendingReport
+from actorjobs._admin.diagnostics.pending import IncompatibleRuns, PendingReport
 from actorjobs._admin.queues import Queues
 from actorjobs._admin.runs import Runs
 from actorjobs._admin.tail import Change
@@ -15,7 +15,7 @@ __all__ = [
     "Change",
     "Explanation",
     "Finding",
-    "Misfit",
+    "IncompatibleRuns",
     "PendingReport",
     "PoolsFailing",
     "Queues",

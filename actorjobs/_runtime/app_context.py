@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager
 from contextvars import copy_context
 from typing import Any, cast
 
-from actorjobs._support.annotations import signature_of
+from actorjobs._support.annotations import get_signature
 from actorjobs._tasks import start_task, uncanceled
 from actorjobs.errors import InvalidOption
 
@@ -28,7 +28,7 @@ def check_context(factory: object) -> None:
     if not callable(factory):
         raise InvalidOption(f"{WANTED}; not a value of type {type(factory).__name__}")
     try:
-        signature = signature_of(factory)
+        signature = get_signature(factory)
     except (TypeError, ValueError):  # some callables have none
         return
     try:

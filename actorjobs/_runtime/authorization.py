@@ -5,16 +5,16 @@ from __future__ import annotations
 from functools import partial
 
 from actorjobs._engine.extensions import Authorizer
-from actorjobs._engine.services import Core
-from actorjobs._model.run import Envelope, Run, batch_id_of
+from actorjobs._engine.services import Services
+from actorjobs._model.run import Envelope, Run, parse_batch_id
 
 
-def new_authorizer(core: Core) -> Authorizer | None:
+def new_authorizer(core: Services) -> Authorizer | None:
     """Return the engine's `Authorizer`, or `None` if the runtime has no policy."""
     return partial(_authorize, core) if core.guard.is_on else None
 
 
-async def _authorize(core: Core, envelope: Envelope) -> None:
+async def _authorize(core: Services, envelope: Envelope) -> None:
     """Require permission to dispatch the envelope and to read the runs and batches it names."""
     guard = core.guard
     store = core.store
@@ -25,7 +25,7 @@ async def _authorize(core: Core, envelope: Envelope) -> None:
             if isinstance(run, Run):
                 await guard.run("read", run)
     if envelope.batch is not None:
-        ids.append(batch_id_of(envelope.batch))
+        ids.append(parse_batch_id(envelope.batch))
     if ids:
         for tenant in (await store.batches.tenants(ids)).values():
             await guard.runs(tenant=tenant)

@@ -33,7 +33,7 @@ class OpenTopology:
         for queue in queues:
             check_queue_name(queue)
         self._rabbitmq = _driver(settings)
-        self._address = self._rabbitmq.parse_address(settings.broker_url)
+        self._address = self._rabbitmq.parse_broker_url(settings.broker_url)
         self.queues = list(queues)
         self._topology = self._rabbitmq.Topology(settings.namespace)
         self._may_declare = settings.broker_declare
@@ -61,7 +61,7 @@ class OpenTopology:
     async def verify(self) -> list[Difference]:
         """What is missing or has other arguments. Changes nothing. `BrokerUnavailable`."""
         async with self._rabbitmq.connected(self._address, name="actorjobs:topology") as link:
-            declarer = self._rabbitmq.Declarer(self._topology, may_declare=self._may_declare)
+            declarer = self._rabbitmq.Declarer(self._topology, declare_missing=self._may_declare)
             found: list[Difference] = await declarer.verify(link, self.queues)
             return found
 
@@ -77,12 +77,12 @@ def _driver(settings: Settings) -> ModuleType:
     return rabbitmq
 
 
-def destination_of(settings: Settings) -> Destination:
+def get_destination(settings: Settings) -> Destination:
     """Where the runs of these settings go, as traces show it. For a cluster, the first host. `InvalidOption`."""
     if settings.broker_url == EMBEDDED:
         return Destination(system=conventions.EMBEDDED, name=str)
     rabbitmq = _driver(settings)
-    host, port = rabbitmq.parse_address(settings.broker_url).hosts[0]
+    host, port = rabbitmq.parse_broker_url(settings.broker_url).hosts[0]
     name = rabbitmq.Topology(settings.namespace).work_queue
     return Destination(system=conventions.RABBITMQ, name=name, host=host, port=port)
 
@@ -93,12 +93,12 @@ def open_notifier(settings: Settings, *, store: Store, clock: Clock, random: Ran
         return Notifier(store=store, clock=clock, random=random)
     rabbitmq = _driver(settings)
     notifier: Notifier = rabbitmq.RabbitNotifier(
-        address=rabbitmq.parse_address(settings.broker_url),
+        address=rabbitmq.parse_broker_url(settings.broker_url),
         namespace=settings.namespace,
         store=store,
         clock=clock,
         random=random,
-        may_declare=settings.broker_declare,
+        declare_missing=settings.broker_declare,
         on_mismatch=settings.broker_on_mismatch,
     )
     return notifier

@@ -1,6 +1,6 @@
 """Run a handler in the calling process, without a worker or a store.
 
-`Runtime.perform_envelope` and `InlineDispatcher` call `perform_here`. A `FakeContext`
+`Runtime.perform_envelope` and `InlineDispatcher` call `perform_inline`. A `FakeContext`
 shares its in-memory link, but the test calls the handler itself.
 """
 
@@ -25,12 +25,12 @@ from actorjobs._engine.invoke import handle
 from actorjobs._jobs import Definition, JobContext
 from actorjobs._jobs.dispatch.routing import Dispatcher
 from actorjobs._jobs.middleware import Middleware
-from actorjobs._jobs.steps.names import GIVEN_UP, moved_on, numbered, run_message, wait_key
+from actorjobs._jobs.steps.names import ABANDONED, numbered_names, run_message, shift_messages, wait_key
 from actorjobs._jobs.steps.values import message_text
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Envelope, StepRecord, new_traceparent
 from actorjobs._model.transaction import Transaction
-from actorjobs._tasks import answering_loop, run_apart, run_on_loop, start_task
+from actorjobs._tasks import portal_loop, run_in_new_loop, run_on_loop, start_task
 from actorjobs.errors import AttemptTimedOut, ContextMissing, IgnoredCancellation, ResultInvalid
 
 
@@ -44,10 +44,10 @@ class LocalSteps:
         self.done: dict[str, StepRecord] = {}
         self._time = datetime.now(UTC)
         for name, values in (messages or {}).items():
-            for key, value in zip(numbered(wait_key(name)), values, strict=False):
+            for key, value in zip(numbered_names(wait_key(name)), values, strict=False):
                 self.done[key] = StepRecord(name=key, result=message_text(value), at=self._time)
 
-    def tell_end(self, run_id: str, result: Any) -> None:
+    def report_success(self, run_id: str, result: Any) -> None:
         """Another run has succeeded with this result."""
         key, end = (
             wait_key(run_message(run_id)),
@@ -59,7 +59,7 @@ class LocalSteps:
         return self.done
 
     async def save_step(self, step: StepRecord) -> bool:
-        for old, new in moved_on(self.done, step.name) if step.error == GIVEN_UP else ():
+        for old, new in shift_messages(self.done, step.name) if step.error == ABANDONED else ():
             self.done[new] = replace(self.done.pop(old), name=new)
         is_free = step.name not in self.done or self.done[step.name].result is None
         if is_free:
@@ -81,7 +81,7 @@ class LocalSteps:
     async def pause(self, seconds: float) -> None:
         self._time += timedelta(seconds=seconds)
 
-    def fall_asleep(self, delay: float | None, awaits: tuple[str, ...]) -> None:
+    def suspend(self, delay: float | None, awaits: tuple[str, ...]) -> None:
         if delay is None:
             names = ", ".join(awaits)
             raise ContextMissing(f"the handler waits for ever at {names}: give it a message, or a timeout")
@@ -91,8 +91,8 @@ class LocalSteps:
         """There is no other attempt."""
 
 
-class LocalLink:
-    """An `AttemptLink` that keeps everything an attempt reports in memory.
+class LocalBackend:
+    """An `AttemptBackend` that keeps everything an attempt reports in memory.
 
     Calls from a `def` handler run on `loop`, or on a temporary loop if there is none.
     """
@@ -100,7 +100,7 @@ class LocalLink:
     def __init__(self, steps: LocalSteps, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._steps = steps
         self._loop = loop
-        self.progresses: list[tuple[float, str | None]] = []
+        self.progress_updates: list[tuple[float, str | None]] = []
         self.checkpoints: list[Mapping[str, Any]] = []
         self.completions: list[Any] = []
 
@@ -108,7 +108,7 @@ class LocalLink:
         return self._steps
 
     async def save_progress(self, fraction: float, message: str | None) -> None:
-        self.progresses.append((fraction, message))
+        self.progress_updates.append((fraction, message))
 
     async def save_checkpoint(self, state: Mapping[str, Any]) -> None:
         self.checkpoints.append(state)
@@ -117,10 +117,10 @@ class LocalLink:
         self.completions.append(result)
 
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
-        return run_apart(make) if self._loop is None else run_on_loop(self._loop, make)
+        return run_in_new_loop(make) if self._loop is None else run_on_loop(self._loop, make)
 
 
-async def perform_here(
+async def perform_inline(
     definition: Definition,
     envelope: Envelope,
     *,
@@ -191,6 +191,6 @@ def _context(envelope: Envelope, app: Any) -> JobContext[Any]:
         deadline=deadline,
         app=app,
         _idempotency_key=envelope.deduplication_key or envelope.idempotency_key or envelope.id,
-        _link=LocalLink(LocalSteps(), answering_loop()),
+        _link=LocalBackend(LocalSteps(), portal_loop()),
         _meta=codec.encode(envelope.meta),
     )

@@ -19,7 +19,7 @@ from typing_extensions import Unpack
 
 from actorjobs._admin.audit import Audit
 from actorjobs._admin.batches import Batches
-from actorjobs._admin.diagnostics.doctor import Finding, examine, examine_broker, repair
+from actorjobs._admin.diagnostics.doctor import Finding, diagnose, diagnose_broker, repair_store
 from actorjobs._admin.diagnostics.pending import PendingReport, check_pending
 from actorjobs._admin.error_groups import Errors
 from actorjobs._admin.limits import Limits
@@ -29,8 +29,8 @@ from actorjobs._admin.runs import Runs
 from actorjobs._admin.schedules import Schedules
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._codec.encryption import Keys
-from actorjobs._engine.dispatch import checked
-from actorjobs._isolation.child_guard import refuse_in_child
+from actorjobs._engine.dispatch import check_envelope
+from actorjobs._isolation.child_guard import forbid_runtime_in_child
 from actorjobs._jobs import (
     Batch,
     Definition,
@@ -39,7 +39,7 @@ from actorjobs._jobs import (
     Queue,
     RunHandle,
     Schedule,
-    request_for,
+    build_request,
 )
 from actorjobs._jobs.dispatch.batch import Callbacks
 from actorjobs._jobs.dispatch.envelopes import Envelopes, outline
@@ -60,23 +60,23 @@ from actorjobs._model.run import Accepted, Envelope
 from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.app_context import AppFactory, check_context
 from actorjobs._runtime.arguments import (
-    check_are_several,
-    check_is_list,
-    check_is_mapping,
-    check_is_names,
+    check_envelope_list,
+    check_list,
+    check_mapping,
+    check_names,
     check_schedules,
 )
-from actorjobs._runtime.inline import perform_here
+from actorjobs._runtime.inline import perform_inline
 from actorjobs._runtime.notebook import replaced_by
 from actorjobs._runtime.session import RuntimeSession, SessionOptions
-from actorjobs._runtime.startup_checks import unserved
+from actorjobs._runtime.startup_checks import find_startup_errors
 from actorjobs._store import Store
 from actorjobs._store.admin.key_rotation import Rotation
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs._support.greenlets import enter_on_native_loop, is_gevent_patched
 from actorjobs._tasks import run_on_loop, start_task
 from actorjobs.config import Settings, load_settings
-from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StoreRefused, StoreUnavailable
+from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StorePermissionDenied, StoreUnavailable
 from actorjobs.telemetry._metrics.instruments import MeterProvider
 
 T = TypeVar("T")
@@ -138,15 +138,15 @@ class Runtime(DispatchMixin, Dispatcher):
         ones. Metrics name only the tenants in `metric_tenants`. Everything else comes from `ACTORJOBS_*` variables or
         the defaults."""
         self._given = {"broker_url": broker, "store_url": store, "namespace": namespace, "grace": grace}
-        check_is_list("jobs", jobs)
-        check_is_list("middleware", middleware)
-        check_is_list("dispatch_middleware", dispatch_middleware)
-        check_is_list("observers", observers)
-        check_is_mapping("queues", {} if queues is None else queues)
+        check_list("jobs", jobs)
+        check_list("middleware", middleware)
+        check_list("dispatch_middleware", dispatch_middleware)
+        check_list("observers", observers)
+        check_mapping("queues", {} if queues is None else queues)
         if context is not None:
             check_context(context)
         check_schedules(schedules)
-        check_is_names("metric_tenants", metric_tenants)
+        check_names("metric_tenants", metric_tenants)
         if not isinstance(encryption, Keys | None):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise InvalidOption("encryption= takes Keys(...), as in encryption=Keys(new_key, old_key)")
         self._registry = Registry(queues or {}, defaults)
@@ -199,7 +199,7 @@ class Runtime(DispatchMixin, Dispatcher):
         `only` limits the pools to these queues, each with another concurrency if given. A worker process exits when its
         event loop is blocked for minutes; an embedded runtime only gives up its lease.
         """
-        refuse_in_child(pools=True)
+        forbid_runtime_in_child(pools=True)
         served = self._registry.served(only)
         for old in replaced_by(self):
             if old._opened is not None and old._opened.loop is asyncio.get_running_loop():
@@ -207,7 +207,9 @@ class Runtime(DispatchMixin, Dispatcher):
         opened = await self._connect()
         self._registry.close()
         try:
-            await opened.start_worker(queues=served, unserved=self.unserved, exits_when_stuck=is_worker_process)
+            await opened.start_worker(
+                queues=served, startup_errors=self.startup_errors, exit_when_stuck=is_worker_process
+            )
         except BaseException:
             await self.close()
             raise
@@ -256,7 +258,7 @@ class Runtime(DispatchMixin, Dispatcher):
         trying: asyncio.Task[None] | None = None
         try:
             await opening()
-        except StoreRefused:
+        except StorePermissionDenied:
             raise
         except StoreUnavailable as error:
             self._wait_for(error)
@@ -296,7 +298,7 @@ class Runtime(DispatchMixin, Dispatcher):
     async def _connect(self) -> RuntimeSession:
         if self._opened is not None or self._closing is not None:
             raise InvalidOption("this runtime is open already: make a second Runtime for a second opening")
-        refuse_in_child(pools=False)
+        forbid_runtime_in_child(pools=False)
         opened = RuntimeSession(settings=self.settings, options=self._options, dispatcher=self)
         self._opened = opened
         try:
@@ -308,11 +310,11 @@ class Runtime(DispatchMixin, Dispatcher):
         open_dispatcher(self)
         return opened
 
-    def hurry(self) -> None:
+    def force_stop(self) -> None:
         """While closing: cancel running handlers now and hand their runs back."""
         opened = self._opened or self._closing
         if opened is not None:
-            opened.hurry.set()
+            opened.force_stop.set()
 
     @contextmanager
     def override(self) -> Generator[Self]:
@@ -322,20 +324,20 @@ class Runtime(DispatchMixin, Dispatcher):
 
     # dispatching
 
-    def knows(self, job: str) -> bool:
+    def has_job(self, job: str) -> bool:
         return job in self._registry.jobs
 
     async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
         if isinstance(job, Envelope):
-            checked(job, self._open_one.core.registry)
-        request = request_for(job, *args, **kwargs)
-        return request.answered(await self.accept(request.envelope, tx=request.tx), self)
+            check_envelope(job, self._open_one.core.registry)
+        request = build_request(job, *args, **kwargs)
+        return request.build_handle(await self.accept(request.envelope, tx=request.tx), self)
 
     async def dispatch_many(
         self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None
     ) -> list[RunHandle[Any]]:
         """Accept all envelopes or none, in one transaction. The error of a bad one names its index."""
-        check_are_several(envelopes)
+        check_envelope_list(envelopes)
         given = envelopes if isinstance(envelopes, Envelopes) else list(envelopes)
         accepted = await self.accept_many(given, tx=tx)
         decoders = {job: self._registry.decoder(job) for job in {one.job for one in outline(given)}}
@@ -371,19 +373,19 @@ class Runtime(DispatchMixin, Dispatcher):
 
     async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         """Accept one envelope."""
-        acceptance = self._open_one.acceptance
+        pipeline = self._open_one.pipeline
         if not dispatches_once():
-            return await acceptance.accept(envelope, tx)
+            return await pipeline.accept(envelope, tx)
 
         async def accept(some: Sequence[Envelope]) -> Sequence[Accepted]:
-            return [await acceptance.accept(some[0], tx)]
+            return [await pipeline.accept(some[0], tx)]
 
         return (await accept_once([envelope], accept, tx))[0]
 
     async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         """Accept all envelopes or none. The error of a bad one names its index."""
-        acceptance = self._open_one.acceptance
-        return await accept_once(envelopes, lambda some: acceptance.accept_many(some, tx), tx)
+        pipeline = self._open_one.pipeline
+        return await accept_once(envelopes, lambda some: pipeline.accept_many(some, tx), tx)
 
     # what it consists of
 
@@ -480,17 +482,17 @@ class Runtime(DispatchMixin, Dispatcher):
         return dict(opened.broker.health) | ({} if opened.worker is None else opened.worker.status.health)
 
     @property
-    def is_at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """True when nothing is performed here and the last look for due runs found none."""
         idle = self._open_one.idle
         return idle is None or idle.is_idle
 
     @property
-    def unserved(self) -> dict[str, str]:
+    def startup_errors(self) -> dict[str, str]:
         """Jobs and schedules that no worker can serve, with the reasons, as in `{"job reports:build": ...}`. Workers
         serve all others."""
         options = self._options
-        return unserved(self._registry, options.schedules, context=options.app)
+        return find_startup_errors(self._registry, options.schedules, context=options.app)
 
     async def check_pending(self) -> PendingReport:
         """Find the waiting and running runs that this code could not perform: unknown jobs, newer versions, invalid
@@ -500,26 +502,28 @@ class Runtime(DispatchMixin, Dispatcher):
 
     async def rotate_keys(self, *, dry_run: bool = False, decrypt: bool = False) -> Rotation:
         """Store all values of the namespace as they would be stored now: with the first key, and as `encrypt=` and
-        `readable=` of their jobs say. With `decrypt`, as plain text. Workers may go on meanwhile, and it can be
+        `plaintext_fields=` of their jobs say. With `decrypt`, as plain text. Workers may go on meanwhile, and it can be
         repeated. `InvalidOption` without keys."""
         await self._guard.runs()
-        rotator = self.store.rotator(decrypts=decrypt, is_dry=dry_run)
+        rotator = self.store.rotator(decrypt=decrypt, dry_run=dry_run)
         if not dry_run:
-            await self.audit.begins("decrypt" if decrypt else "rotate keys", "the stored values of this namespace")
+            await self.audit.record_start(
+                "decrypt" if decrypt else "rotate keys", "the stored values of this namespace"
+            )
         return await rotator.rotate()
 
-    async def examine(self, *, is_repairing: bool = False) -> list[Finding]:
-        """The findings of `actorjobs doctor`. `is_repairing` first takes back the runs of dead workers."""
+    async def diagnose(self, *, repair: bool = False) -> list[Finding]:
+        """The findings of `actorjobs doctor`. `repair` first takes back the runs of dead workers."""
         await self._guard.runs()
         opened = self._open_one
         repaired: list[Finding] = []
-        if is_repairing:
-            repaired = await repair(opened.core, count_losses=opened.settings.count_losses)
-            await opened.audit.done("repair", "the runs of dead workers")
+        if repair:
+            repaired = await repair_store(opened.core, count_lost_attempts=opened.settings.count_lost_attempts)
+            await opened.audit.record_done("repair", "the runs of dead workers")
         return [
             *repaired,
-            *await examine(opened.store, self.unserved),
-            *await examine_broker(opened.broker, opened.store),
+            *await diagnose(opened.store, self.startup_errors),
+            *await diagnose_broker(opened.broker, opened.store),
         ]
 
     def statistics(self) -> dict[str, Any]:
@@ -550,7 +554,7 @@ class Runtime(DispatchMixin, Dispatcher):
         thread."""
         if tx is None:
             return self.run_sync(lambda: self.accept(envelope))
-        return self._open_one.acceptance.accept_in([envelope], tx)[0]
+        return self._open_one.pipeline.accept_in([envelope], tx)[0]
 
     def run_sync(self, make: Callable[[], Awaitable[T]]) -> T:
         """Await `make()` on the runtime's event loop from another thread, as in `run_sync(lambda:
@@ -565,6 +569,6 @@ class Runtime(DispatchMixin, Dispatcher):
         """
         await self._guard.enqueue(envelope)
         app = self._opened.app if self._opened is not None else None
-        return await perform_here(
+        return await perform_inline(
             self._registry.jobs[envelope.job], envelope, dispatcher=self, app=app, middleware=self._hooks.middleware
         )

@@ -24,16 +24,16 @@ from actorjobs._admin.runs import Runs
 from actorjobs._admin.schedules import Schedules
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._codec.encryption import Keys
-from actorjobs._engine.dispatch import Acceptance
+from actorjobs._engine.dispatch import DispatchPipeline
 from actorjobs._engine.events import Dispatched, Events, Subscriber
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.group_commit import GroupCommitWriter
-from actorjobs._engine.services import Core
-from actorjobs._isolation.bootstrap import setup_for
+from actorjobs._engine.services import Services
+from actorjobs._isolation.bootstrap import build_child_setup
 from actorjobs._isolation.parent.pool import ProcessPool
 from actorjobs._isolation.parent.runner import ChildProcessRunner
 from actorjobs._jobs import Queue, Schedule
-from actorjobs._jobs.context import context_in
+from actorjobs._jobs.context import get_context_from
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.policy import Guard
@@ -41,25 +41,25 @@ from actorjobs._jobs.registry import Registry
 from actorjobs._model.run import CancelReason, Observation, RunState
 from actorjobs._runtime.app_context import AppContext, AppFactory
 from actorjobs._runtime.authorization import new_authorizer
-from actorjobs._runtime.broker import destination_of, open_notifier
+from actorjobs._runtime.broker import get_destination, open_notifier
 from actorjobs._store import Store, is_in_memory, open_store
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._support.clock import Clock, VirtualClock
-from actorjobs._tasks import answering_loop
+from actorjobs._tasks import portal_loop
 from actorjobs._worker.context import ContextBuilder
-from actorjobs._worker.dependencies import Releases
+from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs._worker.factory import WorkerOptions, build_worker, worker_metadata
 from actorjobs._worker.idle import IdleCheck
 from actorjobs._worker.maintenance.statistics import AttemptCounts
-from actorjobs._worker.metrics import Metering
+from actorjobs._worker.metrics import RuntimeMetrics
 from actorjobs._worker.observers import Observers
 from actorjobs._worker.results import Results
-from actorjobs._worker.scheduler import Ticker
+from actorjobs._worker.scheduler import Scheduler
 from actorjobs._worker.steps import StepWriter
 from actorjobs._worker.worker import Worker
 from actorjobs.config import EMBEDDED, Settings
 from actorjobs.errors import ActorJobsError, InvalidOption
-from actorjobs.telemetry._metrics.instruments import MeterProvider, meters_of
+from actorjobs.telemetry._metrics.instruments import MeterProvider, get_meters
 from actorjobs.telemetry._tracing.tracer import open_tracing
 
 logger = logging.getLogger("actorjobs.runtime")
@@ -79,10 +79,10 @@ class _NewsForClock(Subscriber):
     def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool) -> None:
         for envelope, _ in dispatches:
             if envelope.expires_in is not None and not in_tx:
-                self._clock.call_later(envelope.expires_in, self._idle.note_news)
+                self._clock.call_later(envelope.expires_in, self._idle.mark_dirty)
 
     def changed(self, change: Observation) -> None:
-        self._idle.note_news()
+        self._idle.mark_dirty()
 
 
 class _CancelHere(Subscriber):
@@ -119,16 +119,16 @@ def new_cipher(settings: Settings, options: SessionOptions) -> Cipher:
     if keys is None and settings.encryption_keys is not None:
         keys = Keys(*settings.encryption_keys.get_secret_value().split(","))
     if keys is not None:
-        options.registry.check_readable()
+        options.registry.check_plaintext_fields()
     return Cipher(keys, options.registry.jobs)
 
 
-def new_core(
+def create_services(
     settings: Settings, options: SessionOptions, *, dispatcher: BatchDispatcher, store: Store, notifier: Notifier
-) -> Core:
+) -> Services:
     """What the parts of a session share. `InvalidOption` for the address of a broker that cannot be used."""
-    destination = destination_of(settings)
-    return Core(
+    destination = get_destination(settings)
+    return Services(
         registry=options.registry,
         hooks=options.hooks,
         guard=options.guard,
@@ -137,7 +137,7 @@ def new_core(
         store=store,
         notifier=notifier,
         events=Events(clock=options.clock, notifier=notifier),
-        tracer=open_tracing(options.tracer_provider, destination=destination, definition_of=options.registry.jobs.get),
+        tracer=open_tracing(options.tracer_provider, destination=destination, get_definition=options.registry.jobs.get),
         dispatcher=dispatcher,
     )
 
@@ -149,7 +149,7 @@ class RuntimeSession:
         if settings.broker_url != EMBEDDED and options.clock.is_virtual:
             raise InvalidOption("RabbitMQ does not work with a virtual clock: leave out broker=")
         self.settings = settings
-        self.loop = answering_loop()
+        self.loop = portal_loop()
         self._options = options
         self._registry = options.registry
         self._dispatcher = dispatcher
@@ -158,7 +158,7 @@ class RuntimeSession:
         """What the application's context manager returned. None without one."""
         self.worker: Worker | None = None
         self.idle: IdleCheck | None = None
-        self.hurry = asyncio.Event()
+        self.force_stop = asyncio.Event()
         """Set to cancel running work at once while closing."""
 
     async def open(self) -> None:
@@ -176,15 +176,15 @@ class RuntimeSession:
         store = self.store = await self._new_store()
         closing.push_async_callback(store.close)
         await store.open()
-        store.limits.lanes = self._registry.lanes
+        store.limits.partitions = self._registry.partitions
         self.broker = open_notifier(self.settings, store=store, clock=options.clock, random=options.random)
-        self.core = core = new_core(
+        self.core = core = create_services(
             self.settings, options, dispatcher=self._dispatcher, store=store, notifier=self.broker
         )
         results = Results(store, options.clock)
-        self._releases = releases = Releases(core)
+        self._resolver = resolver = DependencyResolver(core)
         self.counts = AttemptCounts(store)
-        core.events.subscribe(results, releases, self.counts)
+        core.events.subscribe(results, resolver, self.counts)
         self._observers = Observers(options.hooks.observers, options.clock)
         if options.hooks.observers:
             core.events.subscribe(self._observers)
@@ -199,13 +199,13 @@ class RuntimeSession:
         closing.push_async_callback(results.close)
         await self.broker.open()
         closing.push_async_callback(self.broker.close)
-        releases.start()
-        closing.push_async_callback(releases.stop)
+        resolver.start()
+        closing.push_async_callback(resolver.stop)
         self._writer = GroupCommitWriter(core)
         self._step_writer = StepWriter(store, self._writer)
         closing.push_async_callback(self._writer.stop)
         metrics = None if self._metering is None else self._metering.runs
-        self.acceptance = Acceptance(core, writer=self._writer, metrics=metrics, authorize=new_authorizer(core))
+        self.pipeline = DispatchPipeline(core, writer=self._writer, metrics=metrics, authorize=new_authorizer(core))
         self._create_admin_api(results)
 
     def _create_admin_api(self, results: Results) -> None:
@@ -215,22 +215,22 @@ class RuntimeSession:
         self.runs = Runs(
             core,
             audit,
-            accept=partial(self.acceptance.accept, is_replay=True),
+            accept=partial(self.pipeline.accept, is_replay=True),
             send=self._step_writer.messages.put,
             results=results,
-            releases=self._releases,
+            resolver=self._resolver,
         )
         self.limits = Limits(core, audit)
         self.errors = Errors(core)
         self.privacy = Privacy(core, audit, results=results)
-        self.schedules = Schedules(core, audit, acceptance=self.acceptance, handle=self.runs.handle)
+        self.schedules = Schedules(core, audit, pipeline=self.pipeline, handle=self.runs.handle)
         self.batches = Batches(
             core,
             audit,
             runs=self.runs,
-            acceptance=self.acceptance,
+            pipeline=self.pipeline,
             dispatcher=self._dispatcher,
-            releases=self._releases,
+            resolver=self._resolver,
         )
 
     async def _new_store(self, *, inline: bool = False) -> Store:
@@ -242,17 +242,17 @@ class RuntimeSession:
             settings.store_url, namespace=settings.namespace, clock=clock, inline=inline, cipher=cipher
         )
 
-    def _new_metering(self) -> Metering | None:
-        meters = meters_of(self._options.meter_provider)
+    def _new_metering(self) -> RuntimeMetrics | None:
+        meters = get_meters(self._options.meter_provider)
         if meters is None:  # nothing is measured
             return None
-        metering = Metering(
+        metering = RuntimeMetrics(
             meters,
             store=self.store,
             broker=self.broker,
             worker=lambda: self.worker,
             dropped=lambda: self._observers.dropped,
-            destination=destination_of(self.settings),
+            destination=get_destination(self.settings),
             tenants=self._options.metric_tenants,
         )
         for job in self._registry.definitions:
@@ -260,10 +260,10 @@ class RuntimeSession:
         return metering
 
     async def start_worker(
-        self, *, queues: Mapping[str, Queue], unserved: Mapping[str, str], exits_when_stuck: bool
+        self, *, queues: Mapping[str, Queue], startup_errors: Mapping[str, str], exit_when_stuck: bool
     ) -> None:
-        """Enter the application's context and start the pools, without the jobs and schedules that are `unserved`."""
-        for part, why in unserved.items():
+        """Enter the application's context and start the pools, without the jobs and schedules that are `startup_errors`."""
+        for part, why in startup_errors.items():
             logger.error("%s is not served: %s", part, why)
         core = self.core
         isolated_runner = self._new_isolated_runner()
@@ -274,36 +274,40 @@ class RuntimeSession:
             self.app = context.value
         executor = self._new_executor(isolated_runner)
         core.events.subscribe(_CancelHere(executor))
-        schedules = [schedule for schedule in self._options.schedules if f"schedule {schedule.name}" not in unserved]
+        schedules = [
+            schedule for schedule in self._options.schedules if f"schedule {schedule.name}" not in startup_errors
+        ]
         declaration = await self.schedules.declare(schedules)
-        self.store.limits.lanes = self._registry.lanes
+        self.store.limits.partitions = self._registry.partitions
         options = WorkerOptions(
             queues=queues,
-            metadata=worker_metadata(core, declaration, unserved=unserved, measures=self._metering is not None),
+            metadata=worker_metadata(
+                core, declaration, startup_errors=startup_errors, measures=self._metering is not None
+            ),
             app=self.app,
-            keep=_keep(self.settings),
-            count_losses=self.settings.count_losses,
-            owns_process=exits_when_stuck,
+            retention=_keep(self.settings),
+            count_lost_attempts=self.settings.count_lost_attempts,
+            owns_process=exit_when_stuck,
             claim_due=self._writer.claim,
             open_store=partial(self._new_store, inline=True),
-            blame=partial(_blame, executor),
-            problems=self._problems,
-            ticker=Ticker(core, declaration=declaration, metering=self._metering),
-            releases=self._releases,
+            find_blocking_run=partial(_blame, executor),
+            errors=self._problems,
+            scheduler=Scheduler(core, declaration=declaration, metering=self._metering),
+            resolver=self._resolver,
             counts=self.counts,
             metering=self._metering,
         )
         self.worker = build_worker(core, executor, options)
-        self.idle = IdleCheck(self.worker, writer=self._writer, releases=self._releases)
+        self.idle = IdleCheck(self.worker, writer=self._writer, resolver=self._resolver)
         self._closing.push_async_callback(self.counts.close)
-        self._closing.push_async_callback(self.worker.stop, grace=self.settings.grace, hurry=self.hurry)
+        self._closing.push_async_callback(self.worker.stop, grace=self.settings.grace, force_stop=self.force_stop)
         await self.worker.start()
         if isinstance(core.clock, VirtualClock):
             core.events.subscribe(_NewsForClock(core.clock, self.idle))
-            self._closing.callback(core.clock.settles_by(self.idle.wait))
+            self._closing.callback(core.clock.add_settle_hook(self.idle.wait))
 
     def _new_isolated_runner(self) -> ChildProcessRunner | None:
-        setup = setup_for(self._registry.definitions, self._options.app, self._registry.names)
+        setup = build_child_setup(self._registry.definitions, self._options.app, self._registry.names)
         if setup is None:
             return None
         pool = ProcessPool(self.core, setup=setup, dispatcher=self._dispatcher)
@@ -316,7 +320,7 @@ class RuntimeSession:
             self.core,
             app=self.app,
             dispatcher=self._dispatcher,
-            save_note=self._writer.notes.put,
+            save_update=self._writer.progress_updates.put,
             step_writer=self._step_writer,
         )
         return Executor(
@@ -330,8 +334,8 @@ class RuntimeSession:
         """What `actorjobs doctor` cannot see from outside. Without the health of RabbitMQ: the doctor asks RabbitMQ
         itself, and that text changes each second, which would write to the worker's row as often."""
         found = dict(self.broker.health) if self.settings.broker_url == EMBEDDED else {}
-        if self._writer.problem is not None:
-            found["outcomes"] = f"cannot be written, they are kept: {self._writer.problem}"
+        if self._writer.last_error is not None:
+            found["outcomes"] = f"cannot be written, they are kept: {self._writer.last_error}"
         return found
 
     async def close(self) -> None:
@@ -347,7 +351,7 @@ def _blame(executor: Executor, variables: Context | None, task_name: str | None)
 
     The heartbeat calls this from its thread.
     """
-    ctx = None if variables is None else context_in(variables)
+    ctx = None if variables is None else get_context_from(variables)
     if ctx is None and task_name is not None:
         attempt = executor.running.get(task_name)
         ctx = None if attempt is None else attempt.ctx

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from actorjobs._engine.dispatch import prepared
-from actorjobs._isolation.bootstrap import why_no_child
+from actorjobs._engine.dispatch import prepare_envelope
+from actorjobs._isolation.bootstrap import find_isolation_error
 from actorjobs._jobs import Schedule
 from actorjobs._jobs.registry import Registry
 from actorjobs.errors import ActorJobsError
 
 
-def unserved(
+def find_startup_errors(
     registry: Registry,
     schedules: Sequence[Schedule],
     *,
@@ -21,11 +21,11 @@ def unserved(
     """The reasons, as in `{"job reports:build": ...}`."""
     found: dict[str, str] = {}
     for job in registry.definitions:
-        if why := why_no_child(job, context):
+        if why := find_isolation_error(job, context):
             found |= {f"job {name}": why for name in (job.name, *job.aliases)}
     for schedule in schedules:
         try:
-            prepared(schedule.envelope, registry)
+            prepare_envelope(schedule.envelope, registry)
         except ActorJobsError as error:
             found[f"schedule {schedule.name}"] = str(error)
     return found

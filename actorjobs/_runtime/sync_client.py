@@ -7,26 +7,26 @@ from collections import Counter
 from collections.abc import Sequence
 
 from actorjobs._brokers.notifier import Notifier
-from actorjobs._engine.dispatch import Acceptance, telling
+from actorjobs._engine.dispatch import DispatchPipeline, annotate_uncertain_dispatch
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._model.run import Accepted, Attempt, Envelope, Run
 from actorjobs._runtime.authorization import new_authorizer
-from actorjobs._runtime.broker import destination_of
-from actorjobs._runtime.session import SessionOptions, new_cipher, new_core
+from actorjobs._runtime.broker import get_destination
+from actorjobs._runtime.session import SessionOptions, create_services, new_cipher
 from actorjobs._store import Store
-from actorjobs._store.backends.external import BorrowedDatabase, answer
+from actorjobs._store.backends.external import ExternalDatabase, resolve_sync
 from actorjobs.config import Settings
 from actorjobs.errors import StoreUnavailable
-from actorjobs.telemetry._metrics.instruments import meters_of
+from actorjobs.telemetry._metrics.instruments import get_meters
 from actorjobs.telemetry._metrics.runs import RunMetrics
 
 
-class Guest:
+class SyncClient:
     """Needs no connection, thread or event loop of its own. Its methods may be called from any thread."""
 
     def __init__(
-        self, *, settings: Settings, options: SessionOptions, dispatcher: BatchDispatcher, database: BorrowedDatabase
+        self, *, settings: Settings, options: SessionOptions, dispatcher: BatchDispatcher, database: ExternalDatabase
     ) -> None:
         """`SchemaOutdated` if the database lacks our tables, or has those of another version."""
         self._database = database
@@ -34,14 +34,14 @@ class Guest:
             database=database,
             namespace=settings.namespace,
             clock=options.clock,
-            requests_at_once=sys.maxsize,
+            max_concurrent_requests=sys.maxsize,
             cipher=new_cipher(settings, options),
         )
-        answer(self.store.open(migrate=False))
+        resolve_sync(self.store.open(migrate=False))
         notifier = Notifier(store=self.store, clock=options.clock, random=options.random)
-        core = new_core(settings, options, dispatcher=dispatcher, store=self.store, notifier=notifier)
-        meters, destination = meters_of(options.meter_provider), destination_of(settings)
-        self._acceptance = Acceptance(
+        core = create_services(settings, options, dispatcher=dispatcher, store=self.store, notifier=notifier)
+        meters, destination = get_meters(options.meter_provider), get_destination(settings)
+        self._pipeline = DispatchPipeline(
             core,
             writer=GroupCommitWriter(core),
             authorize=new_authorizer(core),
@@ -51,13 +51,13 @@ class Guest:
     def accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
         """Accept all or none in the transaction that is open in this thread, or in one of their own."""
         try:
-            answers = self._database.write_here(lambda connection: self._acceptance.accept_in(envelopes, connection))
+            answers = self._database.write_sync(lambda connection: self._pipeline.accept_in(envelopes, connection))
         except StoreUnavailable as error:
-            raise telling(error) from error
+            raise annotate_uncertain_dispatch(error) from error
         for queue, count in Counter(one.queue for one in envelopes).items():
             self.store.notify(queue, count)
         return answers
 
     def read(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
         """A run with its attempts, as this transaction sees them. `RunNotFound`."""
-        return answer(self.store.runs.with_attempts(run_id))
+        return resolve_sync(self.store.runs.with_attempts(run_id))

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _CALLS = "actorjobs_calls"
 
 
-def when_over(tx: object, call: Callable[[bool], object]) -> None:
+def after_transaction(tx: object, call: Callable[[bool], object]) -> None:
     """Call `call(is_committed)` when the session's transaction is over, and `call(False)` when it rolls back to a
     savepoint from before this call. Does nothing for a plain connection, which has no such events."""
     from sqlalchemy.ext.asyncio import AsyncSession

@@ -10,28 +10,28 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from sqlalchemy import ColumnElement, Connection, Executable, Table, delete, insert, select, update
 
 from actorjobs._codec import LIMITS, clip, encode
-from actorjobs._jobs.partitions import Lanes
+from actorjobs._jobs.partitions import Partitions
 from actorjobs._model.claims import Fence
 from actorjobs._model.run import Attempt, Run, RunState
 from actorjobs._store.schema.columns import among
-from actorjobs._store.schema.tables import attempts, events, runs, steps, waits
+from actorjobs._store.schema.tables import attempts, dependencies, events, runs, steps
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.cipher import Cipher
-from actorjobs._store.sql.database import Database, FewAtOnce
+from actorjobs._store.sql.database import Database, TransactionLimiter
 from actorjobs._store.sql.new_rows import New, may_be_id
-from actorjobs._store.sql.rows import RUN_COLUMNS, Row, attempt_of, run_of
+from actorjobs._store.sql.rows import RUN_COLUMNS, Row, row_to_attempt, row_to_run
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound
 
-D = TypeVar("D", bound="Duty")
+D = TypeVar("D", bound="Repository")
 P = ParamSpec("P")
 T = TypeVar("T")
 
-REQUESTS_AT_ONCE = 5
+MAX_CONCURRENT_REQUESTS = 5
 """Half of the pool of connections."""
 
 
-class StoreCore:
+class StoreContext:
     """One namespace in one database."""
 
     def __init__(
@@ -41,12 +41,12 @@ class StoreCore:
         database: Database,
         namespace: str,
         clock: Clock,
-        requests_at_once: int,
+        max_concurrent_requests: int,
         cipher: Cipher,
     ) -> None:
         self.backend = backend
         self.database = database
-        self.requests = FewAtOnce(database, requests_at_once)
+        self.requests = TransactionLimiter(database, max_concurrent_requests)
         """For callers and handlers, who may ask for any number of transactions at once. So the worker itself always
         finds a connection."""
         self.namespace = namespace
@@ -55,7 +55,7 @@ class StoreCore:
         self.cipher = self.dialect.cipher = cipher
         self.add_runs = self.dialect.add_runs if cipher.keys is None else self._add_encrypted
         """See `Dialect.add_runs`."""
-        self.lanes = Lanes({}, {})
+        self.partitions = Partitions({}, {})
         """The limits that this process knows."""
         self.identity: str | None = None
         """The id of the database, once the store is open."""
@@ -103,8 +103,8 @@ class StoreCore:
         if ids:
             query = select(attempts).where(among(attempts.c.run_id, ids)).order_by(attempts.c.run_id, attempts.c.number)
             for row in self.fetch_all(connection, query):
-                ended.setdefault(row["run_id"], []).append(attempt_of(row, None))
-        return [run_of(row, ended.get(row["id"], ())) for row in rows]
+                ended.setdefault(row["run_id"], []).append(row_to_attempt(row, None))
+        return [row_to_run(row, ended.get(row["id"], ())) for row in rows]
 
     def row(self, connection: Connection, run_id: str, *, lock: bool = False) -> Row:
         """The row of a run. `RunNotFound` when the namespace has no such run."""
@@ -117,12 +117,12 @@ class StoreCore:
         return row
 
     def _add_encrypted(
-        self, connection: Connection, namespace: str, new: Sequence[New], *, are_alike: bool = False
+        self, connection: Connection, namespace: str, new: Sequence[New], *, uniform: bool = False
     ) -> list[bool]:
         new = [(envelope, self.cipher.encrypt_row(envelope.job, row["id"], row)) for envelope, row in new]
         # Runs cannot share a value that is encrypted for one of them.
-        are_alike = are_alike and not any(new[0][1][name] for name in ("constructor_args", "meta", "fingerprint"))
-        return self.dialect.add_runs(connection, namespace, new, are_alike=are_alike)
+        uniform = uniform and not any(new[0][1][name] for name in ("constructor_args", "meta", "fingerprint"))
+        return self.dialect.add_runs(connection, namespace, new, uniform=uniform)
 
     def not_found(self, run_id: str) -> RunNotFound:
         return RunNotFound(
@@ -130,13 +130,13 @@ class StoreCore:
         )
 
 
-class Duty:
+class Repository:
     """A part of the store. Methods with `@reads` or `@writes` are transactions, written as plain functions over a
     connection. Callers await them, and leave out the connection."""
 
-    def __init__(self, core: StoreCore) -> None:
-        self._core = core
-        self.transactions: Database | FewAtOnce = core.database
+    def __init__(self, core: StoreContext) -> None:
+        self._context = core
+        self.transactions: Database | TransactionLimiter = core.database
 
 
 def reads(work: Callable[Concatenate[D, Connection, P], T]) -> Callable[Concatenate[D, P], Coroutine[Any, Any, T]]:
@@ -159,7 +159,7 @@ def change_run(connection: Connection, row: Row, **values: Any) -> None:
     connection.execute(update(runs).where(runs.c.id == row["id"]).values(**values))
 
 
-def note_event(
+def record_event(
     connection: Connection,
     rows: Sequence[Row],
     event: str,
@@ -171,21 +171,21 @@ def note_event(
 ) -> None:
     """Record an event of these runs that neither their rows nor their attempts show."""
     told = {"reason": reason, "by": by, **more}
-    detail = {key: clean(value) for key, value in told.items() if value is not None}
+    detail = {key: sanitize_text(value) for key, value in told.items() if value is not None}
     entry = {"at": now, "event": event, "state": state.value, "detail": encode(detail) if detail else None}
     connection.execute(insert(events), [entry | {"run_id": row["id"], "attempt": row["attempt"]} for row in rows])
 
 
-def set_aside(connection: Connection, run_id: str, now: datetime, problem: str) -> None:
+def quarantine(connection: Connection, run_id: str, now: datetime, problem: str) -> None:
     """Make a damaged run a dead letter. So it harms no others, and can be looked at, mended and deleted."""
     ended = {"state": RunState.DEAD_LETTERED.value, "finished_at": now, "reason": f"damaged: {problem}"}
-    connection.execute(update(runs).where(runs.c.id == run_id).values(**ended, lane="", unique_digest=None))
+    connection.execute(update(runs).where(runs.c.id == run_id).values(**ended, partition_key="", unique_digest=None))
 
 
 def delete_runs(connection: Connection, ids: Sequence[str]) -> None:
     """Delete runs with all that belongs to them. All deleting of runs goes through here."""
     for start in range(0, len(ids), 5000):  # SQLite limits the number of parameters
-        for column in (waits.c.waiter_id, steps.c.run_id, attempts.c.run_id, events.c.run_id, runs.c.id):
+        for column in (dependencies.c.dependent_id, steps.c.run_id, attempts.c.run_id, events.c.run_id, runs.c.id):
             connection.execute(delete(column.table).where(among(column, ids[start : start + 5000])))
 
 
@@ -197,12 +197,12 @@ def delete_named(connection: Connection, table: Table, *conditions: ColumnElemen
         connection.execute(delete(table).where(among(table.c.name, names[start : start + 5000]), *conditions))
 
 
-def clean(words: str | None) -> str | None:
+def sanitize_text(words: str | None) -> str | None:
     """An operator's words, cut to a length and to characters that every database takes."""
     return None if words is None else clip(words, LIMITS.error_message)
 
 
-def holds(fence: Fence) -> tuple[ColumnElement[bool], ...]:
+def fence_conditions(fence: Fence) -> tuple[ColumnElement[bool], ...]:
     """The conditions under which this attempt still owns its run."""
     return (
         runs.c.id == fence.run_id,

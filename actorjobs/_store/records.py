@@ -12,10 +12,10 @@ from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Observation, Run
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Serves:
+class WorkerMetadata:
     """What a worker serves: jobs with the newest version it knows, and queues with their concurrency.
 
-    `unserved` gives the reasons why it does not serve all of its application, as in `{"job reports:build": ...}`.
+    `startup_errors` gives the reasons why it does not serve all of its application, as in `{"job reports:build": ...}`.
     `holds` gives for a queue the reason why the worker takes no runs of it. `problems` says what fails in the worker at
     present, by part. `measures`: the worker can report the metrics that one worker reports for all. `schedules` has
     those that its application declares, and `release` the digest of these, `time_zones` the release of its time zone
@@ -26,25 +26,25 @@ class Serves:
 
     jobs: Mapping[str, int] = field(default_factory=dict[str, int])
     queues: Mapping[str, int] = field(default_factory=dict[str, int])
-    unserved: Mapping[str, str] = field(default_factory=dict[str, str])
-    holds: Mapping[str, str] = field(default_factory=dict[str, str])
-    problems: Mapping[str, str] = field(default_factory=dict[str, str])
-    measures: bool = False
+    startup_errors: Mapping[str, str] = field(default_factory=dict[str, str])
+    unavailable_queues: Mapping[str, str] = field(default_factory=dict[str, str])
+    errors: Mapping[str, str] = field(default_factory=dict[str, str])
+    reports_metrics: bool = False
     schedules: Sequence[str] = ()
-    release: str | None = None
+    schedules_digest: str | None = None
     time_zones: str | None = None
     version: str | None = None
     connections: int = 0
-    hidden: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
+    secret_fields: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
     titles: Mapping[str, str] = field(default_factory=dict[str, str])
-    shows: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
+    display_fields: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
     limits: Mapping[str, Mapping[str, Any]] = field(default_factory=dict[str, Mapping[str, Any]])
     partitions: Mapping[str, str] = field(default_factory=dict[str, str])
-    """The layout of the partitions of each limited job and queue. See `Lanes.layouts`."""
+    """The layout of the partitions of each limited job and queue. See `Partitions.layouts`."""
 
-    def knows(self, job: str) -> bool:
+    def has_job(self, job: str) -> bool:
         """Whether its application has this job, even if the worker cannot serve it."""
-        return job in self.jobs or f"job {job}" in self.unserved
+        return job in self.jobs or f"job {job}" in self.startup_errors
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,16 +58,16 @@ class WorkerInfo:
     pid: int
     lock_path: str | None = None
     started_at: datetime | None = None
-    beat_at: datetime | None = None
+    last_heartbeat_at: datetime | None = None
     is_dead: bool = False
-    blamed: str | None = None
+    blocking_run_id: str | None = None
     loop_lag: float = 0.0
-    serves: Serves | None = None
+    metadata: WorkerMetadata | None = None
 
 
-def serving(workers: Iterable[WorkerInfo], queue: str) -> list[Serves]:
+def active_metadata(workers: Iterable[WorkerInfo], queue: str) -> list[WorkerMetadata]:
     """What the living workers of a queue serve."""
-    return [one.serves for one in workers if not one.is_dead and one.serves and queue in one.serves.queues]
+    return [one.metadata for one in workers if not one.is_dead and one.metadata and queue in one.metadata.queues]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,7 +86,7 @@ class QueueInfo:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Queued:
+class QueueCounts:
     """The numbers of runs in a queue. `ready` runs are due, the first of them for `oldest_age` seconds; `scheduled` and
     `retrying` runs are not due yet. `again` of the ready ones have failed before."""
 
@@ -103,13 +103,13 @@ class Queued:
 class Backlog:
     """What waits in a store, by queue."""
 
-    queues: Mapping[str, Queued] = field(default_factory=dict[str, Queued])
+    queues: Mapping[str, QueueCounts] = field(default_factory=dict[str, QueueCounts])
 
 
 @dataclass(slots=True, kw_only=True)
-class Counted:
+class AttemptStats:
     """How many attempts of a job on a queue ended in a minute or hour that began `at`. `dead_lettered` of the `failed`
-    were the last ones of their run. `within` has the numbers by duration: see `STEPS` of the schema."""
+    were the last ones of their run. `within` has the numbers by duration: see `DURATION_BUCKETS` of the schema."""
 
     at: datetime | None = None
     queue: str = ""
@@ -121,7 +121,7 @@ class Counted:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Waiting:
+class BacklogSample:
     """How many runs of a queue were due and waited in the minute that began `at`."""
 
     at: datetime
@@ -146,21 +146,21 @@ class ErrorGroup:
     """What to do with the dead letters: "retry" if the example has steps, which a replay would do again."""
 
     @property
-    def place(self) -> str | None:
+    def location(self) -> str | None:
         """Where the error comes from, as in "shop/mail.py:52"."""
-        return self.error.place
+        return self.error.location
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Act:
+class AuditEntry:
     """An entry of the audit trail. `by` did `act` to `target`, `via` the dashboard, api, cli or code. `runs` is the
     number of runs that it changed, and `tenant` is theirs, where that is known."""
 
     id: int
     at: datetime
-    by: str
+    principal: str
     via: str
-    act: str
+    action: str
     target: str
     runs: int | None
     reason: str | None
@@ -169,27 +169,27 @@ class Act:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """A change of many runs. It has come to `so_far` of `total` runs, which is 0 until it is known. At its end it has
+    """A change of many runs. It has come to `processed` of `total` runs, which is 0 until it is known. At its end it has
     changed so many `runs`, and `skipped` had changed meanwhile. `failed` has the first few that could not be changed,
     with the reason. `problem` says why it ended early. `stopped_by` is who has asked for that."""
 
     id: int
-    act: str
+    action: str
     target: str
     scope: str
     runs: int | None
-    so_far: int
+    processed: int
     total: int
     skipped: int
     failed: Mapping[str, str]
-    problem: str | None
+    error: str | None
     stopped_by: str | None
     ended_at: datetime | None
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """False while it goes on."""
-        return self.ended_at is not None or self.problem is not None
+        return self.ended_at is not None or self.error is not None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -216,12 +216,12 @@ class ScheduleInfo:
     reason: str | None = None
     is_declared: bool = False
     """True if an application declares it in its code. Then only workers of that application make its runs."""
-    is_served: bool = True
+    has_worker: bool = True
     """False if it is declared in code, but by no worker that lives: then it makes no runs."""
     last_tick_at: datetime | None = None
     last_run: str | None = None
     missed: int = 0
-    problem: str | None = None
+    last_error: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -234,17 +234,17 @@ class DueSchedules:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ticked:
+class TickResult:
     """What the ticks of schedules led to in one transaction: new runs with their answers, and runs canceled for them.
 
     `missed` has the number of ticks without a run, and `problems` what is newly wrong, by the name of the schedule.
     """
 
     runs: Sequence[Envelope] = ()
-    answers: Sequence[Accepted] = ()
-    canceled: Sequence[Mark] = ()
+    results: Sequence[Accepted] = ()
+    canceled: Sequence[RunSummary] = ()
     missed: Mapping[str, int] = field(default_factory=dict[str, int])
-    problems: Mapping[str, str] = field(default_factory=dict[str, str])
+    errors: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
 SOON_SECONDS = 2.0
@@ -252,13 +252,13 @@ SOON_SECONDS = 2.0
 
 
 @dataclass(slots=True, kw_only=True)
-class Look:
+class PollResult:
     """What a worker reads every second, in one statement, so that a lost notification does no harm.
 
     `due` has the queues in which runs wait, and in how many seconds the first of them is due. Runs in lanes count
     as due when their limits may let them through, and their queues are in `limited`. `queues` and `limits` are what
     operators have set. `cancel` has the runs of this worker to cancel, with the reason given. `sweeps` names those that
-    have something to do: "expiry", "waits", "schedules", "reconcile", and "rescue" if there are other workers.
+    have something to do: "expiry", "dependencies", "schedules", "reconcile", and "rescue" if there are other workers.
     `is_dead`: others have declared this worker dead.
     """
 
@@ -271,7 +271,7 @@ class Look:
     is_dead: bool
 
 
-class News(NamedTuple):
+class Notification(NamedTuple):
     """A notification. `queue` is None if anything may have happened, and "" if settings have changed. It is for the
     `workers` with these ids, of which the last one is named in case that another does not answer. If none is named, it
     is for all."""
@@ -307,11 +307,11 @@ class RunCounts:
     queues: Mapping[str, int]
     jobs: Mapping[str, int]
     tenants: Mapping[str, int]
-    is_whole: bool
+    is_exact: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Mark:
+class RunSummary:
     """The position of a run in short. When two marks of a run differ, something has happened to it in between."""
 
     run_id: str
@@ -322,10 +322,10 @@ class Mark:
     state: RunState
     attempt: int
     seq: int
-    is_asked: bool
+    is_cancel_requested: bool
 
 
-def observation_of(run: Run | Mark, event: str, at: datetime, detail: dict[str, Any]) -> Observation:
+def to_observation(run: Run | RunSummary, event: str, at: datetime, detail: dict[str, Any]) -> Observation:
     """Describe a change to a run for observers."""
     return Observation(
         event=event,
@@ -342,7 +342,7 @@ def observation_of(run: Run | Mark, event: str, at: datetime, detail: dict[str, 
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Purged:
+class PurgeResult:
     """What a purge did; `has_more` when another call may find more to delete."""
 
     deleted: int
@@ -350,30 +350,30 @@ class Purged:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Released:
+class UnblockResult:
     """What a release of waiting runs did: how many may start now, by queue, which were canceled, and which new runs the
     callbacks of batches are. The `ended` batches, and those around them, `batches`, have to be looked after next.
     `has_more`: another call may release more."""
 
     queues: Mapping[str, int] = field(default_factory=dict[str, int])
-    canceled: Sequence[Mark] = ()
-    failed: Sequence[Mark] = ()
+    canceled: Sequence[RunSummary] = ()
+    failed: Sequence[RunSummary] = ()
     """The runs that were dead-lettered because their input is missing."""
     called: Sequence[Envelope] = ()
     ended: Sequence[str] = ()
     batches: Sequence[str] = ()
     has_more: bool = False
-    untold: Sequence[str] = field(default=(), compare=False)
+    deferred: Sequence[str] = field(default=(), compare=False)
     """Runs that have to be looked after again: a handler waits for their end, but its run was locked."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wait:
+class Dependency:
     """One thing that a run waits for: a run with its job and state, or a batch with its name and state. Both are None
     if it is gone."""
 
     run_id: str
-    after_id: str
+    depends_on_id: str
     is_batch: bool
     name: str | None
     state: str | None
@@ -398,15 +398,15 @@ class LimitSetting:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LimitUse:
+class LimitUsage:
     """How much of a limit is used: `running` runs with its key are at work, `waiting` ones are due. If `is_full`, no
-    run starts before `opens_at`, or, where that is None, before another one ends. `is_set`: an operator has changed
+    run starts before `available_at`, or, where that is None, before another one ends. `is_set`: an operator has changed
     it."""
 
     key: str
     rule: Rule
     is_full: bool
-    opens_at: datetime | None
+    available_at: datetime | None
     running: int
     waiting: int
     is_set: bool

@@ -11,27 +11,27 @@ from sqlalchemy import Connection, delete, exists, select, text, update
 
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BatchState, RunState
-from actorjobs._store.admin.audit import KEPT, PURGED_AT_ONCE, old_acts, purge_acts
+from actorjobs._store.admin.audit import AUDIT_RETENTION, PURGE_BATCH_SIZE, find_old_audit_entries, purge_audit_entries
 from actorjobs._store.admin.bulk_operations import purge_operations
-from actorjobs._store.context import Duty, StoreCore, delete_named, delete_runs, note_event, writes
+from actorjobs._store.context import Repository, StoreContext, delete_named, delete_runs, record_event, writes
 from actorjobs._store.limits.overrides import purge_keys
-from actorjobs._store.records import Mark, Purged
+from actorjobs._store.records import PurgeResult, RunSummary
 from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.schema.tables import (
     ENDED_DIGEST,
     RUNNING_SQL,
     WAITING_SQL,
     as_indexed,
+    dependencies,
     runs,
     schedules,
-    waits,
     workers,
 )
 from actorjobs._store.search.statistics import purge_statistics
-from actorjobs._store.sql.rows import MARK_COLUMNS, mark_of
+from actorjobs._store.sql.rows import SUMMARY_COLUMNS, row_to_summary
 from actorjobs._store.workflows.batches import purge_batches
-from actorjobs._store.workflows.graph import is_needed_by
-from actorjobs.errors import StoreRefused
+from actorjobs._store.workflows.graph import is_active_parent
+from actorjobs.errors import StorePermissionDenied
 
 DEAD_WORKERS_KEPT = timedelta(days=1)
 UNUSED_SCHEDULES_KEPT = timedelta(days=30)
@@ -53,37 +53,37 @@ class _Progress:
     read it in the index again and again."""
 
 
-class Retention(Duty):
+class Retention(Repository):
     """`store.retention`."""
 
-    def __init__(self, core: StoreCore) -> None:
+    def __init__(self, core: StoreContext) -> None:
         super().__init__(core)
         self._place = _Progress()
         self._may_purge_acts = True
         """False once the database has refused it: the trail is append-only, and its owner purges it."""
 
     @writes
-    def expire(self, connection: Connection, limit: int) -> Sequence[Mark]:
+    def expire(self, connection: Connection, limit: int) -> Sequence[RunSummary]:
         """End waiting runs whose time to start has passed."""
-        now = self._core.now(connection)
+        now = self._context.now(connection)
         overdue = (
-            select(*(runs.c[name] for name in MARK_COLUMNS))
-            .where(runs.c.namespace == self._core.namespace, text(WAITING_SQL), runs.c.expires_at <= now)
+            select(*(runs.c[name] for name in SUMMARY_COLUMNS))
+            .where(runs.c.namespace == self._context.namespace, text(WAITING_SQL), runs.c.expires_at <= now)
             .order_by(runs.c.id)
             .limit(limit)
             .with_for_update(skip_locked=True)
         )
-        by_index = self._core.dialect.by_index(overdue, runs, "actorjobs_runs_expiring")
-        rows = connection.execute(by_index).mappings().all()
+        index_hint = self._context.dialect.index_hint(overdue, runs, "actorjobs_runs_expiring")
+        rows = connection.execute(index_hint).mappings().all()
         ids = [row["id"] for row in rows]
         if ids:
             ended = {"state": RunState.EXPIRED.value, "finished_at": now, "reason": EXPIRED_REASON}
             digest = text(ENDED_DIGEST)
             connection.execute(update(runs).where(runs.c.id.in_(ids)).values(**ended, unique_digest=digest))
-            note_event(connection, rows, "expired", RunState.EXPIRED, now)
-        return [replace(mark_of(row), state=RunState.EXPIRED) for row in rows]
+            record_event(connection, rows, "expired", RunState.EXPIRED, now)
+        return [replace(row_to_summary(row), state=RunState.EXPIRED) for row in rows]
 
-    async def purge(self, keep: Mapping[RunState, float | None], limit: int) -> Purged:
+    async def purge(self, keep: Mapping[RunState, float | None], limit: int) -> PurgeResult:
         """Delete up to `limit` runs that ended more than `keep[state]` seconds ago; None keeps them. Batches come
         first, with all their runs. Runs with a `retention` of their own come last, one retention at a time. So each
         call reads only what it deletes.
@@ -95,19 +95,21 @@ class Retention(Duty):
 
         def work(connection: Connection) -> tuple[int, _Progress]:
             nonlocal has_old_acts
-            now, place, since = self._core.now(connection), self._place, dict(self._place.since)
+            now, place, since = self._context.now(connection), self._place, dict(self._place.since)
             deleted = 0
             if place == _Progress():
-                _purge_workers(connection, self._core.namespace, now)
-                _purge_schedules(connection, self._core.namespace, now)
-                purge_statistics(connection, self._core.namespace, now)
-                purge_operations(connection, self._core.namespace, now)
-                has_old_acts = self._may_purge_acts and bool(old_acts(connection, self._core.namespace, now - KEPT))
-                purge_keys(connection, self._core.namespace, now)
+                _purge_workers(connection, self._context.namespace, now)
+                _purge_schedules(connection, self._context.namespace, now)
+                purge_statistics(connection, self._context.namespace, now)
+                purge_operations(connection, self._context.namespace, now)
+                has_old_acts = self._may_purge_acts and bool(
+                    find_old_audit_entries(connection, self._context.namespace, now - AUDIT_RETENTION)
+                )
+                purge_keys(connection, self._context.namespace, now)
             if place.retention is None:
                 ended = {state: keep.get(like) for state, like in _LIKE.items()}
                 until = {state: _before(now, seconds) for state, seconds in ended.items() if seconds is not None}
-                deleted = purge_batches(self._core, connection, until, limit)
+                deleted = purge_batches(self._context, connection, until, limit)
             kept = keep if place.retention is None else dict.fromkeys(TERMINAL, place.retention)
             for state, seconds in kept.items():
                 if seconds is not None and deleted < limit:
@@ -121,47 +123,54 @@ class Retention(Duty):
                 return deleted, replace(place, since=since)
             return deleted, _Progress(self._next_retention(connection, place.retention))
 
-        deleted, self._place = await self._core.database.write(work)
+        deleted, self._place = await self._context.database.write(work)
         has_more = has_old_acts and await self._purge_acts()
-        return Purged(deleted=deleted, has_more=has_more or deleted == limit or self._place.retention is not None)
+        return PurgeResult(deleted=deleted, has_more=has_more or deleted == limit or self._place.retention is not None)
 
     async def _purge_acts(self) -> bool:
         """True when there may be more. It has a transaction of its own, because it may be refused."""
-        core = self._core
+        core = self._context
         try:
             deleted = await core.database.write(
-                lambda connection: purge_acts(connection, core.namespace, core.now(connection) - KEPT)
+                lambda connection: purge_audit_entries(
+                    connection, core.namespace, core.now(connection) - AUDIT_RETENTION
+                )
             )
-        except StoreRefused:
+        except StorePermissionDenied:
             self._may_purge_acts = False
             return False
-        return deleted == PURGED_AT_ONCE
+        return deleted == PURGE_BATCH_SIZE
 
     def _old(self, retention: float | None, state: RunState, since: datetime, until: datetime) -> Any:
         """The runs with this retention that ended between these times, in the order of their index."""
         # Others may wait for more than this run, and take its result. With NOT EXISTS, PostgreSQL would join the tables
         # by their primary keys, and read all runs.
-        awaited = select(waits.c.after_id).where(waits.c.after_id == runs.c.id).limit(1).scalar_subquery()
+        awaited = (
+            select(dependencies.c.depends_on_id)
+            .where(dependencies.c.depends_on_id == runs.c.id)
+            .limit(1)
+            .scalar_subquery()
+        )
         ended = (runs.c.state == state.value, runs.c.finished_at >= since, runs.c.finished_at < until)
         mine = runs.c.retention.is_(None) if retention is None else runs.c.retention == retention
-        kept = (runs.c.namespace == self._core.namespace, runs.c.batch.is_(None), mine, awaited.is_(None))
-        query = select(runs.c.id, runs.c.finished_at).where(*kept, ~is_needed_by(runs.c.parent), *ended)
+        kept = (runs.c.namespace == self._context.namespace, runs.c.batch.is_(None), mine, awaited.is_(None))
+        query = select(runs.c.id, runs.c.finished_at).where(*kept, ~is_active_parent(runs.c.parent), *ended)
         query = query.order_by(runs.c.retention, runs.c.finished_at).with_for_update(skip_locked=True)
-        return self._core.dialect.by_index(query, runs, "actorjobs_runs_ended")
+        return self._context.dialect.index_hint(query, runs, "actorjobs_runs_ended")
 
     def _next_retention(self, connection: Connection, retention: float | None) -> float | None:
         """The next longer retention that some runs have of their own."""
         longer = runs.c.retention > (-1.0 if retention is None else retention)
         sane = runs.c.retention <= LONGEST_KEPT_SECONDS  # a damaged row is kept
         ended = (
-            runs.c.namespace == self._core.namespace,
+            runs.c.namespace == self._context.namespace,
             longer,
             sane,
             runs.c.finished_at.is_not(None),
             runs.c.batch.is_(None),
         )
         query = select(runs.c.retention).where(*ended).order_by(runs.c.retention).limit(1)
-        return connection.execute(self._core.dialect.by_index(query, runs, "actorjobs_runs_ended")).scalar()
+        return connection.execute(self._context.dialect.index_hint(query, runs, "actorjobs_runs_ended")).scalar()
 
 
 def _before(now: datetime, seconds: float) -> datetime:

@@ -15,9 +15,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.context import StoreCore
-from actorjobs._store.sql.database import unavailable, value_refused
-from actorjobs._store.sql.migrate import identity_of
+from actorjobs._store.context import StoreContext
+from actorjobs._store.sql.database import unavailable, value_rejected
+from actorjobs._store.sql.migrate import read_identity
 from actorjobs.errors import InvalidOption, TransactionRolledBack
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
@@ -29,12 +29,12 @@ T = TypeVar("T")
 _NOWHERE = object()
 
 
-class CallerTransactions:
+class UserTransactions:
     """Does work in a transaction of the caller's. `InvalidOption` if it belongs to another database.
-    `TransactionRolledBack` if the database has undone it. Else `ValueRefused` or `StoreUnavailable` for its errors."""
+    `TransactionRolledBack` if the database has undone it. Else `ValueRejected` or `StoreUnavailable` for its errors."""
 
-    def __init__(self, core: StoreCore) -> None:
-        self._core = core
+    def __init__(self, core: StoreContext) -> None:
+        self._context = core
         self._known = WeakKeyDictionary[Engine, object]()
         """Engines of the application that lead to this store's database, with the schema that was checked last."""
 
@@ -47,7 +47,7 @@ class CallerTransactions:
                 return self._take_part(connection, work)
             return await connection.run_sync(lambda inner: self._take_part(inner, work))
 
-    def run_here(self, tx: Transaction, work: Callable[[Connection], T]) -> T:
+    def run_sync(self, tx: Transaction, work: Callable[[Connection], T]) -> T:
         """Do it in the caller's thread, in a synchronous transaction."""
         with self._typed_errors():
             connection = _synchronous(tx)
@@ -61,9 +61,9 @@ class CallerTransactions:
         try:
             yield
         except (DBAPIError, PoolTimeout, OSError) as error:
-            if isinstance(error, DBAPIError) and self._core.database.is_about_value(error):
-                raise value_refused(error) from error
-            raise unavailable(error, self._core.database) from error
+            if isinstance(error, DBAPIError) and self._context.database.is_data_error(error):
+                raise value_rejected(error) from error
+            raise unavailable(error, self._context.database) from error
 
     def _take_part(self, connection: Connection, work: Callable[[Connection], T]) -> T:
         """The caller's own limits for locks stay as they are."""
@@ -71,14 +71,18 @@ class CallerTransactions:
             connection.begin()  # SQLAlchemy would, but our statements on SQLite go to the driver
         of_driver: type[Exception] = connection.dialect.loaded_dbapi.Error
         try:
-            with suppress_instrumentation(), _own_names(connection), self._core.dialect.as_guest(connection) as place:
+            with (
+                suppress_instrumentation(),
+                _own_names(connection),
+                self._context.dialect.in_user_transaction(connection) as place,
+            ):
                 self._check_database(connection, place)
-                self._core.dialect.begin_for_caller(connection)
+                self._context.dialect.ensure_transaction(connection)
                 return work(connection)
         except of_driver as error:
             raise DBAPIError.instance(None, None, error, of_driver) from error
         except DBAPIError as error:
-            if not self._core.database.has_rolled_back(error):
+            if not self._context.database.has_rolled_back(error):
                 raise
             connection.invalidate()  # else a commit would succeed and keep nothing
             raise TransactionRolledBack(
@@ -87,17 +91,19 @@ class CallerTransactions:
 
     def _check_backend(self, connection: Connection | AsyncConnection) -> None:
         backend = connection.engine.url.get_backend_name()
-        if backend not in self._core.backend.schemes:
-            raise InvalidOption(f"tx= is a transaction on {backend}, the runs are in {self._core.database.masked_url}")
+        if backend not in self._context.backend.schemes:
+            raise InvalidOption(
+                f"tx= is a transaction on {backend}, the runs are in {self._context.database.redacted_url}"
+            )
 
     def _check_database(self, connection: Connection, place: object) -> None:
         if self._known.get(connection.engine, _NOWHERE) == place:
             return
-        if identity_of(connection, place if isinstance(place, str) else None) != self._core.identity:
-            other = self._core.backend.mask(connection.engine.url)
+        if read_identity(connection, place if isinstance(place, str) else None) != self._context.identity:
+            other = self._context.backend.redact_url(connection.engine.url)
             raise InvalidOption(
                 f"tx= is a transaction on another database or schema ({other}) than the one of "
-                f"the runs ({self._core.database.masked_url})"
+                f"the runs ({self._context.database.redacted_url})"
             )
         self._known[connection.engine] = place
 

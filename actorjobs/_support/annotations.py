@@ -19,13 +19,13 @@ if sys.version_info >= (3, 14):
     _FORMAT = annotationlib.Format.FORWARDREF
 
 
-def signature_of(function: Any) -> inspect.Signature:
+def get_signature(function: Any) -> inspect.Signature:
     """`inspect.signature`; raises the same errors."""
     lazily = {} if _FORMAT is None else {"annotation_format": _FORMAT}
     return inspect.signature(function, **lazily)
 
 
-def annotations_of(cls: type) -> Mapping[str, Any]:
+def get_annotations(cls: type) -> Mapping[str, Any]:
     """`inspect.get_annotations` of a class."""
     lazily = {} if _FORMAT is None else {"format": _FORMAT}
     return inspect.get_annotations(cls, **lazily)

@@ -20,12 +20,10 @@ from actorjobs.errors import InvalidOption, describe
 Duration: TypeAlias = float | timedelta
 """Seconds, or a timedelta."""
 
-LONGEST_SECONDS: Final = 365 * 86400.0
+MAX_DURATION: Final = 365 * 86400.0
 
 
-def seconds(
-    value: object, name: str, *, low: float = 0, high: float = LONGEST_SECONDS, positive: bool = False
-) -> float:
+def seconds(value: object, name: str, *, low: float = 0, high: float = MAX_DURATION, positive: bool = False) -> float:
     """A duration in seconds, from `low` to `high`, and above 0 if `positive`."""
     number = value.total_seconds() if isinstance(value, timedelta) else value
     if not is_between(number, low, high, above_low=positive):
@@ -120,7 +118,7 @@ STEP_SECONDS = 0.002
 class VirtualClock:
     """A clock that moves only in `advance()`. Sleepers wake in the order of their deadlines.
 
-    After each of them, `advance` waits for the functions registered with `settles_by`. So the work of one moment is
+    After each of them, `advance` waits for the functions registered with `add_settle_hook`. So the work of one moment is
     done before the next begins.
     """
 
@@ -159,7 +157,7 @@ class VirtualClock:
         heapq.heappush(self._timers, (self._elapsed + max(0.0, seconds), next(self._order), timer))
         return timer
 
-    def settles_by(self, settle: Settle) -> Callable[[], None]:
+    def add_settle_hook(self, settle: Settle) -> Callable[[], None]:
         """`advance` awaits `settle` at every moment. Returns a function that removes it."""
         self._settles.append(settle)
         return lambda: self._settles.remove(settle)

@@ -7,7 +7,7 @@ from importlib.metadata import version
 
 
 @cache
-def installed_release() -> str:
+def installed_version() -> str:
     """Like 1.2.3. `PackageNotFoundError` if the code runs without being installed. Kept, since every runtime asks three
     times, and each time the whole README would be parsed."""
     return version("actorjobs")

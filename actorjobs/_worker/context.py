@@ -10,16 +10,16 @@ from typing import Any
 
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._jobs import Batch, Definition, JobContext
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
 from actorjobs._model.claims import Claim
-from actorjobs._model.run import CancelReason, RunState, batch_id_of
+from actorjobs._model.run import CancelReason, RunState, parse_batch_id
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.engine.attempts import Note
+from actorjobs._store.engine.attempts import ProgressUpdate
 from actorjobs._support.frozen import frozen
 from actorjobs._tasks import run_on_loop
-from actorjobs._worker.steps import RecordedSteps, StepWriter
+from actorjobs._worker.steps import StepWriter, StoredSteps
 from actorjobs.errors import ActorJobsError, LeaseLost
 
 logger = logging.getLogger("actorjobs.worker")
@@ -30,28 +30,28 @@ class ContextBuilder:
 
     def __init__(
         self,
-        core: Core,
+        core: Services,
         *,
         app: Any,
         dispatcher: BatchDispatcher,
-        save_note: Callable[[Note], Awaitable[bool]],
+        save_update: Callable[[ProgressUpdate], Awaitable[bool]],
         step_writer: StepWriter,
     ) -> None:
-        self._core = core
+        self._context = core
         self._app = app
         self._dispatcher = dispatcher
-        self._save_note = save_note
+        self._save_note = save_update
         self._step_writer = step_writer
         self._loop = asyncio.get_running_loop()
 
     async def __call__(self, attempt: RunningAttempt, definition: Definition) -> JobContext[Any]:
         claim = attempt.claim
-        link = RecordedLink(
-            core=self._core,
+        link = StoreBackend(
+            core=self._context,
             attempt=attempt,
             definition=definition,
             loop=self._loop,
-            save_note=self._save_note,
+            save_update=self._save_note,
             step_writer=self._step_writer,
         )
         return JobContext(
@@ -77,23 +77,23 @@ class ContextBuilder:
     async def _batch_of(self, claim: Claim) -> Batch | None:
         if claim.batch is not None:
             is_repeated = claim.attempt > 1 or claim.replay_of is not None
-            return Batch(batch_id_of(claim.batch), self._dispatcher, is_again=is_repeated)
+            return Batch(parse_batch_id(claim.batch), self._dispatcher, resumed=is_repeated)
         # This replay counts in no batch, but its handler may read the original run's.
         with suppress(ActorJobsError):
-            if claim.replay_of and (batch := await self._core.store.batches.of_replayed(claim.replay_of)):
-                return Batch(batch_id_of(batch), self._dispatcher)
+            if claim.replay_of and (batch := await self._context.store.batches.find_for_replay(claim.replay_of)):
+                return Batch(parse_batch_id(batch), self._dispatcher)
         return None
 
 
 @frozen
-class RecordedLink:
+class StoreBackend:
     """Writes a handler's progress, checkpoints and steps, fenced by its attempt."""
 
-    core: Core
+    core: Services
     attempt: RunningAttempt
     definition: Definition
     loop: asyncio.AbstractEventLoop
-    save_note: Callable[[Note], Awaitable[bool]]
+    save_update: Callable[[ProgressUpdate], Awaitable[bool]]
     step_writer: StepWriter
 
     async def save_progress(self, fraction: float, message: str | None) -> None:
@@ -109,14 +109,14 @@ class RecordedLink:
         if await self.core.store.attempts.settle_in(settlement, tx) is not RunState.SUCCEEDED:
             raise LeaseLost(f"run {settlement.claim.run_id} belongs to another worker by now: do not commit")
 
-    def steps(self) -> RecordedSteps:
-        return RecordedSteps(self.attempt, self.core, self.step_writer)
+    def steps(self) -> StoredSteps:
+        return StoredSteps(self.attempt, self.core, self.step_writer)
 
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
         return run_on_loop(self.loop, make)
 
-    async def _save(self, note: Note) -> None:
-        if not await self.save_note(note):
+    async def _save(self, note: ProgressUpdate) -> None:
+        if not await self.save_update(note):
             claim = self.attempt.claim
             logger.warning("run %s is no longer owned by attempt %d", claim.run_id, claim.attempt)
             self.attempt.cancel(CancelReason.LOST)

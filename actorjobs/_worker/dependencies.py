@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from functools import partial
 
 from actorjobs._engine.events import TERMINAL_EVENTS, Dispatched, Subscriber
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
 from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.run import Accepted, Observation, RunState, batch_id_of
-from actorjobs._store.records import Released
+from actorjobs._model.run import Accepted, Observation, RunState, parse_batch_id
+from actorjobs._store.records import UnblockResult
 from actorjobs._tasks import Background
 from actorjobs._worker.maintenance.task import MaintenanceTask, throttle
 from actorjobs.errors import StoreUnavailable
@@ -25,14 +25,14 @@ REST_FACTOR = 10
 LONGEST_REST_SECONDS = 0.25
 
 
-class Releases(Subscriber):
+class DependencyResolver(Subscriber):
     """Unblocks the dependents of the runs that finish in this process.
 
     One query covers all runs that have finished since the previous query. The sweep
     recovers whatever is missed because of a crash or an outage.
     """
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Services) -> None:
         self._store = core.store
         self._clock = core.clock
         self._events = core.events
@@ -42,7 +42,7 @@ class Releases(Subscriber):
         """Batches in which a run has ended."""
         self._has_news = asyncio.Event()
         self._is_looking = False
-        self._background = Background(name="actorjobs-releases", work=self._work)
+        self._background = Background(name="actorjobs-resolver", work=self._work)
 
     @property
     def is_idle(self) -> bool:
@@ -52,13 +52,18 @@ class Releases(Subscriber):
     def sweep_task(self) -> MaintenanceTask:
         """The fallback for runs that a crashed process failed to unblock."""
         return MaintenanceTask(
-            name="waits", interval=SWEEP_INTERVAL, run=self._sweep, leader_only=True, on_demand=True, virtual_interval=0
+            name="dependencies",
+            interval=SWEEP_INTERVAL,
+            run=self._sweep,
+            leader_only=True,
+            on_demand=True,
+            virtual_interval=0,
         )
 
     def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool) -> None:
         for envelope, _ in dispatches:
             if envelope.after:  # a dependency may have finished before this run was inserted
-                self.look_after([dependency.id for dependency in envelope.after])
+                self.schedule_check([dependency.id for dependency in envelope.after])
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
         if state in TERMINAL:
@@ -71,10 +76,10 @@ class Releases(Subscriber):
     def _finished(self, run_id: str, batch: str | None) -> None:
         self._run_ids.append(run_id)
         if batch is not None:
-            self._batch_ids.add(batch_id_of(batch))
+            self._batch_ids.add(parse_batch_id(batch))
         self._has_news.set()
 
-    def look_after(self, run_ids: Sequence[str] = (), batch_ids: Sequence[str] = ()) -> None:
+    def schedule_check(self, run_ids: Sequence[str] = (), batch_ids: Sequence[str] = ()) -> None:
         """These runs and batches may be over already."""
         self._run_ids += run_ids
         self._batch_ids.update(batch_ids)
@@ -96,27 +101,27 @@ class Releases(Subscriber):
         self._run_ids, self._batch_ids = [], set()
         self._is_looking = True
         try:
-            released = await self._store.waits.release(run_ids, batch_ids)
+            released = await self._store.dependencies.unblock(run_ids, batch_ids)
         except StoreUnavailable:
             return False
         finally:
             self._is_looking = False
         if released.has_more:
-            self.look_after(run_ids, [*batch_ids])
-        elif released.untold and self._background.is_running:  # at shutdown, leave them to the sweep
-            self.look_after(released.untold)
+            self.schedule_check(run_ids, [*batch_ids])
+        elif released.deferred and self._background.is_running:  # at shutdown, leave them to the sweep
+            self.schedule_check(released.deferred)
         return self._publish(released)
 
     async def _sweep(self) -> bool:
         began = self._clock.monotonic()
-        if self._publish(await self._store.waits.sweep()):
+        if self._publish(await self._store.dependencies.sweep()):
             return True
         await throttle(self._clock, began, share=1 / 10)
         return False
 
-    def _publish(self, released: Released) -> bool:
+    def _publish(self, released: UnblockResult) -> bool:
         """Report the runs that were unblocked or canceled. Return whether there were any."""
-        if released == Released():
+        if released == UnblockResult():
             return False
         for queue, count in released.queues.items():
             self._notifier.notify(queue, count)
@@ -127,7 +132,7 @@ class Releases(Subscriber):
         if released.called:
             self._events.accepted([(call, Accepted(run_id=call.id, existing=False)) for call in released.called])
         if released.ended:
-            self.look_after(released.ended, released.batches)
+            self.schedule_check(released.ended, released.batches)
         return True
 
     def start(self) -> None:

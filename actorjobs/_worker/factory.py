@@ -9,28 +9,28 @@ from typing import Any
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.fetcher import ClaimDue, PoisonCandidates
 from actorjobs._engine.pool import Pool
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._jobs import Queue
 from actorjobs._model.cron import zone_data_version
 from actorjobs._model.run import RunState
-from actorjobs._store.records import Serves
+from actorjobs._store.records import WorkerMetadata
 from actorjobs._store.schedules import Declaration
-from actorjobs._support.version import installed_release
-from actorjobs._worker.dependencies import Releases
-from actorjobs._worker.heartbeat import Blame, Heartbeat, OpenStore, VirtualHeartbeat
+from actorjobs._support.version import installed_version
+from actorjobs._worker.dependencies import DependencyResolver
+from actorjobs._worker.heartbeat import FindBlockingRun, Heartbeat, OpenStore, VirtualHeartbeat
 from actorjobs._worker.lease import Lease
 from actorjobs._worker.limits import LimitAwareStrategy
 from actorjobs._worker.maintenance.lease_guard import LeaseGuard
 from actorjobs._worker.maintenance.poll import Poller
 from actorjobs._worker.maintenance.rescue import reconcile_task, rescue_task
 from actorjobs._worker.maintenance.retention import expiry_task, retention_task
-from actorjobs._worker.maintenance.statistics import AttemptCounts, BacklogRecord
+from actorjobs._worker.maintenance.statistics import AttemptCounts, BacklogRecorder
 from actorjobs._worker.maintenance.status import WorkerStatus
-from actorjobs._worker.maintenance.stuck_handlers import SlotWatch
+from actorjobs._worker.maintenance.stuck_handlers import StuckHandlerMonitor
 from actorjobs._worker.maintenance.task import Maintenance
 from actorjobs._worker.maintenance.unknown_jobs import UnknownJobs
-from actorjobs._worker.metrics import Metering
-from actorjobs._worker.scheduler import Ticker
+from actorjobs._worker.metrics import RuntimeMetrics
+from actorjobs._worker.scheduler import Scheduler
 from actorjobs._worker.worker import Worker
 
 
@@ -39,26 +39,26 @@ class WorkerOptions:
     """The settings and callbacks that a worker takes from its runtime."""
 
     queues: Mapping[str, Queue]
-    metadata: Serves
+    metadata: WorkerMetadata
     app: Any
     """The application's context, for its actors."""
-    keep: Mapping[RunState, float | None]
+    retention: Mapping[RunState, float | None]
     """The retention of finished runs in seconds, by state."""
-    count_losses: bool
+    count_lost_attempts: bool
     owns_process: bool
     claim_due: ClaimDue
     open_store: OpenStore
     """Opens a store for the heartbeat's thread."""
-    blame: Blame
-    problems: Callable[[], Mapping[str, str]]
+    find_blocking_run: FindBlockingRun
+    errors: Callable[[], Mapping[str, str]]
     """Returns the errors of the runtime's other components."""
-    ticker: Ticker
-    releases: Releases
+    scheduler: Scheduler
+    resolver: DependencyResolver
     counts: AttemptCounts
-    metering: Metering | None
+    metering: RuntimeMetrics | None
 
 
-def build_worker(core: Core, executor: Executor, options: WorkerOptions) -> Worker:
+def build_worker(core: Services, executor: Executor, options: WorkerOptions) -> Worker:
     """Return a worker with its pools and all maintenance tasks."""
     lease = Lease(clock=core.clock)
     pools = _pools(core, executor, lease, options)
@@ -67,12 +67,12 @@ def build_worker(core: Core, executor: Executor, options: WorkerOptions) -> Work
     maintenance = Maintenance(core, lease)
 
     def problems() -> dict[str, str]:
-        errors = maintenance.problems
-        if heartbeat.problem is not None:
-            errors["heartbeat"] = heartbeat.problem
-        return {**errors, **options.problems()}
+        errors = maintenance.errors
+        if heartbeat.last_error is not None:
+            errors["heartbeat"] = heartbeat.last_error
+        return {**errors, **options.errors()}
 
-    status = WorkerStatus(core.store, lease, pools, metadata=options.metadata, problems=problems)
+    status = WorkerStatus(core.store, lease, pools, metadata=options.metadata, errors=problems)
     poller = Poller(
         core=core,
         lease=lease,
@@ -86,15 +86,15 @@ def build_worker(core: Core, executor: Executor, options: WorkerOptions) -> Work
     maintenance.add(
         guard.task,
         reconcile_task(core, lease, maintenance, executor),
-        rescue_task(core, lease, maintenance, count_losses=options.count_losses),
+        rescue_task(core, lease, maintenance, count_lost_attempts=options.count_lost_attempts),
         poller.task,
-        options.ticker.task,
+        options.scheduler.task,
         expiry_task(core),
-        options.releases.sweep_task,
-        retention_task(core, options.keep),
-        BacklogRecord(core).task,
+        options.resolver.sweep_task,
+        retention_task(core, options.retention),
+        BacklogRecorder(core).task,
         options.counts.task,
-        SlotWatch(core, pools=pools, running=executor.running).task,
+        StuckHandlerMonitor(core, pools=pools, running=executor.running).task,
         UnknownJobs(core, pools=pools).task,
     )
     if options.metering is not None:
@@ -111,27 +111,29 @@ def build_worker(core: Core, executor: Executor, options: WorkerOptions) -> Work
     )
 
 
-def worker_metadata(core: Core, declaration: Declaration, *, unserved: Mapping[str, str], measures: bool) -> Serves:
+def worker_metadata(
+    core: Services, declaration: Declaration, *, startup_errors: Mapping[str, str], measures: bool
+) -> WorkerMetadata:
     """Return the fields of the worker's row that do not change while it runs."""
     registry = core.registry
-    return Serves(
-        jobs={name: version for name, version in registry.versions.items() if f"job {name}" not in unserved},
-        unserved=unserved,
-        measures=measures,
+    return WorkerMetadata(
+        jobs={name: version for name, version in registry.versions.items() if f"job {name}" not in startup_errors},
+        startup_errors=startup_errors,
+        reports_metrics=measures,
         schedules=tuple(declaration.schedules),
-        release=declaration.release,
+        schedules_digest=declaration.digest,
         time_zones=zone_data_version(),
-        version=installed_release(),
+        version=installed_version(),
         connections=core.store.busy_connections,
-        hidden={name: sorted(job.hidden_fields) for name, job in registry.jobs.items() if job.hidden_fields},
+        secret_fields={name: sorted(job.hidden_fields) for name, job in registry.jobs.items() if job.hidden_fields},
         titles={name: job.title for name, job in registry.jobs.items() if job.title},
-        shows={name: job.shows for name, job in registry.jobs.items() if job.shows},
-        limits={key: rule.to_json() for key, rule in registry.lanes.declared.items()},
-        partitions=registry.lanes.layouts(),
+        display_fields={name: job.display_fields for name, job in registry.jobs.items() if job.display_fields},
+        limits={key: rule.to_json() for key, rule in registry.partitions.declared.items()},
+        partitions=registry.partitions.layouts(),
     )
 
 
-def _pools(core: Core, executor: Executor, lease: Lease, options: WorkerOptions) -> list[Pool]:
+def _pools(core: Services, executor: Executor, lease: Lease, options: WorkerOptions) -> list[Pool]:
     jobs = options.metadata.jobs
     candidates = PoisonCandidates(claim_due=options.claim_due, wake=core.notifier.wake)
     return [
@@ -151,7 +153,7 @@ def _pools(core: Core, executor: Executor, lease: Lease, options: WorkerOptions)
     ]
 
 
-def _heartbeat(core: Core, lease: Lease, guard: LeaseGuard, options: WorkerOptions) -> Heartbeat | VirtualHeartbeat:
+def _heartbeat(core: Services, lease: Lease, guard: LeaseGuard, options: WorkerOptions) -> Heartbeat | VirtualHeartbeat:
     if core.clock.is_virtual:
         return VirtualHeartbeat(core.store, lease)
     return Heartbeat(
@@ -159,7 +161,7 @@ def _heartbeat(core: Core, lease: Lease, guard: LeaseGuard, options: WorkerOptio
         open_store=options.open_store,
         clock=core.clock,
         on_lost=guard.declared_dead,
-        blame=options.blame,
-        exits_when_stuck=options.owns_process,
+        find_blocking_run=options.find_blocking_run,
+        exit_when_stuck=options.owns_process,
         shared=core.store if core.store.has_autocommit else None,
     )

@@ -23,9 +23,9 @@ from typing import Any, TypeVar
 
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock
-from actorjobs._tasks import ProblemLog, is_set_within
-from actorjobs._worker.lease import BEAT_RETRY_SECONDS, BEAT_SECONDS, Lease, LockFile, new_owner_id, new_worker
-from actorjobs._worker.subprocesses import end_programs
+from actorjobs._tasks import ErrorLog, wait_for_event
+from actorjobs._worker.lease import HEARTBEAT_INTERVAL, HEARTBEAT_RETRY_DELAY, Lease, LockFile, new_owner_id, new_worker
+from actorjobs._worker.subprocesses import stop_subprocesses
 from actorjobs.errors import ActorJobsError, StoreUnavailable
 
 logger = logging.getLogger("actorjobs.worker")
@@ -45,11 +45,13 @@ T = TypeVar("T")
 
 OpenStore = Callable[[], Awaitable[Store]]
 SendBeat = Callable[[str], Awaitable[int | None]]
-Blame = Callable[[Context | None, str | None], tuple[str, str] | None]
+FindBlockingRun = Callable[[Context | None, str | None], tuple[str, str] | None]
 """The id and the job of the run that these context variables, or the task of this name, belong to."""
 
 
-async def beat_once(store: Store, lease: Lease, on_lost: Callable[[str], None], send: SendBeat | None = None) -> bool:
+async def send_heartbeat(
+    store: Store, lease: Lease, on_lost: Callable[[str], None], send: SendBeat | None = None
+) -> bool:
     """Send one heartbeat, with `send(owner)` if that is given. False when it failed. A process that was declared dead
     begins a new lease."""
     owner = lease.owner
@@ -58,16 +60,16 @@ async def beat_once(store: Store, lease: Lease, on_lost: Callable[[str], None], 
         return True
     sent_at = lease.now()
     try:
-        elders = await (send or store.workers.beat)(owner)
+        rank = await (send or store.workers.heartbeat)(owner)
     except StoreUnavailable as error:
         asked_at = lease.now()
         if await _is_alone(store, lease):
             lease.renewed(asked_at)
-        lease.problem = str(error)
+        lease.last_error = str(error)
         return False
-    if elders is not None:
+    if rank is not None:
         lease.renewed(sent_at)
-        lease.elders, lease.problem = elders, None
+        lease.rank, lease.last_error = rank, None
         return True
     lease.end()
     on_lost(owner)
@@ -80,11 +82,11 @@ async def begin_lease(store: Store, lease: Lease) -> None:
     lock = LockFile(new_owner_id())
     worker = new_worker(lock.path)
     try:
-        await store.workers.join(worker)
+        await store.workers.register(worker)
     except BaseException:
         lock.release()
         raise
-    lease.renew_as(worker, lock)
+    lease.start_new(worker, lock)
 
 
 async def _is_alone(store: Store, lease: Lease) -> bool:
@@ -98,7 +100,7 @@ async def _is_alone(store: Store, lease: Lease) -> bool:
 class VirtualHeartbeat:
     """Holds the lease on a virtual clock, where it never expires and needs no renewal."""
 
-    problem = None
+    last_error = None
 
     def __init__(self, store: Store, lease: Lease) -> None:
         self._store = store
@@ -111,7 +113,7 @@ class VirtualHeartbeat:
         owner = self._lease.owner
         if owner is not None:
             self._lease.end()
-            await self._store.workers.leave(owner)
+            await self._store.workers.unregister(owner)
 
 
 class Heartbeat:
@@ -124,8 +126,8 @@ class Heartbeat:
         open_store: OpenStore,
         clock: Clock,
         on_lost: Callable[[str], None],
-        blame: Blame,
-        exits_when_stuck: bool,
+        find_blocking_run: FindBlockingRun,
+        exit_when_stuck: bool,
         shared: Store | None = None,
     ) -> None:
         """`shared` is the store of the main loop, if beats may go through it."""
@@ -136,9 +138,9 @@ class Heartbeat:
         self._open_store = open_store
         self._clock = clock
         self._on_lost = on_lost
-        self._blame = blame
-        self._exits_when_stuck = exits_when_stuck
-        self._log = ProblemLog(logger, failed="the lease could not be renewed", recovered="the lease is renewed again")
+        self._blame = find_blocking_run
+        self._exits_when_stuck = exit_when_stuck
+        self._log = ErrorLog(logger, failed="the lease could not be renewed", recovered="the lease is renewed again")
         self._thread: threading.Thread | None = None
         self._stop: Callable[[], object] = lambda: None
         self._called_off = threading.Event()
@@ -153,9 +155,9 @@ class Heartbeat:
         return self._thread is not None and self._thread.is_alive()
 
     @property
-    def problem(self) -> str | None:
+    def last_error(self) -> str | None:
         """Why the latest heartbeat failed. None when it succeeded."""
-        return self._log.problem
+        return self._log.last_error
 
     async def start(self) -> None:
         if self.is_running:
@@ -208,8 +210,8 @@ class Heartbeat:
                 asyncio.run(self._live(started, called_off))
                 break
             except Exception as error:
-                self._log.note(error)
-                called_off.wait(BEAT_RETRY_SECONDS)
+                self._log.record(error)
+                called_off.wait(HEARTBEAT_RETRY_DELAY)
 
     async def _live(self, started: asyncio.Future[None], called_off: threading.Event) -> None:
         loop, ending = asyncio.get_running_loop(), asyncio.Event()
@@ -243,33 +245,35 @@ class Heartbeat:
             self._tell(started, error)
             return
         # At once, because a heartbeat also locks the worker's name, and tells it what it has to do for others.
-        next_beat = time.monotonic() + (BEAT_SECONDS if await self._beat_safely(store) else BEAT_RETRY_SECONDS)
+        next_beat = time.monotonic() + (HEARTBEAT_INTERVAL if await self._beat_safely(store) else HEARTBEAT_RETRY_DELAY)
         self._tell(started, None)
         while not ending.is_set():
             waits_since = time.monotonic()
-            await is_set_within(ending, TICK_SECONDS)
+            await wait_for_event(ending, TICK_SECONDS)
             if time.monotonic() - waits_since > PAUSE_SECONDS:  # the thread was suspended too, so the whole process was
                 self._ticks_at = time.monotonic()
             await self._look_at_loop(store)
             is_due = time.monotonic() >= next_beat or self._lease.owner is None
             if is_due and not self._is_stuck and not ending.is_set():
-                next_beat = time.monotonic() + (BEAT_SECONDS if await self._beat_safely(store) else BEAT_RETRY_SECONDS)
+                next_beat = time.monotonic() + (
+                    HEARTBEAT_INTERVAL if await self._beat_safely(store) else HEARTBEAT_RETRY_DELAY
+                )
 
     async def _beat_safely(self, store: Store) -> bool:
         lag, self._loop_lag = max(self._loop_lag, self._still()), 0.0
 
         async def send(owner: str) -> int | None:
-            return await self._write(store, lambda one: one.workers.beat(owner, loop_lag=lag))
+            return await self._write(store, lambda one: one.workers.heartbeat(owner, loop_lag=lag))
 
         try:
-            is_renewed = await beat_once(store, self._lease, self._lost, send)
+            is_renewed = await send_heartbeat(store, self._lease, self._lost, send)
         except Exception as error:
-            self._log.note(error)
+            self._log.record(error)
             return False
         if is_renewed:
-            self._log.over()
+            self._log.clear()
         else:
-            self._log.note(self._lease.problem or "the store does not answer")
+            self._log.record(self._lease.last_error or "the store does not answer")
         return is_renewed
 
     async def _write(self, own: Store, write: Callable[[Store], Coroutine[Any, Any, T]]) -> T:
@@ -308,7 +312,7 @@ class Heartbeat:
         self._lease.end()
         with suppress(Exception):
             if owner is not None and not self._is_stuck:
-                await self._write(store, lambda one: one.workers.leave(owner))
+                await self._write(store, lambda one: one.workers.unregister(owner))
 
     async def _look_at_loop(self, store: Store) -> None:
         """Warn when the main loop is blocked, again each time the duration has doubled, and finally give it up."""
@@ -347,9 +351,9 @@ class Heartbeat:
         logger.critical("the event loop has stood still for %.0f s: its runs are given up", GIVE_UP_AFTER_SECONDS)
         with suppress(Exception):
             if owner is not None and culprit is not None:
-                await store.workers.blame(owner, culprit[0])
+                await store.workers.set_blocking_run(owner, culprit[0])
         if self._exits_when_stuck:
-            end_programs()
+            stop_subprocesses()
             os._exit(EXIT_STUCK)
 
 

@@ -24,12 +24,12 @@ from typing import TextIO
 from weakref import WeakSet
 
 from actorjobs._model.run import new_id
-from actorjobs._store.engine.workers import WATCHERS
+from actorjobs._store.engine.workers import MAX_LEADERS
 from actorjobs._store.records import WorkerInfo
 from actorjobs._support.clock import Clock
 
-BEAT_SECONDS = 5.0
-BEAT_RETRY_SECONDS = 1.0
+HEARTBEAT_INTERVAL = 5.0
+HEARTBEAT_RETRY_DELAY = 1.0
 DEAD_AFTER_SECONDS = 15.0
 CLAIM_WITHIN_SECONDS = 8.0
 CANCEL_AFTER_SECONDS = 10.0
@@ -55,25 +55,25 @@ class Lease:
         self._expects_lost_until = self._search_at = self._sent_at
         self.owner: str | None = None
         """The id under which runs are claimed. None while this process has no lease."""
-        self.problem: str | None = None
+        self.last_error: str | None = None
         """Why the latest heartbeat failed."""
-        self.elders = 0
-        """How many older workers there are, as far as that matters: see `store.workers.beat`."""
+        self.rank = 0
+        """How many older workers there are, as far as that matters: see `store.workers.heartbeat`."""
         self.gone = set[str]()
         """Owners of free lock files, of whose death the store knows by now, or who are not in this store."""
 
     @property
     def is_leader(self) -> bool:
         """Whether this worker does what one worker does for all."""
-        return self.elders == 0
+        return self.rank == 0
 
     @property
-    def watches(self) -> bool:
+    def is_polling_leader(self) -> bool:
         """Whether this worker is one of the few that look after the others, make the runs of schedules, and end runs
         whose time has passed."""
-        return self.elders < WATCHERS
+        return self.rank < MAX_LEADERS
 
-    def renew_as(self, worker: WorkerInfo, lock: LockFile) -> None:
+    def start_new(self, worker: WorkerInfo, lock: LockFile) -> None:
         """Begin a lease with a new owner id."""
         self._lock = lock
         self._sent_at = self._in_order_since = self._clock.monotonic()
@@ -86,7 +86,7 @@ class Lease:
         if self._lock is not None:
             self._lock.mark(is_working=True)
 
-    def give_up(self) -> None:
+    def surrender(self) -> None:
         """Let others take the runs of this process, although it lives."""
         if self._lock is not None:
             self._lock.mark(is_working=False)
@@ -121,7 +121,7 @@ class Lease:
         is_fresh = self._clock.is_virtual or self._clock.monotonic() - self._sent_at < CLAIM_WITHIN_SECONDS
         return self.owner if is_fresh else None
 
-    def silent(self, workers: Sequence[WorkerInfo], asked_at: float) -> list[WorkerInfo]:
+    def find_expired(self, workers: Sequence[WorkerInfo], asked_at: float) -> list[WorkerInfo]:
         """The workers without a new heartbeat for 15 s, except those that are known to live.
 
         None while this process had no lease, or an old one, within the last 15 s: then the database may have been away,
@@ -129,7 +129,7 @@ class Lease:
         saw.
         """
         now = self._clock.monotonic()
-        beats = [(worker.id, worker.beat_at) for worker in workers]
+        beats = [(worker.id, worker.last_heartbeat_at) for worker in workers]
         self._seen_since = {beat: self._seen_since.get(beat, now) for beat in beats}
         if self.claiming_owner is None or now - self._in_order_since < DEAD_AFTER_SECONDS:
             return []
@@ -142,7 +142,7 @@ class Lease:
             and has_died(worker) is not False
         ]
 
-    def may_have_lost(self, living: Set[str]) -> bool:
+    def may_have_lost_runs(self, living: Set[str]) -> bool:
         """Whether to search for lost runs now, which reads all running ones: for a while after the `living` workers
         have changed, and otherwise now and then."""
         now = self._clock.monotonic()
@@ -151,7 +151,7 @@ class Lease:
             self._living, self._search_at, self._expects_lost_until = living, now, now + CLAIM_WITHIN_SECONDS
         return now >= self._search_at
 
-    def found_no_lost(self) -> None:
+    def mark_no_lost_runs(self) -> None:
         now = self._clock.monotonic()
         self._search_at = now if now < self._expects_lost_until else now + SEARCH_SECONDS
 
@@ -168,7 +168,7 @@ class LockFile:
     """
 
     def __init__(self, owner: str) -> None:
-        folder = lock_folder()
+        folder = lock_directory()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.path, new = folder / f"{owner}.lock", folder / f"{owner}.new"
         self._file: TextIO | None = new.open("w")
@@ -203,7 +203,7 @@ def _leave_to_parent() -> None:
 os.register_at_fork(after_in_child=_leave_to_parent)
 
 
-def lock_folder() -> Path:
+def lock_directory() -> Path:
     return Path(tempfile.gettempdir()) / f"actorjobs-{os.getuid()}"
 
 
@@ -234,10 +234,10 @@ def _lock(file: TextIO) -> bool:
     return True
 
 
-def free_locks(but: Container[str]) -> list[str]:
+def find_stale_locks(but: Container[str]) -> list[str]:
     """The owners of lock files that no process holds any more, at most `MOST_FREE` of them."""
     found: list[str] = []
-    for path in lock_folder().glob("*.lock"):
+    for path in lock_directory().glob("*.lock"):
         if path.stem not in but:
             with suppress(OSError), path.open("r") as file:
                 if _lock(file):
@@ -247,10 +247,10 @@ def free_locks(but: Container[str]) -> list[str]:
     return found
 
 
-def forget_lock(worker: WorkerInfo) -> None:
+def remove_lock_file(worker: WorkerInfo) -> None:
     """Delete the lock file of a dead worker of this host. Never deletes another file that a database names."""
     path = Path(worker.lock_path or "")
-    if path.parent == lock_folder():
+    if path.parent == lock_directory():
         with suppress(OSError, ValueError):
             path.unlink()
 

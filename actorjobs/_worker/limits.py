@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 
 CHECK_INTERVAL = 1.0
@@ -18,10 +18,10 @@ CHECK_INTERVAL = 1.0
 class LimitAwareStrategy:
     """The engine's `ClaimStrategy`: claims by partition only where a limit may apply."""
 
-    def __init__(self, core: Core, *, queue: str, jobs: Mapping[str, int]) -> None:
+    def __init__(self, core: Services, *, queue: str, jobs: Mapping[str, int]) -> None:
         self._clock = core.clock
         self._notifier = core.notifier
-        self._lanes = core.registry.lanes
+        self._lanes = core.registry.partitions
         self._queue = queue
         self._unlimited_jobs = {job: version for job, version in jobs.items() if not self._lanes.is_limited(job)}
         self._related_queues = sorted({queue, *self._lanes.governed})
@@ -33,9 +33,9 @@ class LimitAwareStrategy:
         # Operators can add and remove limits at any time.
         self.is_expensive = self._lanes.has_any and self._lanes.governs(self._queue)
         if self.is_expensive:
-            return await send(replace(request, in_lanes=True))
+            return await send(replace(request, partitioned=True))
         if self._clock.monotonic() >= self._next_check and self._notifier.may_have_limited(self._queue):
-            result = await send(replace(request, in_lanes=True))
+            result = await send(replace(request, partitioned=True))
             if result.claims or result.next_due == 0:  # there may be more
                 return result
             self._next_check = self._clock.monotonic() + CHECK_INTERVAL
@@ -43,6 +43,6 @@ class LimitAwareStrategy:
 
     def settled(self, claim: Claim) -> None:
         """Wake the pools whose runs may have been waiting for this claim's limits."""
-        if claim.lane:
+        if claim.partition_key:
             for queue in self._related_queues:
                 self._notifier.wake(queue)

@@ -24,7 +24,7 @@ from actorjobs.telemetry._metrics import catalog as metrics
 from actorjobs.telemetry._metrics.instruments import Meters, Reading, Values
 from actorjobs.telemetry._metrics.runs import RunMetrics
 
-LOOK_SECONDS = 1.0
+POLL_INTERVAL = 1.0
 
 BACKLOG_SECONDS = 10.0
 REST_FACTOR = 20.0
@@ -35,7 +35,7 @@ STALE_SECONDS = 45.0
 Settle = Callable[[Settlement], "asyncio.Future[RunState | None]"]
 
 
-class Metering(Subscriber):
+class RuntimeMetrics(Subscriber):
     """The metrics of one session of a runtime."""
 
     def __init__(
@@ -114,8 +114,8 @@ class Metering(Subscriber):
         loop = asyncio.get_running_loop()
         while True:
             self._look()
-            due = loop.time() + LOOK_SECONDS
-            await asyncio.sleep(LOOK_SECONDS)
+            due = loop.time() + POLL_INTERVAL
+            await asyncio.sleep(POLL_INTERVAL)
             self._meters.record(metrics.LOOP_LAG, max(loop.time() - due, 0.0))
 
     def _look(self) -> None:
@@ -128,7 +128,7 @@ class Metering(Subscriber):
         for duty in self._duties():
             self._count_up(metrics.SWEEPS, (duty.name, "done"), duty.calls - duty.failures)
             self._count_up(metrics.SWEEPS, (duty.name, "failed"), duty.failures)
-        figures = self._broker.figures
+        figures = self._broker.stats
         if figures is not None:
             for outcome, count in figures.notifications.items():
                 self._count_up(metrics.BROKER_NOTIFICATIONS, (outcome,), count)
@@ -152,14 +152,14 @@ class Metering(Subscriber):
             metrics.SLOTS: slots,
             metrics.SLOTS_LIMIT: {(pool.queue,): pool.concurrency for pool in pools},
             metrics.MAILBOX_SIZE: {(pool.queue,): pool.mailbox for pool in pools},
-            metrics.PROBLEMS: {(duty.name,): 0.0 for duty in self._duties()} | failing,
+            metrics.WORKER_ERRORS: {(duty.name,): 0.0 for duty in self._duties()} | failing,
             metrics.SWEEP_DURATION: {
                 (duty.name,): duty.last_seconds for duty in self._duties() if duty.last_seconds is not None
             },
         }
 
     def _broker_now(self) -> Reading:
-        figures = self._broker.figures
+        figures = self._broker.stats
         if figures is None:
             return {}
         return {
@@ -185,7 +185,7 @@ class BacklogMeter:
         now = time.monotonic()
         if now < self._rests_until:
             return
-        if (owner := self._owner()) is None or owner != await self._store.workers.first_to_measure():
+        if (owner := self._owner()) is None or owner != await self._store.workers.find_metrics_leader():
             self._backlog = None
             return
         self._schedule_delay = max((await self._store.schedules.overdue()).values(), default=0.0)

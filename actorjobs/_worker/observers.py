@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from actorjobs._engine.events import Dispatched, Subscriber
-from actorjobs._engine.framework_hooks import surrounded
+from actorjobs._engine.framework_hooks import call_with_hooks
 from actorjobs._jobs.middleware import Observer
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.run import Envelope, Observation, RunState
@@ -189,7 +189,7 @@ def _name_of(observer: Observer) -> str:
 async def _outcome(answer: Awaitable[None]) -> BaseException | None:
     """The error, if there was one. A SystemExit that leaves a task would end the event loop."""
     try:
-        await surrounded(lambda: answer)
+        await call_with_hooks(lambda: answer)
     except BaseException as error:
         return error
     return None

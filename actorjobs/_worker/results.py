@@ -46,7 +46,7 @@ class Results(Subscriber):
             if not future.done():
                 future.set_result(None)
 
-    async def until_over(self, run_id: str, timeout: float | None) -> bool:
+    async def wait_until_finished(self, run_id: str, timeout: float | None) -> bool:
         """Wait until the run finishes, or is blocked by a dependency that has failed.
 
         Return `False` after `timeout` seconds, on the runtime's clock or in real time.
@@ -100,7 +100,7 @@ class Results(Subscriber):
                     asked = list(self._waiting)
                     states = await self._store.runs.states(asked)
                     waiting = [run_id for run_id in asked if states.get(run_id) is RunState.SCHEDULED]
-                    stopped = await self._store.waits.stopped(waiting) if waiting else ()
+                    stopped = await self._store.dependencies.find_failed(waiting) if waiting else ()
                     for run_id in asked:
                         if states.get(run_id) in (None, *TERMINAL) or run_id in stopped:
                             self._wake(run_id)

@@ -9,16 +9,16 @@ from datetime import datetime
 from weakref import WeakValueDictionary
 
 from actorjobs._engine.attempt import RunningAttempt
-from actorjobs._engine.group_commit import LOCKED_SECONDS, GroupCommit, GroupCommitWriter, TryAgain
-from actorjobs._engine.services import Core
-from actorjobs._jobs.steps.names import RUN_WAIT, run_waited_for
+from actorjobs._engine.group_commit import LOCKED_SECONDS, GroupCommit, GroupCommitWriter, RetryItem
+from actorjobs._engine.services import Services
+from actorjobs._jobs.steps.names import RUN_WAIT, awaited_run_id
 from actorjobs._model.claims import Fence
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Outcome, Run, StepRecord
 from actorjobs._model.transaction import Transaction
 from actorjobs._store import Store
 from actorjobs._store.workflows.steps import Message
-from actorjobs._support.clock import LONGEST_SECONDS
+from actorjobs._support.clock import MAX_DURATION
 from actorjobs.errors import StoreUnavailable
 
 
@@ -30,7 +30,7 @@ class StepWriter:
         self._writer = writer
         self.saves = GroupCommit[tuple[Fence, StepRecord], bool]("steps", self._save)
         """See `store.steps.save`."""
-        self.loads = GroupCommit[str, Mapping[str, StepRecord]]("loads of steps", store.steps.of)
+        self.loads = GroupCommit[str, Mapping[str, StepRecord]]("loads of steps", store.steps.list_for_runs)
         """Reads the steps of resumed runs."""
         self.messages = GroupCommit[Message, str | None]("messages", self._send, LOCKED_SECONDS)
         """See `store.steps.send`."""
@@ -53,13 +53,13 @@ class StepWriter:
             return await self._store.steps.save(steps)
         except StoreUnavailable as error:
             # The work is done. Without its record it would be repeated, so keep trying.
-            return [error if self._writer.has_given_up else TryAgain()] * len(steps)
+            return [error if self._writer.is_abandoned else RetryItem()] * len(steps)
 
 
-class RecordedSteps:
+class StoredSteps:
     """Writes steps in groups with those of other runs, fenced by the attempt."""
 
-    def __init__(self, attempt: RunningAttempt, core: Core, writer: StepWriter) -> None:
+    def __init__(self, attempt: RunningAttempt, core: Services, writer: StepWriter) -> None:
         self._attempt = attempt
         self._store = core.store
         self._guard = core.guard
@@ -85,7 +85,7 @@ class RecordedSteps:
 
         `PolicyDenied` if it waits for a run that the handler may not read."""
         if self._guard.is_on and step.name.startswith(RUN_WAIT) and step.result is None and step.error is None:
-            for run in await self._store.runs.get_each([run_waited_for(step.name)]):
+            for run in await self._store.runs.get_each([awaited_run_id(step.name)]):
                 if isinstance(run, Run):
                     await self._guard.run("read", run)
         if step.at is None:
@@ -114,9 +114,9 @@ class RecordedSteps:
             timer.cancel()
         self._message = self._writer.next_message(self._fence.run_id)  # a branch that only sleeps does not load
 
-    def fall_asleep(self, delay: float | None, awaits: tuple[str, ...]) -> None:
+    def suspend(self, delay: float | None, awaits: tuple[str, ...]) -> None:
         """End the attempt. The run resumes after `delay` seconds or on an awaited message."""
-        delay = LONGEST_SECONDS if delay is None else delay
+        delay = MAX_DURATION if delay is None else delay
         self._attempt.suspend(AttemptResult(outcome=Outcome.SNOOZED, delay=delay, awaits=awaits))
 
     def lost(self) -> None:

@@ -20,18 +20,18 @@ LONGEST_SECONDS = 2.0
 _asked = set[int]()
 
 
-def ask_programs_to_end() -> None:
+def terminate_subprocesses() -> None:
     """Send each program a SIGTERM, but only one."""
     new = set(_programs()) - _asked
     _asked.update(new)
     _send(signal.SIGTERM, new)
 
 
-def end_programs(seconds: float = LONGEST_SECONDS) -> None:
+def stop_subprocesses(seconds: float = LONGEST_SECONDS) -> None:
     """End all programs; kill those that take longer. Blocks."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline and any(_programs()):
-        ask_programs_to_end()  # again and again: a handler may start the next one
+        terminate_subprocesses()  # again and again: a handler may start the next one
         time.sleep(0.02)
     _send(signal.SIGKILL, set(_programs()))
 

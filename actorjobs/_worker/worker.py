@@ -16,7 +16,7 @@ from typing import Any
 from actorjobs._engine.attempt import CANCEL_GRACE_SECONDS
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._model.run import CancelReason
 from actorjobs._tasks import start_task
 from actorjobs._worker.heartbeat import Heartbeat, VirtualHeartbeat
@@ -24,7 +24,7 @@ from actorjobs._worker.lease import Lease
 from actorjobs._worker.maintenance.lease_guard import cancel_work
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.task import Maintenance
-from actorjobs._worker.subprocesses import ask_programs_to_end
+from actorjobs._worker.subprocesses import terminate_subprocesses
 
 logger = logging.getLogger("actorjobs.worker")
 
@@ -33,7 +33,7 @@ logger = logging.getLogger("actorjobs.worker")
 class Worker:
     """The components that perform runs in this process. `build_worker` assembles them."""
 
-    core: Core
+    core: Services
     executor: Executor
     pools: Sequence[Pool]
     lease: Lease
@@ -49,7 +49,7 @@ class Worker:
         core = self.core
         queues = [pool.queue for pool in self.pools]
         await core.store.queues.declare(queues)
-        core.registry.lanes.settings = {limit.key: limit.rule for limit in await core.store.limits.settings()}
+        core.registry.partitions.settings = {limit.key: limit.rule for limit in await core.store.limits.settings()}
         async with AsyncExitStack() as started:
             await self.heartbeat.start()
             started.push_async_callback(self.heartbeat.stop)
@@ -62,21 +62,21 @@ class Worker:
                 started.push_async_callback(pool.stop)
             self._started = started.pop_all()
 
-    async def stop(self, *, grace: float, hurry: asyncio.Event) -> None:
+    async def stop(self, *, grace: float, force_stop: asyncio.Event) -> None:
         """Claim nothing more, let handlers finish for `grace` seconds or until `hurry`, then cancel them and hand their
         runs back."""
         try:
             await asyncio.gather(*(pool.fetcher.stop() for pool in self.pools))
-            await self._all_idle(grace, hurry)
+            await self._all_idle(grace, force_stop)
             if any(pool.load.busy for pool in self.pools):  # if not, only the store is slow
                 logger.info("canceling %d runs that are still at work", len(self.executor.running))
                 cancel_work(self.pools, self.executor, CancelReason.SHUTDOWN)
-                await self._all_idle(CANCEL_GRACE_SECONDS, hurry)
+                await self._all_idle(CANCEL_GRACE_SECONDS, force_stop)
         finally:  # also when `stop` itself is canceled
             cancel_work(self.pools, self.executor, CancelReason.SHUTDOWN)
             self.executor.abandon_all(CancelReason.SHUTDOWN)
             if self.owns_process:
-                ask_programs_to_end()  # before others take their runs
+                terminate_subprocesses()  # before others take their runs
             try:
                 await self._all_idle(CANCEL_GRACE_SECONDS, asyncio.Event())
             finally:

@@ -14,7 +14,7 @@ Resolve = Callable[[R], str | Awaitable[str | None] | None]
 """Returns the tenant of a request or None. It runs on the event loop, so use `async def` if it has to wait."""
 
 
-async def tenant_of(request: R, resolve: Resolve[R]) -> str | None:
+async def resolve_tenant(request: R, resolve: Resolve[R]) -> str | None:
     """The tenant of this request. `InvalidOption` for an invalid name."""
     found = resolve(request)
     name = await found if isawaitable(found) else found

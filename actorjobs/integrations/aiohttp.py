@@ -19,7 +19,7 @@ except ModuleNotFoundError as missing:
 from actorjobs._jobs.dispatch.routing import tenant
 from actorjobs._runtime import Runtime
 from actorjobs.errors import InvalidOption
-from actorjobs.integrations._tenants import Resolve, tenant_of
+from actorjobs.integrations._tenants import Resolve, resolve_tenant
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
 __all__ = ["Resolve", "cleanup_ctx", "tenant_middleware", "trace_middleware"]
@@ -58,7 +58,7 @@ def tenant_middleware(resolve: Resolve[web.Request]) -> Middleware:
     @web.middleware
     async def within_tenant(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            name = await tenant_of(request, resolve)
+            name = await resolve_tenant(request, resolve)
         except InvalidOption as error:
             raise web.HTTPBadRequest(text=str(error)) from None
         with tenant(name):

@@ -23,7 +23,7 @@ except ModuleNotFoundError as missing:
 from actorjobs._jobs.dispatch.routing import tenant
 from actorjobs._runtime import Runtime
 from actorjobs.errors import InvalidOption
-from actorjobs.integrations._tenants import Resolve, tenant_of
+from actorjobs.integrations._tenants import Resolve, resolve_tenant
 from actorjobs.telemetry._tracing.propagation import within_trace_of
 
 __all__ = ["Opened", "Resolve", "TenantMiddleware", "TraceMiddleware", "lifespan"]
@@ -91,7 +91,7 @@ class TenantMiddleware:
             await self._app(scope, receive, send)
             return
         try:
-            name = await tenant_of(HTTPConnection(scope), self._resolve)
+            name = await resolve_tenant(HTTPConnection(scope), self._resolve)
         except InvalidOption as error:
             await _refusal(scope, HTTPException(400, str(error)))(scope, receive, send)
         except HTTPException as error:

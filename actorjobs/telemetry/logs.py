@@ -46,10 +46,10 @@ class AttemptFilter(logging.Filter):
 class TextFormatter(logging.Formatter):
     """A line of text that ends with the attempt, as `run_id=... job=...`."""
 
-    def __init__(self, *, is_for_terminal: bool = False) -> None:
+    def __init__(self, *, terminal: bool = False) -> None:
         """Tracebacks keep their lines on a terminal. Elsewhere each event is one line."""
         super().__init__("%(asctime)s %(levelname)s %(process)d %(name)s: %(message)s")
-        self._is_for_terminal = is_for_terminal
+        self._is_for_terminal = terminal
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         kept = ((name, getattr(record, name, None)) for name in FIELDS)
@@ -92,7 +92,7 @@ def configure_logs(level: int, log_format: str, *, stream: TextIO | None = None)
     target: TextIO = sys.stderr if stream is None else stream
     handler = logging.StreamHandler(target)
     handler.addFilter(AttemptFilter())
-    handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter(is_for_terminal=target.isatty()))
+    handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter(terminal=target.isatty()))
     logging.basicConfig(level=logging.WARNING, handlers=[handler])
     logging.getLogger("actorjobs").setLevel(level)
 

@@ -81,7 +81,7 @@ def configure_child(service_name: str) -> Telemetry:
     return _set_up(lambda: _traces(service_name))
 
 
-def service_name_here() -> str | None:
+def current_service_name() -> str | None:
     """The service name, if this module has set up traces in this process. None otherwise."""
     return _service_name
 

@@ -15,7 +15,7 @@ from actorjobs._jobs.dispatch.batch import Batch
 from actorjobs._jobs.dispatch.request import DispatchRequest, RunHandle
 from actorjobs._jobs.options.queue import Actor
 from actorjobs._model.run import Accepted, CancelReason, Envelope, StepRecord, new_id, new_traceparent
-from actorjobs._runtime.inline import LocalLink, LocalSteps
+from actorjobs._runtime.inline import LocalBackend, LocalSteps
 
 AppT = TypeVar("AppT")
 R = TypeVar("R")
@@ -58,7 +58,7 @@ class FakeContext(JobContext[C]):
             raise TypeError(f"fake_context() has no field {', '.join(sorted(unknown))}")
         state = fields.get("state")
         run_id = fields.get("run_id") or new_id()
-        self._local_link = LocalLink(LocalSteps(fields.get("messages")))
+        self._local_link = LocalBackend(LocalSteps(fields.get("messages")))
         super().__init__(
             run_id=run_id,
             job=fields.get("job", "fake:job"),
@@ -83,9 +83,9 @@ class FakeContext(JobContext[C]):
         self._results = {job: iter(results) for job, results in fields.get("results", {}).items()}
 
     @property
-    def progresses(self) -> list[tuple[float, str | None]]:
+    def progress_updates(self) -> list[tuple[float, str | None]]:
         """The fraction and message of each `progress()` call."""
-        return self._local_link.progresses
+        return self._local_link.progress_updates
 
     @property
     def checkpoints(self) -> list[Mapping[str, Any]]:
@@ -110,7 +110,7 @@ class FakeContext(JobContext[C]):
         self.dispatches += envelopes
         for one in envelopes:
             for result in islice(self._results.get(one.job, iter(())), 1):
-                self._local_link.steps().tell_end(one.id, result)
+                self._local_link.steps().report_success(one.id, result)
         return [Accepted(run_id=one.id, existing=False) for one in envelopes]
 
 

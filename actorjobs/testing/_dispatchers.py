@@ -14,22 +14,22 @@ from types import TracebackType
 from typing import Any, Self
 
 from actorjobs._codec import decode, encode, truncate_error
-from actorjobs._jobs import Definition, RunHandle, definition_of, request_for
-from actorjobs._jobs.dispatch.batch import BatchKeeper
+from actorjobs._jobs import Definition, RunHandle, build_request, get_definition
+from actorjobs._jobs.dispatch.batch import BatchClient
 from actorjobs._jobs.dispatch.request import DispatchMixin
 from actorjobs._jobs.dispatch.routing import dispatching_through
-from actorjobs._model.run import AFTER_OTHERS, Accepted, Envelope, HistoryEntry, Run, RunState, new_id
+from actorjobs._model.run import BLOCKED_UNTIL, Accepted, Envelope, HistoryEntry, Run, RunState, new_id
 from actorjobs._model.transaction import Transaction
-from actorjobs._runtime.inline import perform_here
-from actorjobs._store.commit_hooks import when_over
-from actorjobs._store.workflows.dependencies import completed
-from actorjobs._tasks import run_apart
+from actorjobs._runtime.inline import perform_inline
+from actorjobs._store.commit_hooks import after_transaction
+from actorjobs._store.workflows.dependencies import merge_result
+from actorjobs._tasks import run_in_new_loop
 from actorjobs.errors import Cancel, IdempotencyConflict, InvalidOption, ResultTimeout, RetryLater, RunNotFound, Snooze
 
 OnError = Callable[[BaseException, str], None]
 
 
-class StandIn(DispatchMixin):
+class BaseDispatcher(DispatchMixin):
     """What both share: inside `with`, every dispatch goes to them."""
 
     def __init__(self) -> None:
@@ -54,14 +54,14 @@ class StandIn(DispatchMixin):
         return self
 
     @property
-    def batches(self) -> BatchKeeper:
+    def batches(self) -> BatchClient:
         raise InvalidOption(f"{type(self).__name__} has no batches: test them with the fixture job_harness")
 
-    def knows(self, job: str) -> bool:
+    def has_job(self, job: str) -> bool:
         return True
 
     async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
-        return await request_for(job, *args, **kwargs).send(self)
+        return await build_request(job, *args, **kwargs).send(self)
 
     async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         existing = self._known(envelope)
@@ -76,7 +76,7 @@ class StandIn(DispatchMixin):
     def _follow(self, tx: Transaction | None, envelope: Envelope) -> None:
         """Forget the dispatch if the session of the tested code rolls it back."""
         if tx is not None:
-            when_over(tx, lambda is_committed: None if is_committed else self._forget(envelope))
+            after_transaction(tx, lambda is_committed: None if is_committed else self._forget(envelope))
 
     def _forget(self, envelope: Envelope) -> None:
         del self._runs[envelope.id], self._envelopes[envelope.id]
@@ -134,7 +134,7 @@ class StandIn(DispatchMixin):
         return (await self.accept(self._envelopes[run_id].model_copy(update=changes))).run_id
 
 
-class InlineDispatcher(StandIn):
+class InlineDispatcher(BaseDispatcher):
     """Performs every dispatch at once, in the same process: `with InlineDispatcher(app=...):`.
 
     It ignores delays and does not retry; a run that raises `RetryLater` or `Snooze` stays waiting. If a handler fails,
@@ -144,7 +144,7 @@ class InlineDispatcher(StandIn):
 
     def __init__(self, *, jobs: Iterable[Any] = (), app: Any = None, on_error: OnError | None = None) -> None:
         super().__init__()
-        self._definitions = {definition.name: definition for definition in map(definition_of, jobs)}
+        self._definitions = {definition.name: definition for definition in map(get_definition, jobs)}
         self._app = app
         self._on_error = on_error
 
@@ -152,14 +152,14 @@ class InlineDispatcher(StandIn):
         definition = self._definition(envelope)
         before = [await self.get(after.id) for after in envelope.after]
         if any(run.state is not RunState.SUCCEEDED for run in before):
-            self._runs[envelope.id] = replace(_accepted(envelope), state=RunState.SCHEDULED, available_at=AFTER_OTHERS)
+            self._runs[envelope.id] = replace(_accepted(envelope), state=RunState.SCHEDULED, available_at=BLOCKED_UNTIL)
             return
         for after, run in zip(envelope.after, before, strict=True):
-            if after.takes is not None:
-                text = completed(encode(envelope.payload), after.takes, encode(run.result))
+            if after.input_fields is not None:
+                text = merge_result(encode(envelope.payload), after.input_fields, encode(run.result))
                 envelope = envelope.model_copy(update={"payload": decode(text)})
         try:
-            result = await perform_here(definition, envelope, dispatcher=self, app=self._app)
+            result = await perform_inline(definition, envelope, dispatcher=self, app=self._app)
         except Snooze as snooze:
             self._runs[envelope.id] = _accepted(envelope, wait=snooze.delay)
         except RetryLater as later:
@@ -179,7 +179,7 @@ class InlineDispatcher(StandIn):
 
     def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         """The same in a thread with its own event loop."""
-        return run_apart(lambda: self.accept(envelope, tx=tx))
+        return run_in_new_loop(lambda: self.accept(envelope, tx=tx))
 
     def _definition(self, envelope: Envelope) -> Definition:
         """The job with this name: from `jobs`, or found through `script` in the imported modules."""
@@ -191,7 +191,7 @@ class InlineDispatcher(StandIn):
         for name in path.split("."):
             value = getattr(value, name, None)
         try:
-            return definition_of(value)
+            return get_definition(value)
         except InvalidOption:
             raise InvalidOption(
                 f"InlineDispatcher does not know the job {envelope.job!r}: give it as InlineDispatcher(jobs=[...])"
@@ -208,7 +208,7 @@ class Dispatched:
     envelope: Envelope
 
 
-class RecordingDispatcher(StandIn):
+class RecordingDispatcher(BaseDispatcher):
     """Records every dispatch and performs nothing: `with RecordingDispatcher() as recorded:`."""
 
     def __init__(self) -> None:

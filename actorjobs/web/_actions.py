@@ -8,14 +8,14 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from actorjobs._admin.audit import described
-from actorjobs._admin.filters import chosen, parse_time
+from actorjobs._admin.audit import describe_criteria
+from actorjobs._admin.filters import parse_time, resolve_filter
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import Run, RunState
 from actorjobs._runtime import BulkResult, Runs
 from actorjobs.errors import ActorJobsError, InvalidOption, PayloadInvalid
-from actorjobs.web._auth.permissions import Right, User, require
-from actorjobs.web._request import Visit
+from actorjobs.web._auth.permissions import Permission, User, require
+from actorjobs.web._request import RequestContext
 
 LIVE: Final = frozenset(RunState) - TERMINAL
 
@@ -28,7 +28,7 @@ VERBS: Final[Mapping[str, frozenset[RunState]]] = {
 }
 """The states of the runs that each can be done to."""
 
-RIGHTS: Final[Mapping[str, Right]] = {
+RIGHTS: Final[Mapping[str, Permission]] = {
     "cancel": "cancel",
     "retry": "retry",
     "replay": "retry",
@@ -39,22 +39,26 @@ RIGHTS: Final[Mapping[str, Right]] = {
 Change: TypeAlias = Callable[[str], Awaitable[object]]
 
 
-def verbs_for(user: User, state: RunState | None = None) -> list[str]:
+def allowed_actions(user: User, state: RunState | None = None) -> list[str]:
     """What this user can do to a run in this state, or in any."""
-    return [verb for verb, states in VERBS.items() if RIGHTS[verb] in user.may and (state is None or state in states)]
+    return [
+        verb
+        for verb, states in VERBS.items()
+        if RIGHTS[verb] in user.permissions and (state is None or state in states)
+    ]
 
 
-def need_verb(visit: Visit, verb: str) -> None:
+def require_action(ctx: RequestContext, verb: str) -> None:
     """`InvalidOption` unless there is such a change, `PolicyDenied` unless the user may make it."""
     if verb not in VERBS:
         raise InvalidOption(f"there is nothing called {verb!r}: {', '.join(VERBS)}")
-    require(visit.user, RIGHTS[verb])
+    require(ctx.user, RIGHTS[verb])
 
 
-def need_editing(visit: Visit) -> None:
+def require_edit_permission(ctx: RequestContext) -> None:
     """`PolicyDenied` unless the user may replay with another payload, which is as much as a dispatch."""
     for right in ("retry", "payloads", "dispatch"):
-        require(visit.user, right)
+        require(ctx.user, right)
 
 
 def change_of(runs: Runs, verb: str, *, by: str, reason: str | None, run_at: datetime | None) -> Change:
@@ -72,45 +76,45 @@ def change_of(runs: Runs, verb: str, *, by: str, reason: str | None, run_at: dat
     return changes[verb]
 
 
-async def send(visit: Visit, name: str, value: Any, *, key: str | None = None) -> Run:
+async def send(ctx: RequestContext, name: str, value: Any, *, key: str | None = None) -> Run:
     """Send a message to the run that this request is about."""
-    require(visit.user, "dispatch")
-    run = await visit.data.run(visit.request.path_params["id"])
-    await visit.runtime.runs.send(run.id, name, value, key=key)
+    require(ctx.user, "dispatch")
+    run = await ctx.data.run(ctx.request.path_params["id"])
+    await ctx.runtime.runs.send(run.id, name, value, key=key)
     return run
 
 
-async def replay_edited(visit: Visit, run: Run, read_payload: Callable[[], Any], reason: str | None) -> str:
+async def replay_edited(ctx: RequestContext, run: Run, read_payload: Callable[[], Any], reason: str | None) -> str:
     """Replay a run with an edited payload, and return the ID of the new run.
 
     An invalid payload is audited too, because the error can depend on the run's secrets.
     """
     try:
-        return await visit.runtime.runs.replay_run(run.id, payload=read_payload(), reason=reason)
+        return await ctx.runtime.runs.replay_run(run.id, payload=read_payload(), reason=reason)
     except PayloadInvalid as error:
-        await visit.runtime.audit.begins("replay invalid", f"run {run.id} of {run.job}", tenant=run.tenant)
-        mask = await visit.redactor.mask(run)
+        await ctx.runtime.audit.record_start("replay invalid", f"run {run.id} of {run.job}", tenant=run.tenant)
+        mask = await ctx.redactor.for_run(run)
         raise type(error)(mask.text(str(error))) from None
 
 
-async def change_one(visit: Visit, verb: str, run: Run, *, reason: str | None, at: str | None) -> object:
+async def change_one(ctx: RequestContext, verb: str, run: Run, *, reason: str | None, at: str | None) -> object:
     """Do it to one run."""
-    change = change_of(visit.runtime.runs, verb, by=visit.user.name, reason=reason, run_at=time_in(at))
+    change = change_of(ctx.runtime.runs, verb, by=ctx.user.name, reason=reason, run_at=parse_due_time(at))
     return await change(run.id)
 
 
-def time_in(text: str | None) -> datetime | None:
+def parse_due_time(text: str | None) -> datetime | None:
     """A time from now on; None for None."""
-    return None if text is None else parse_time("the time", text, is_ahead=True)
+    return None if text is None else parse_time("the time", text, future=True)
 
 
-async def count(visit: Visit, verb: str, criteria: Mapping[str, Any]) -> int:
+async def count(ctx: RequestContext, verb: str, criteria: Mapping[str, Any]) -> int:
     """How many runs match to which this can be done."""
-    return (await _many(visit.runtime.runs, verb)(**_possible(verb, criteria), dry_run=True)).matched
+    return (await _many(ctx.runtime.runs, verb)(**_possible(verb, criteria), dry_run=True)).matched
 
 
 async def start(
-    visit: Visit,
+    ctx: RequestContext,
     verb: str,
     *,
     criteria: Mapping[str, Any] | None = None,
@@ -121,10 +125,14 @@ async def start(
 ) -> int:
     """Do it in the background to the runs with these ids, or to all that match the criteria. Returns the id of the
     operation."""
-    for run_id in () if visit.user.scope.is_whole else ids:
-        await visit.data.run(run_id)
-    target = ", ".join(f"run {one}" for one in ids) if criteria is None else described(chosen(None, criteria))
-    runs, by = visit.runtime.runs, visit.user.name
+    for run_id in () if ctx.user.scope.is_unrestricted else ids:
+        await ctx.data.run(run_id)
+    target = (
+        ", ".join(f"run {one}" for one in ids)
+        if criteria is None
+        else describe_criteria(resolve_filter(None, criteria))
+    )
+    runs, by = ctx.runtime.runs, ctx.user.name
     change = change_of(runs, verb, by=by, reason=reason, run_at=run_at)
 
     async def work(on_progress: Callable[[int, int], object]) -> BulkResult:
@@ -133,11 +141,11 @@ async def start(
             return await many(**_possible(verb, criteria), rate=rate, on_progress=on_progress)
         left = ids
         if verb == "replay":  # what a newer run does is not done twice
-            found = await visit.runtime.store.runs.get_each(ids)
+            found = await ctx.runtime.store.runs.get_each(ids)
             left = [run.id for run in found if isinstance(run, Run) and run.replayed_as is None]
         return replace(await _each(left, change, on_progress), skipped=len(ids) - len(left))
 
-    return await visit.site.operations.start(verb, target, visit.user.scope, work)
+    return await ctx.state.operations.start(verb, target, ctx.user.scope, work)
 
 
 def _many(

@@ -22,10 +22,10 @@ from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from actorjobs._admin.diagnostics.explain import span
+from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._model.principal import Via, acting_as
 from actorjobs._runtime import Runtime
-from actorjobs._runtime.redaction import Masks
+from actorjobs._runtime.redaction import RedactorRegistry
 from actorjobs._support.clock import Duration, seconds
 from actorjobs.errors import ActorJobsError, InvalidOption
 from actorjobs.web._api import endpoints as api
@@ -34,27 +34,27 @@ from actorjobs.web._auth.permissions import (
     SAME_SITE,
     Authorize,
     Tokens,
-    bearer_of,
     is_same_origin,
+    parse_bearer_token,
     require,
     require_path,
-    user_of,
+    resolve_user,
 )
-from actorjobs.web._auth.sessions import COOKIE, Sessions, WrongTokens, is_https
+from actorjobs.web._auth.sessions import COOKIE, LoginThrottle, Sessions, is_https
 from actorjobs.web._bulk_operations import Operations
-from actorjobs.web._cache import Shared
-from actorjobs.web._http import TooLarge, first, form_of, own_address, status_of
-from actorjobs.web._live_updates import Pulse
+from actorjobs.web._cache import QueryCache
+from actorjobs.web._http import TooLarge, first, http_status, read_form, safe_redirect_path
+from actorjobs.web._live_updates import ChangeFeed
 from actorjobs.web._pages import batches, fleet, limits, overview, runs
 from actorjobs.web._pages import errors as causes
 from actorjobs.web._render import formatting as text
-from actorjobs.web._request import Visit
+from actorjobs.web._request import RequestContext
 from actorjobs.web._search import term
-from actorjobs.web._site import Site
+from actorjobs.web._state import AppState
 
 logger = logging.getLogger("actorjobs.dashboard")
 
-FOLDER: Final = Path(__file__).parent
+DIRECTORY: Final = Path(__file__).parent
 HEADERS: Final = {
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
@@ -66,12 +66,12 @@ LONGEST_SESSION_SECONDS: Final = 400 * 86400
 """Browsers keep no cookie for longer."""
 SAFE: Final = frozenset({"GET", "HEAD"})
 
-Handler: TypeAlias = Callable[[Visit], Coroutine[Any, Any, Response]]
+Handler: TypeAlias = Callable[[RequestContext], Coroutine[Any, Any, Response]]
 
 PAGES: Final[Mapping[str, tuple[Handler, Sequence[str]]]] = {
     "/": (overview.overview, ["GET"]),
     "/runs": (runs.listed, ["GET"]),
-    "/act": (runs.asked, ["GET", "POST"]),
+    "/runs/bulk": (runs.asked, ["GET", "POST"]),
     "/operations/{id}": (runs.operation, ["GET"]),
     "/operations/{id}/stop": (runs.stopped, ["POST"]),
     "/runs/{id}": (runs.shown, ["GET"]),
@@ -93,7 +93,7 @@ PAGES: Final[Mapping[str, tuple[Handler, Sequence[str]]]] = {
     "/batches": (batches.batches, ["GET"]),
     "/batches/{id}": (batches.batch, ["GET"]),
     "/batches/{id}/{verb}": (batches.batch_changed, ["POST"]),
-    "/acts": (fleet.acts, ["GET"]),
+    "/audit": (fleet.acts, ["GET"]),
 }
 
 
@@ -131,12 +131,12 @@ class Dashboard:
             raise InvalidOption("authorize has several Tokens: put all users into one")
         self._lifetime = seconds(session_lifetime, "session_lifetime", low=1, high=LONGEST_SESSION_SECONDS)
         self._sessions = Sessions(runtime, tokens[0], timedelta(seconds=self._lifetime)) if tokens else None
-        self._wrong_tokens = WrongTokens(runtime)
+        self._wrong_tokens = LoginThrottle(runtime)
         self._login_url = login_url
         self._name, self._environment, self._trace_url = name, environment, trace_url
-        self._site: Site | None = None
+        self._site: AppState | None = None
         routes: list[BaseRoute] = [
-            Mount("/static", StaticFiles(directory=FOLDER / "static")),
+            Mount("/static", StaticFiles(directory=DIRECTORY / "static")),
             Route("/signin", self._sign_in, methods=["GET", "POST"]),
             Route("/signout", self._sign_out, methods=["POST"]),
             Route("/live", self._page("/live", self._live)),
@@ -164,37 +164,37 @@ class Dashboard:
             scope = _from_litestar(scope)
         await self._app(scope, receive, with_headers if scope["type"] == "http" else send)
 
-    def hang_up(self) -> None:
+    def close_streams(self) -> None:
         """End the connections of open pages, because the server stops. The pages connect again."""
         if self._site is not None:
-            self._site.pulse.is_over = True
+            self._site.change_feed.is_closed = True
 
-    def _open_site(self) -> Site:
+    def _open_site(self) -> AppState:
         """What needs the event loop, made at the first request."""
         if self._site is None:
-            shared = Shared()
-            self._site = Site(
-                shared=shared,
+            shared = QueryCache()
+            self._site = AppState(
+                cache=shared,
                 runtime=self._runtime,
                 templates=_templates(),
-                masks=Masks(self._runtime),
+                redactors=RedactorRegistry(self._runtime),
                 operations=Operations(self._runtime),
-                pulse=Pulse(self._runtime, shared.outdate),
+                change_feed=ChangeFeed(self._runtime, shared.invalidate_fresh),
                 name=self._name,
                 environment=self._environment,
                 trace_url=self._trace_url,
             )
         return self._site
 
-    async def _visit(self, request: Request, via: Via) -> Visit | None:
+    async def _visit(self, request: Request, via: Via) -> RequestContext | None:
         """The request with its user. None if it is refused."""
-        site, has_token = self._open_site(), bearer_of(request) is not None
+        site, has_token = self._open_site(), parse_bearer_token(request) is not None
         # Who has signed in with a token means that user, also while logged in to the application.
         if self._sessions is not None and not has_token and (user := await self._sessions.user(request)):
-            return Visit(site=site, request=request, user=user, has_session=True)
+            return RequestContext(state=site, request=request, user=user, has_session=True)
         for way in self._ways:
-            if (user := await user_of(way, request)) is not None:
-                return Visit(site=site, request=request, user=user)
+            if (user := await resolve_user(way, request)) is not None:
+                return RequestContext(state=site, request=request, user=user)
         if has_token:
             await self._wrong_tokens.slow_down(request, via)
         return None
@@ -205,25 +205,25 @@ class Dashboard:
         async def answer(request: Request) -> Response:
             if request.method not in SAFE and not is_same_origin(request):
                 return PlainTextResponse("a page of another site has sent this: nothing was done", 403)
-            visit = await self._visit(request, "dashboard")
-            if visit is None:
+            ctx = await self._visit(request, "dashboard")
+            if ctx is None:
                 return self._refused(request)
-            shared, is_change = visit.site.shared, request.method not in SAFE
+            shared, is_change = ctx.state.cache, request.method not in SAFE
             try:
-                require(visit.user, "look")
-                require_path(visit.user, path)
+                require(ctx.user, "view")
+                require_path(ctx.user, path)
                 if "hx-request" in request.headers and not is_change:
                     # An open page follows what happens. Others may be at the same place.
                     theme = request.cookies.get("actorjobs_theme")
-                    name = f"{visit.user} {visit.has_session} {request.url} {theme} {visit.render.zone}"
-                    return await shared.fresh(name, partial(handler, visit))
-                with acting_as(visit.user.name, via="dashboard"):
-                    found = await handler(visit)
+                    name = f"{ctx.user} {ctx.has_session} {request.url} {theme} {ctx.render.zone}"
+                    return await shared.fresh(name, partial(handler, ctx))
+                with acting_as(ctx.user.name, via="dashboard"):
+                    found = await handler(ctx)
                 if is_change:
-                    shared.forget()
+                    shared.invalidate_all()
                 return found
             except ActorJobsError as error:
-                return await visit.render.page("problem.html", status=status_of(error), problem=str(error))
+                return await ctx.render.page("problem.html", status=http_status(error), last_error=str(error))
 
         return answer
 
@@ -232,18 +232,18 @@ class Dashboard:
 
         async def answer(request: Request) -> Response:
             if request.method not in SAFE and not is_same_origin(request):
-                return api.problem(403, "a page of another site has sent this: nothing was done")
-            visit = await self._visit(request, "api")
-            if visit is None:
-                return api.problem(401, "who are you? Send the header Authorization: Bearer TOKEN")
+                return api.problem_response(403, "a page of another site has sent this: nothing was done")
+            ctx = await self._visit(request, "api")
+            if ctx is None:
+                return api.problem_response(401, "who are you? Send the header Authorization: Bearer TOKEN")
             try:
                 if request.method in SAFE:
-                    require(visit.user, "look")
-                require_path(visit.user, path)
-                with acting_as(visit.user.name, via="api"):
-                    return api.answer(await handler(visit))
+                    require(ctx.user, "view")
+                require_path(ctx.user, path)
+                with acting_as(ctx.user.name, via="api"):
+                    return api.json_response(await handler(ctx))
             except ActorJobsError as error:
-                return api.problem(status_of(error), str(error))
+                return api.problem_response(http_status(error), str(error))
 
         return answer
 
@@ -254,7 +254,7 @@ class Dashboard:
         is_lost = request.method not in SAFE and to is None  # a change, which has to be made again
         if to is None:
             asked = str(request.url) if request.method in SAFE else request.headers.get("referer", "")
-            to = own_address(request, urlunsplit(("", "", *urlsplit(asked)[2:]))) or f"{root}/"
+            to = safe_redirect_path(request, urlunsplit(("", "", *urlsplit(asked)[2:]))) or f"{root}/"
         site = self._open_site()
         page = site.templates.get_template("signin.html")
         login = self._login_url and self._login_url.replace("{next}", quote(to, safe=""))
@@ -269,10 +269,10 @@ class Dashboard:
         from the address that the command line has printed."""
         root = request.scope.get("root_path", "")
         try:
-            form = parse_qs(request.url.query) if request.method in SAFE else await form_of(request)
+            form = parse_qs(request.url.query) if request.method in SAFE else await read_form(request)
         except TooLarge as error:
             return PlainTextResponse(str(error), 413)
-        token, to = first(form, "token") or "", own_address(request, first(form, "to")) or f"{root}/"
+        token, to = first(form, "token") or "", safe_redirect_path(request, first(form, "to")) or f"{root}/"
         if self._sessions is None or not token or not is_same_origin(request):
             return self._refused(request, to=to)
         session_id = await self._sessions.begin(request, token)
@@ -296,10 +296,10 @@ class Dashboard:
         answer.delete_cookie(COOKIE, path=root or "/")
         return answer
 
-    async def _live(self, visit: Visit) -> Response:
+    async def _live(self, ctx: RequestContext) -> Response:
         # nginx would collect the events, and send them when the stream ends.
         headers = {"x-accel-buffering": "no"}
-        events = visit.site.pulse.stream(is_blind=not visit.user.scope.is_whole)
+        events = ctx.state.change_feed.stream(restricted=not ctx.user.scope.is_unrestricted)
         return StreamingResponse(events, media_type="text/event-stream", headers=headers)
 
 
@@ -316,7 +316,7 @@ def _unknown(request: Request, error: Exception) -> Response:
     """There is no such page, or it does not take this method."""
     assert isinstance(error, HTTPException)
     if api.PREFIX in request.url.path:
-        return api.problem(error.status_code, error.detail)
+        return api.problem_response(error.status_code, error.detail)
     return PlainTextResponse(error.detail, error.status_code, error.headers)
 
 
@@ -325,7 +325,7 @@ def _failed(request: Request, error: Exception) -> Response:
     assert isinstance(error, ActorJobsError)
     logger.error("cannot tell who makes a request: %s", error)
     words = "cannot tell who you are at the moment: try again later. The log of the server says why"
-    return api.problem(503, words) if api.PREFIX in request.url.path else PlainTextResponse(words, 503)
+    return api.problem_response(503, words) if api.PREFIX in request.url.path else PlainTextResponse(words, 503)
 
 
 def _aborted(request: Request, _error: Exception) -> Response:
@@ -341,10 +341,10 @@ def _joined(root: str, path: str) -> str:
 @cache
 def _templates() -> Environment:
     """Everything that pages show is text, never markup."""
-    loader = FileSystemLoader(FOLDER / "templates")
+    loader = FileSystemLoader(DIRECTORY / "templates")
     environment = Environment(loader=loader, autoescape=True, undefined=StrictUndefined, trim_blocks=True)
     filters: dict[str, Any] = environment.filters
-    for shown in (span, text.count, text.plural, text.spelled, text.marked):
+    for shown in (format_duration, text.count, text.plural, text.spelled, text.marked):
         filters[shown.__name__] = shown
     filters["json"], filters["json_line"] = text.json_text, text.json_line
     filters["ago"], filters["clock"], filters["moment"] = _ago, _clock, _moment
@@ -359,8 +359,8 @@ def _ago(page: Context, at: datetime | None) -> str:
 
 
 @pass_context
-def _clock(page: Context, at: datetime, is_short: bool = False) -> str:
-    return text.clock(at, page["now"], page["zone"], is_short=is_short)
+def _clock(page: Context, at: datetime, short: bool = False) -> str:
+    return text.clock(at, page["now"], page["zone"], short=short)
 
 
 @pass_context

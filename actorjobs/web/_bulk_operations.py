@@ -35,11 +35,11 @@ class Operations:
         return operation_id
 
     async def _run(self, operation_id: int, work: Work) -> None:
-        record, so_far, total, stopped_by = self._runtime.store.operations, 0, 0, None
+        record, processed, total, stopped_by = self._runtime.store.operations, 0, 0, None
 
         def progress(done: int, of: int) -> None:
-            nonlocal so_far, total
-            so_far, total = done, of
+            nonlocal processed, total
+            processed, total = done, of
 
         async def perform() -> BulkResult:
             return await uncanceled(work(progress))
@@ -48,19 +48,19 @@ class Operations:
         try:
             while not (await asyncio.wait({working}, timeout=TELL_SECONDS))[0]:
                 with suppress(ActorJobsError):  # the store may answer the next time
-                    stopped_by = await record.go_on(operation_id, so_far, total)
+                    stopped_by = await record.report_progress(operation_id, processed, total)
                 if stopped_by is not None and not working.cancelling():
                     working.cancel()
         finally:  # if this process ends, the record shows it by its silence
             working.cancel()
-        result, problem = BulkResult(matched=so_far, done=so_far), None
+        result, problem = BulkResult(matched=processed, done=processed), None
         if working.cancelled():
-            problem = f"stopped by {stopped_by} after {so_far:,} of {total:,} runs"
+            problem = f"stopped by {stopped_by} after {processed:,} of {total:,} runs"
         elif (error := working.exception()) is not None:
             problem = f"{type(error).__name__}: {error}"
         else:
             result = working.result()
             total = result.matched
-        told = {"runs": result.done, "so_far": result.matched, "total": total, "skipped": result.skipped}
+        told = {"runs": result.done, "processed": result.matched, "total": total, "skipped": result.skipped}
         with suppress(ActorJobsError):  # the runtime may be closed by now
-            await record.finish(operation_id, **told, failed=result.failed, problem=problem)
+            await record.finish(operation_id, **told, failed=result.failed, error=problem)

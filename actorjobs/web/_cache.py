@@ -33,18 +33,18 @@ class _Answer:
         return age >= REST_FACTOR * self.took and (self.is_outdated or age >= seconds)
 
 
-class Shared:
+class QueryCache:
     """The answers by name."""
 
     def __init__(self) -> None:
         self._fresh: dict[str, _Answer] = {}
         self._recent: dict[str, _Answer] = {}
 
-    def forget(self) -> None:
+    def invalidate_all(self) -> None:
         """Ask anew for what has to be up to date: somebody has changed something here, and wants to see it."""
         self._fresh.clear()
 
-    def outdate(self) -> None:
+    def invalidate_fresh(self) -> None:
         """Ask anew for what is quick to answer: something has happened in the store."""
         for answer in self._fresh.values():
             answer.is_outdated = True

@@ -8,14 +8,14 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
 
-from actorjobs._admin.diagnostics.explain import workers_in
-from actorjobs._admin.runs import SURE_CHARACTERS
+from actorjobs._admin.diagnostics.explain import load_workers
+from actorjobs._admin.runs import UNIQUE_SUFFIX_LENGTH
 from actorjobs._model.run import BatchInfo, Run
 from actorjobs._runtime import Runtime
-from actorjobs._runtime.titles import Names
+from actorjobs._runtime.titles import JobLabels
 from actorjobs._store.records import (
+    AttemptStats,
     Backlog,
-    Counted,
     ErrorGroup,
     Operation,
     QueueInfo,
@@ -28,7 +28,7 @@ from actorjobs.errors import (
     RunNotFound,
 )
 from actorjobs.web._auth.scope import Scope
-from actorjobs.web._cache import Shared
+from actorjobs.web._cache import QueryCache
 
 MOST_BATCHES: Final = 100
 
@@ -39,7 +39,7 @@ class Queries:
     Runs are returned unredacted: pass them through a `Redactor` before showing them.
     """
 
-    def __init__(self, runtime: Runtime, cache: Shared, scope: Scope) -> None:
+    def __init__(self, runtime: Runtime, cache: QueryCache, scope: Scope) -> None:
         self._runtime = runtime
         self._cache = cache
         self._scope = scope
@@ -65,7 +65,7 @@ class Queries:
 
     async def schedules(self) -> Sequence[ScheduleInfo]:
         """Return the schedules in the user's scope."""
-        return [*filter(self._scope.has, await self._cache.fresh("schedules", self._runtime.schedules.list))]
+        return [*filter(self._scope.contains, await self._cache.fresh("schedules", self._runtime.schedules.list))]
 
     async def batches(self) -> Sequence[BatchInfo]:
         """Return the newest batches."""
@@ -74,12 +74,12 @@ class Queries:
     async def errors(self) -> Sequence[ErrorGroup]:
         """Return the error groups in the user's scope, with unredacted messages."""
         scope = self._scope
-        return await self._cache.fresh(f"errors {scope}", partial(self._runtime.errors.list, **scope.narrowed()))
+        return await self._cache.fresh(f"errors {scope}", partial(self._runtime.errors.list, **scope.restrict()))
 
-    async def last_day(self) -> Sequence[Counted]:
+    async def last_day(self) -> Sequence[AttemptStats]:
         """Return the last day's attempt counts by hour, queue and job."""
 
-        async def ask() -> Sequence[Counted]:
+        async def ask() -> Sequence[AttemptStats]:
             store = self._runtime.store
             return await store.statistics.since(await store.now() - timedelta(days=1), HOUR)
 
@@ -89,13 +89,13 @@ class Queries:
         """Return all workers. The result may be up to 15 seconds old."""
 
         async def ask() -> Sequence[WorkerInfo]:
-            return await workers_in(self._runtime.store, await self._runtime.store.now())
+            return await load_workers(self._runtime.store, await self._runtime.store.now())
 
         return await self._cache.recent("workers", ask)
 
-    async def names(self) -> Names:
+    async def names(self) -> JobLabels:
         """Return the titles and display fields of the jobs."""
-        return Names(self._runtime, await self.workers())
+        return JobLabels(self._runtime, await self.workers())
 
     async def run(self, run_id: str) -> Run:
         """Fetch a run by its ID, or by the last twelve characters of its ID.
@@ -106,8 +106,8 @@ class Queries:
         """
         runs = self._runtime.runs
         with suppress(RunNotFound):
-            run = await runs.get(await runs.find(run_id) if len(run_id) >= SURE_CHARACTERS else run_id)
-            if self._scope.has(run):
+            run = await runs.get(await runs.find(run_id) if len(run_id) >= UNIQUE_SUFFIX_LENGTH else run_id)
+            if self._scope.contains(run):
                 return run
         raise RunNotFound(f"there is no run {run_id[:64]!r}")
 
@@ -115,6 +115,6 @@ class Queries:
         """Fetch a bulk operation. A scoped user finds only operations of the same scope."""
         scope = self._scope
         found = await self._runtime.store.operations.get(operation_id)
-        if found is None or not (scope.is_whole or found.scope == repr(scope)):
+        if found is None or not (scope.is_unrestricted or found.scope == repr(scope)):
             raise RunNotFound(f"there is no operation {operation_id}")
         return found

@@ -45,21 +45,21 @@ class TooLarge(InvalidOption):
     """The request body exceeds a size limit."""
 
 
-def status_of(error: ActorJobsError) -> int:
+def http_status(error: ActorJobsError) -> int:
     """Return the HTTP status for an error."""
     if isinstance(error, TooLarge):
         return 413
     return next((status for kind, status in STATUS.items() if isinstance(error, kind)), 422)
 
 
-def own_address(request: Request, given: str | None) -> str | None:
+def safe_redirect_path(request: Request, given: str | None) -> str | None:
     """Return `given` if it is a path within this dashboard, otherwise `None`."""
     root = request.scope.get("root_path", "")
     is_own = given is not None and given.startswith(f"{root}/") and not given.startswith("//") and "\\" not in given
     return given if is_own else None
 
 
-async def body_of(request: Request) -> bytes:
+async def read_body(request: Request) -> bytes:
     """Read the request body.
 
     Raises:
@@ -79,20 +79,20 @@ async def body_of(request: Request) -> bytes:
     return b"".join(parts)
 
 
-async def form_of(request: Request) -> Mapping[str, Sequence[str]]:
+async def read_form(request: Request) -> Mapping[str, Sequence[str]]:
     """Parse a URL-encoded form.
 
     Raises:
         TooLarge: The form is too large or has too many fields.
     """
-    text = (await body_of(request)).decode(errors="replace")
+    text = (await read_body(request)).decode(errors="replace")
     try:
         return parse_qs(text, keep_blank_values=True, max_num_fields=MOST_FIELDS)
     except ValueError:
         raise TooLarge(f"a form has at most {MOST_FIELDS:,} fields") from None
 
 
-def whole(text: str) -> int:
+def parse_int(text: str) -> int:
     """Parse a non-negative integer from a form or a URL.
 
     Raises:

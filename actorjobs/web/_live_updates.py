@@ -11,7 +11,7 @@ from typing import Final
 from actorjobs._runtime import Runtime
 from actorjobs.errors import ActorJobsError
 
-LOOK_SECONDS: Final = 1.0
+POLL_INTERVAL: Final = 1.0
 BLIND_SECONDS: Final = 3.0
 LONGEST_STREAM_SECONDS: Final = 10.0
 """Then the browser connects again. A server that stops may wait for this."""
@@ -21,7 +21,7 @@ async def _by_the_clock() -> str:
     return str(time.monotonic() // BLIND_SECONDS)
 
 
-class Pulse:
+class ChangeFeed:
     """One look a second for all open pages together. Without pages it looks at nothing."""
 
     def __init__(self, runtime: Runtime, on_change: Callable[[], object]) -> None:
@@ -31,27 +31,27 @@ class Pulse:
         self._latest = ""
         self._looked_at = 0.0
         self._looking = asyncio.Lock()
-        self.is_over = False
+        self.is_closed = False
         """Set it to end all streams within a second."""
 
-    async def stream(self, *, is_blind: bool = False) -> AsyncGenerator[bytes]:
-        """Server-sent events: `changed`, and comments that keep the connection open. One that `is_blind` says
+    async def stream(self, *, restricted: bool = False) -> AsyncGenerator[bytes]:
+        """Server-sent events: `changed`, and comments that keep the connection open. One that `restricted` says
         `changed` every few seconds, whatever happens: it must not tell when the runs of others change."""
-        look = _by_the_clock if is_blind else self._look
+        look = _by_the_clock if restricted else self._look
         until = time.monotonic() + LONGEST_STREAM_SECONDS
         seen = await look()
         yield b"retry: 500\n: connected\n\n"
-        while time.monotonic() < until and not self.is_over:
-            await asyncio.sleep(LOOK_SECONDS)
+        while time.monotonic() < until and not self.is_closed:
+            await asyncio.sleep(POLL_INTERVAL)
             now = await look()
             yield b": nothing new\n\n" if now == seen else b"event: changed\ndata: \n\n"
             seen = now
 
     async def _look(self) -> str:
         async with self._looking:
-            if time.monotonic() - self._looked_at >= LOOK_SECONDS:
+            if time.monotonic() - self._looked_at >= POLL_INTERVAL:
                 with suppress(ActorJobsError):  # the pages say what is wrong
-                    found = await self._runtime.store.runs.pulse()
+                    found = await self._runtime.store.runs.change_token()
                     if found != self._latest:
                         self._on_change()
                     self._latest = found

@@ -7,17 +7,17 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final
 
-from actorjobs._admin.filters import chosen, has_criteria, parse_time
+from actorjobs._admin.filters import has_criteria, parse_time, resolve_filter
 from actorjobs._model.run import is_run_id
 from actorjobs._store.records import ErrorGroup, RunCounts
 from actorjobs._store.search.error_groups import MOST_GROUPS
-from actorjobs._store.search.terms import Term, check_length, terms_of, words_of
+from actorjobs._store.search.terms import Term, check_length, parse_terms, parse_words
 from actorjobs._support.text import closest_match
 from actorjobs.errors import InvalidOption
 from actorjobs.web._auth.permissions import User, require
 from actorjobs.web._data import Queries
-from actorjobs.web._render.redaction import Redactor, places_of
-from actorjobs.web._site import Site
+from actorjobs.web._render.redaction import UserRedactor, find_paths
+from actorjobs.web._state import AppState
 
 FIRST_SEARCH_SECONDS: Final = 0.1
 """The time limit for the first page of a search. Later pages may take longer."""
@@ -50,9 +50,9 @@ _GROUP = re.compile(r"[0-9a-f]{16}")
 class RunSearch:
     """The searches of one user, restricted so that their results cannot leak secrets."""
 
-    def __init__(self, site: Site, data: Queries, redactor: Redactor, user: User) -> None:
+    def __init__(self, site: AppState, data: Queries, redactor: UserRedactor, user: User) -> None:
         self._runtime = site.runtime
-        self._masks = site.masks
+        self._masks = site.redactors
         self._data = data
         self._redactor = redactor
         self._user = user
@@ -68,7 +68,7 @@ class RunSearch:
         if "payload" in criteria or "search" in criteria:
             require(self._user, "payloads")
         await self._check_searchable(criteria.get("payload", ()))
-        return self._user.scope.narrowed(**criteria)
+        return self._user.scope.restrict(**criteria)
 
     async def counts(self, text: str) -> RunCounts:
         """Count the newest matching runs by state, queue, job and tenant.
@@ -93,10 +93,10 @@ class RunSearch:
         if any(value[:1] in ("{", "[") for value in criteria.get("payload", {}).values()):  # a secret may be in there
             raise InvalidOption("single values choose the runs to change, not objects and lists: payload.order.id:1042")
         if "payload" in criteria:
-            criteria["jobs"] = self._masks.shown_jobs  # as in the list of what the search finds
-            criteria = self._user.scope.narrowed(**criteria)
+            criteria["jobs"] = self._masks.visible_jobs  # as in the list of what the search finds
+            criteria = self._user.scope.restrict(**criteria)
         # The scope does not count as a criterion: an empty search selects every run in it.
-        if not everything and not has_criteria(chosen(None, parse_search(text))):
+        if not everything and not has_criteria(resolve_filter(None, parse_search(text))):
             raise InvalidOption(
                 "the search is empty, so this would be done to every run: search for some, like job:mail, or say that "
                 "you mean all of them with everything=true"
@@ -109,13 +109,13 @@ class RunSearch:
         The path is taken from the newest redacted runs, since a field of the same
         name elsewhere may be secret.
         """
-        fields = words_of(criteria["search"])
+        fields = parse_words(criteria["search"])
         if any(not field.is_field for field in fields):
             raise InvalidOption("words alone cannot choose the runs to change: name a field, like order_id:1042")
-        runs = await self._redactor.shown(await self._runtime.runs.list(**criteria), found_by=criteria)
+        runs = await self._redactor.redact(await self._runtime.runs.list(**criteria), found_by=criteria)
         payload = dict(criteria.get("payload", {}))
         for field in fields:
-            places = {place for run in runs for place in places_of(field, run.payload)}
+            places = {place for run in runs for place in find_paths(field, run.payload)}
             if runs and not places:
                 raise InvalidOption(
                     f"words alone cannot choose the runs to change, and {field.text} is no field of their payloads. If "
@@ -130,7 +130,7 @@ class RunSearch:
 
     async def _check_searchable(self, paths: Iterable[str]) -> None:
         for path in paths:
-            (await self._redactor.learn()).check_searchable(path)
+            (await self._redactor.refresh()).check_searchable(path)
 
 
 def parse_search(text: str) -> dict[str, Any]:
@@ -142,7 +142,7 @@ def parse_search(text: str) -> dict[str, Any]:
     criteria: dict[str, Any] = {}
     payload: dict[str, str] = {}
     words: list[str] = []
-    terms = terms_of(text.translate(_QUOTES))
+    terms = parse_terms(text.translate(_QUOTES))
     named = Counter(term.name for term in terms if _is_filter(term))
     if twice := next((name for name, number in named.items() if number > 1), None):
         hint = ": for several states, write state:dead_lettered,canceled" if twice == "state" else ""
@@ -167,7 +167,7 @@ def _is_filter(term: Term) -> bool:
 
 def notes(text: str) -> list[str]:
     """What to say of a search that has found nothing: for each name that is no filter, how it was understood."""
-    return [_note(term) for term in terms_of(text) if term.name and not _is_filter(term)]
+    return [_note(term) for term in parse_terms(text) if term.name and not _is_filter(term)]
 
 
 def _note(term: Term) -> str:
@@ -208,20 +208,20 @@ async def criteria_of(text: str, errors: Callable[[], Awaitable[Sequence[ErrorGr
     return criteria
 
 
-def run_id_in(text: str) -> str | None:
+def parse_run_id(text: str) -> str | None:
     """The id, if the text is nothing else."""
     word = text.strip().removeprefix("id:")
     return word if is_run_id(word) else None
 
 
-def term_in(text: str, name: str) -> str | None:
+def get_term(text: str, name: str) -> str | None:
     """What the search has for this name."""
-    return next((term.value for term in terms_of(text) if term.name == name), None)
+    return next((term.value for term in parse_terms(text) if term.name == name), None)
 
 
 def with_term(text: str, name: str, value: str | None) -> str:
     """The search with another value for this name; None removes it."""
-    terms = [term.written for term in terms_of(text) if term.name != name]
+    terms = [term.written for term in parse_terms(text) if term.name != name]
     return " ".join([*terms, *([] if value is None else [term(name, value)])])
 
 

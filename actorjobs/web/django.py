@@ -13,7 +13,7 @@ from django.db import close_old_connections
 from django.http import HttpRequest
 from starlette.requests import Request
 
-from actorjobs.web._auth.permissions import ROLES, Right, User
+from actorjobs.web._auth.permissions import ROLES, Permission, User
 
 __all__ = ["signed_in", "staff"]
 
@@ -48,5 +48,5 @@ def _by_groups(account: Any) -> User | None:
     if not account.is_staff:
         return None
     groups = {*account.groups.values_list("name", flat=True)}
-    may = frozenset[Right]().union(*(rights for role, rights in ROLES.items() if f"actorjobs-{role}" in groups))
-    return User(name=account.get_username(), role="admin" if account.is_superuser else "viewer", may=may)
+    may = frozenset[Permission]().union(*(rights for role, rights in ROLES.items() if f"actorjobs-{role}" in groups))
+    return User(name=account.get_username(), role="admin" if account.is_superuser else "viewer", permissions=may)

@@ -21,7 +21,7 @@ from typing import Any
 from sqlalchemy import func, select
 
 import actorjobs as aj
-from actorjobs._cli.worker.process import run_on_uvloop, spare_the_collector
+from actorjobs._cli.worker.process import freeze_gc, run_on_uvloop
 from actorjobs._store.schema.tables import runs
 from benchmarks.harness.command import at_least_one, parse
 from benchmarks.harness.servers import drop_database, server_store
@@ -89,7 +89,7 @@ async def drained(store: str, count: int, *, has_batch: bool) -> tuple[float, fl
 
 
 async def main(asked: argparse.Namespace) -> None:
-    spare_the_collector()
+    freeze_gc()
     for kind in asked.systems:
         rates: dict[bool, list[float]] = {False: [], True: []}
         waits: list[float] = []

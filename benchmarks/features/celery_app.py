@@ -1,4 +1,4 @@
-"""What `actorjobs migrate celery` makes of an application: `python -m benchmarks.features.celery_app FOLDER APP`.
+"""What `actorjobs migrate celery` makes of an application: `python -m benchmarks.features.celery_app DIRECTORY APP`.
 
 APP is what `celery -A` takes, FOLDER is where that is started. `--python` is the interpreter with the application's
 libraries and those of actorjobs; it gets this environment. Nothing is fetched, started or written there. The table has

@@ -19,12 +19,12 @@ from celery.app.utils import find_app
 from celery.schedules import crontab, maybe_schedule
 
 from actorjobs._jobs import Definition
-from actorjobs._jobs.declare.discovery import definitions_in
+from actorjobs._jobs.declare.discovery import find_definitions
 from actorjobs._model.cron import Cron
 from actorjobs.integrations.celery import job_name
-from actorjobs.integrations.celery._fields import Others
-from actorjobs.integrations.celery._migration.notes import place_of
-from actorjobs.integrations.celery._migration.tasks import function_of
+from actorjobs.integrations.celery._fields import Extras
+from actorjobs.integrations.celery._migration.notes import source_location
+from actorjobs.integrations.celery._migration.tasks import get_task_function
 
 TICKS = 100
 
@@ -38,7 +38,7 @@ def main() -> None:
 
         django.setup()
     module = importlib.import_module("moved_jobs")
-    jobs = {name: one for one in definitions_in(module) for name in (one.name, *one.aliases)}
+    jobs = {name: one for one in find_definitions(module) for name in (one.name, *one.aliases)}
     tasks = {str.__str__(name): task for name, task in app.tasks.items() if not name.startswith("celery.")}
     schedules = {one.name: one for one in _schedules_of(module)}
     entries: dict[str, Any] = dict(app.conf.beat_schedule)
@@ -47,7 +47,7 @@ def main() -> None:
     differs: dict[str, tuple[str, str]] = {}
     for name, task in tasks.items():
         if why := "; ".join(_differences(task, jobs[job_name(name)]) if name not in missing else ()):
-            differs[name] = (place_of(function_of(task)) or name, why)
+            differs[name] = (source_location(get_task_function(task)) or name, why)
     for name, entry in entries.items():
         if name not in missing and (other := _other_ticks(entry, schedules[job_name(name).rstrip("-")], app)):
             differs[name] = (f"({name})", other)
@@ -88,7 +88,7 @@ def _parameters(job: Definition) -> Mapping[str, bool]:
     """Whether each is required. Those for other arguments have the names `*args` and `**kwargs`."""
     taken: dict[str, bool] = {}
     for one in signature(job.handler).parameters.values():
-        marks = [mark.value for mark in getattr(one.annotation, "__metadata__", ()) if isinstance(mark, Others)]
+        marks = [mark.value for mark in getattr(one.annotation, "__metadata__", ()) if isinstance(mark, Extras)]
         taken[marks[0] if marks else one.name] = one.default is Parameter.empty
     return taken
 

@@ -24,7 +24,7 @@ from typing import Any
 from sqlalchemy import func, select
 
 import actorjobs as aj
-from actorjobs._cli.worker.process import run_on_uvloop, spare_the_collector
+from actorjobs._cli.worker.process import freeze_gc, run_on_uvloop
 from actorjobs._store.schema.tables import runs
 from benchmarks.features.batches import CHUNK, CONCURRENCY, SQLITE, new_store, until_drained
 from benchmarks.harness.command import at_least_one, parse
@@ -126,7 +126,7 @@ async def delays_of_others(store: str) -> list[float]:
 
 
 async def main(asked: argparse.Namespace) -> None:
-    spare_the_collector()
+    freeze_gc()
     for system in asked.systems:
         rates: dict[str, list[float]] = {name: [] for name in JOBS}
         for name, job in [*JOBS.items()] * asked.repeat:

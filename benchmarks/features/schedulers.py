@@ -24,7 +24,7 @@ from pathlib import Path
 from benchmarks.harness import servers
 from benchmarks.harness.command import at_least_one, parse
 from benchmarks.harness.environments import NotInstallable, install, interpreter_of
-from benchmarks.harness.plan import CONCURRENCY, FOLDER, ROOT, Plan, bare_environment
+from benchmarks.harness.plan import CONCURRENCY, DIRECTORY, ROOT, Plan, bare_environment
 from benchmarks.systems import OURS, POSTGRESQL, RABBITMQ
 
 STARTS_WITHIN = 15
@@ -104,7 +104,7 @@ def main() -> None:
     given = parse(parser)
     if missing := servers.missing([POSTGRESQL, RABBITMQ]):
         raise SystemExit(missing)
-    FOLDER.mkdir(exist_ok=True)
+    DIRECTORY.mkdir(exist_ok=True)
     for system in PROGRAMS:
         try:
             if system != OURS:

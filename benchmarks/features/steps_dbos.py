@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from typing import Any
 
-STEPS, TOGETHER, CONNECTIONS = 5, 100, 10
+DURATION_BUCKETS, TOGETHER, CONNECTIONS = 5, 100, 10
 
 
 def main(database: str, count: int) -> None:
@@ -23,7 +23,7 @@ def main(database: str, count: int) -> None:
     step = dbos.DBOS.step()(add_one)
 
     def add_all(number: int) -> int:
-        for _ in range(STEPS):
+        for _ in range(DURATION_BUCKETS):
             number = step(number)
         return number
 
@@ -32,7 +32,7 @@ def main(database: str, count: int) -> None:
     flow(1)
     began = time.perf_counter()
     with ThreadPoolExecutor(TOGETHER) as pool:
-        assert sum(pool.map(flow, range(count))) == sum(range(count)) + STEPS * count
+        assert sum(pool.map(flow, range(count))) == sum(range(count)) + DURATION_BUCKETS * count
     seconds = time.perf_counter() - began
     dbos.DBOS.destroy()
     print(json.dumps(count / seconds))

@@ -15,7 +15,7 @@ from datetime import timedelta
 from importlib import import_module
 from typing import Any
 
-STEPS, TOGETHER = 5, 100
+DURATION_BUCKETS, TOGETHER = 5, 100
 PORT = 17233
 
 activity: Any = import_module("temporalio.activity")
@@ -28,7 +28,7 @@ async def add_one(number: int) -> int:
 
 class AddAll:
     async def run(self, number: int) -> int:
-        for _ in range(STEPS):
+        for _ in range(DURATION_BUCKETS):
             number = await workflow.execute_activity(add_one, number, start_to_close_timeout=timedelta(minutes=5))
         return number
 
@@ -55,7 +55,7 @@ async def measured(count: int) -> float:
     async def perform() -> None:
         for number in numbers:
             found = await client.execute_workflow(AddAll.run, number, id=f"run-{number}", task_queue="bench")
-            assert found == number + STEPS
+            assert found == number + DURATION_BUCKETS
 
     runner = worker.UnsandboxedWorkflowRunner()
     async with worker.Worker(

@@ -7,7 +7,7 @@ import tempfile
 from functools import cache
 from pathlib import Path
 
-from benchmarks.harness.plan import FOLDER, ROOT
+from benchmarks.harness.plan import DIRECTORY, ROOT
 
 MOVED_MODULES = {
     "_cli.worker.process": "cli.worker",
@@ -36,7 +36,7 @@ def folder_of(build: str | None) -> Path:
     Its `benchmarks` are those of today, so that both builds do the same."""
     if build is None:
         return ROOT
-    folder = FOLDER / "builds" / _git("rev-parse", "--verify", f"{build}^{{commit}}").decode().strip()
+    folder = DIRECTORY / "builds" / _git("rev-parse", "--verify", f"{build}^{{commit}}").decode().strip()
     if not folder.is_dir():
         folder.parent.mkdir(parents=True, exist_ok=True)
         made = Path(tempfile.mkdtemp(dir=folder.parent))

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.harness.plan import FOLDER
+from benchmarks.harness.plan import DIRECTORY
 
 _STAMP = "installed.txt"
 _FAILURE = "failed.txt"
@@ -52,12 +52,12 @@ class NotInstallable(Exception):
 
 
 def interpreter_of(name: str) -> Path:
-    return FOLDER / name / "bin" / "python"
+    return DIRECTORY / name / "bin" / "python"
 
 
 def is_installed(name: str) -> bool:
     """Whether the environment is there, with the bounds that hold now."""
-    stamp = FOLDER / name / _STAMP
+    stamp = DIRECTORY / name / _STAMP
     return stamp.is_file() and stamp.read_text(encoding="utf-8") == ENVIRONMENTS[name].stamp
 
 
@@ -65,7 +65,7 @@ def install(name: str) -> None:
     """Make the environment and fill it from the package index, unless it is there. `NotInstallable` if that fails."""
     if is_installed(name):
         return
-    environment, folder = ENVIRONMENTS[name], FOLDER / name
+    environment, folder = ENVIRONMENTS[name], DIRECTORY / name
     shutil.rmtree(folder, ignore_errors=True)
     try:
         _fill(environment, name)
@@ -78,14 +78,14 @@ def install(name: str) -> None:
 
 def why_missing(name: str) -> str:
     """Of an environment that is not installed: what went wrong when it was tried, or how to try it."""
-    failure = FOLDER / name / _FAILURE
+    failure = DIRECTORY / name / _FAILURE
     if failure.is_file():
         return f"its installation failed: {failure.read_text(encoding='utf-8')}"
     return "it is not installed: python -m benchmarks.peers --install"
 
 
 def _fill(environment: Environment, name: str) -> None:
-    _checked([str(find_python(environment.oldest_python)), "-m", "venv", "--clear", str(FOLDER / name)])
+    _checked([str(find_python(environment.oldest_python)), "-m", "venv", "--clear", str(DIRECTORY / name)])
     _checked([str(interpreter_of(name)), "-m", "pip", "install", "-qq", *environment.requirements])
 
 

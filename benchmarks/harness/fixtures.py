@@ -25,7 +25,7 @@ SELECT {id}, :namespace, CASE WHEN n % 100000 = 7 THEN 'bench:rare' ELSE 'bench:
 FROM {numbers}
 """
 ATTEMPTS = """
-INSERT INTO actorjobs_attempts (run_id, number, outcome, led_to, started_at, ended_at, worker, error)
+INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at, ended_at, worker, error)
 SELECT {id}, 1, 'succeeded', 'succeeded', {at}, {at}, 'worker',
   CASE WHEN n % 100 = 3 THEN '{{"name":"ValueError","message":"no"}}' END FROM {numbers} WHERE n < :waiting_from
 """

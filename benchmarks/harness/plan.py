@@ -14,7 +14,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[2]
 """The project's folder, which every process of a measurement works in."""
 
-FOLDER = ROOT / ".bench"
+DIRECTORY = ROOT / ".bench"
 """Whatever measurements make on disk: environments of peers, trials at work, compiled code."""
 
 VARIABLE = "BENCHMARK_PLAN"
@@ -28,7 +28,7 @@ def bare_environment() -> dict[str, str]:
     as it is wherever a package is installed."""
     unwanted = ("ACTORJOBS_", "PYTHONDONTWRITEBYTECODE")
     kept = {name: value for name, value in os.environ.items() if not name.startswith(unwanted)}
-    return kept | {"PYTHONPYCACHEPREFIX": str(FOLDER / "compiled")}
+    return kept | {"PYTHONPYCACHEPREFIX": str(DIRECTORY / "compiled")}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

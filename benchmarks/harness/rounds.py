@@ -38,7 +38,7 @@ def add_options(parser: argparse.ArgumentParser, *, workloads: Sequence[str]) ->
     parser.add_argument("--json", type=new_file, help="also write everything that was measured to this file")
 
 
-def size_of(asked: argparse.Namespace) -> Size:
+def read_size(asked: argparse.Namespace) -> Size:
     return Size(
         runs=asked.runs,
         concurrency=asked.concurrency,

@@ -80,9 +80,9 @@ async def server_store(kind: str) -> str | None:
 
 async def delete_from_broker(broker: str, queues: Sequence[str], exchanges: Sequence[str]) -> None:
     """Delete these from RabbitMQ, if they are there."""
-    from actorjobs._brokers.rabbitmq import connected, parse_address  # the driver may not be installed
+    from actorjobs._brokers.rabbitmq import connect_first, parse_broker_url  # the driver may not be installed
 
-    async with connected(parse_address(broker), name="benchmarks") as link:
+    async with connect_first(parse_broker_url(broker), name="benchmarks") as link:
         channel = await link.channel()
         for queue in queues:
             await channel.queue_delete(queue)

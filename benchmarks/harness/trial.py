@@ -19,7 +19,7 @@ from typing import IO, Self
 from benchmarks.harness import servers
 from benchmarks.harness.builds import folder_of
 from benchmarks.harness.environments import interpreter_of
-from benchmarks.harness.plan import CONCURRENCY, FOLDER, Demand, Plan, Produced, bare_environment
+from benchmarks.harness.plan import CONCURRENCY, DIRECTORY, Demand, Plan, Produced, bare_environment
 from benchmarks.harness.recorder import Recording
 from benchmarks.reporting import machine
 from benchmarks.reporting.machine import Cpu
@@ -61,7 +61,7 @@ class Trial:
         """Variables that the processes have besides."""
 
     def __enter__(self) -> Self:
-        parent = self._parent or FOLDER / "trials"
+        parent = self._parent or DIRECTORY / "trials"
         parent.mkdir(parents=True, exist_ok=True)
         self._folder = Path(tempfile.mkdtemp(dir=parent))
         try:

@@ -30,7 +30,7 @@ from benchmarks.systems import POSTGRESQL
 
 PAGES = ("/", "/runs", "/queues", "/workers", "/errors")
 CHUNK = 5000
-QUIET_SECONDS = 2.0
+IDLE_POLL_INTERVAL = 2.0
 PORT = 18_090
 runtime = aj.Runtime(jobs=[empty], queues={"bench": 100})
 
@@ -48,7 +48,7 @@ async def watch(browser: httpx.AsyncClient, page: str) -> None:
             async for line in events.aiter_lines():
                 if line == "event: changed":
                     await browser.get(page, headers={"hx-request": "true"})
-                    await asyncio.sleep(QUIET_SECONDS)
+                    await asyncio.sleep(IDLE_POLL_INTERVAL)
 
 
 @asynccontextmanager
@@ -104,7 +104,7 @@ async def drained(store: str, runs: int, pages: int) -> float:
 async def _edges(client: aj.Runtime) -> AsyncGenerator[aj.Run]:
     """The first and the last runs, which began first and ended last."""
     newest = await client.runs.list(limit=1000)
-    oldest = await client.store.runs.list(aj.RunFilter(), limit=1000, cursor=None, is_oldest_first=True)
+    oldest = await client.store.runs.list(aj.RunFilter(), limit=1000, cursor=None, oldest_first=True)
     for page in (newest, oldest):
         for run in page:
             yield run

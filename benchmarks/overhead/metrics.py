@@ -38,7 +38,7 @@ async def measure(runs: int, store: str, reader: InMemoryMetricReader | None) ->
         began = time.process_time()
         for start in range(0, runs, 500):
             await asyncio.gather(*(nothing.dispatch(Nothing(n=n)) for n in range(start, min(start + 500, runs))))
-        while not runtime.is_at_rest:
+        while not runtime.is_idle:
             await asyncio.sleep(0.05)
             if reader is not None and time.monotonic() % 1 < 0.05:
                 reader.get_metrics_data()

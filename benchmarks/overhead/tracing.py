@@ -26,7 +26,7 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import actorjobs as aj
-from actorjobs._cli.worker.process import run_on_uvloop, spare_the_collector
+from actorjobs._cli.worker.process import freeze_gc, run_on_uvloop
 from actorjobs.telemetry.setup import configure
 from benchmarks.harness.command import at_least_one, not_negative, parse
 from benchmarks.overhead import spans
@@ -46,7 +46,7 @@ async def measured(store: str, runs: int, wait: float) -> dict[str, float]:
     """Runs per second, of dispatches and of a worker that performs them."""
     each = -(-runs // TOGETHER)
     telemetry = configure(service_name="bench")
-    spare_the_collector()
+    freeze_gc()
     async with aj.Runtime(store=store, jobs=[traced]).client():
         began = time.perf_counter()
         await asyncio.gather(*(_dispatch(each, wait) for _ in range(TOGETHER)))
@@ -56,7 +56,7 @@ async def measured(store: str, runs: int, wait: float) -> dict[str, float]:
         calm = 0
         while calm < 3:
             await asyncio.sleep(0.02)
-            calm = calm + 1 if runtime.is_at_rest else 0
+            calm = calm + 1 if runtime.is_idle else 0
         drain = time.perf_counter() - began
     telemetry.close()
     count = each * TOGETHER

@@ -45,7 +45,7 @@ def dispatch_in_thread() -> str:
     return work.dispatch_sync("ada@example.org", "Welcome to the shop").id
 
 
-def tenant_of(request: HTTPConnection | web.Request) -> str | None:
+def resolve_tenant(request: HTTPConnection | web.Request) -> str | None:
     return request.headers.get("x-tenant")
 
 
@@ -61,13 +61,13 @@ def starlette_app(runtime: aj.Runtime) -> Starlette:
         return PlainTextResponse(IN_THREAD[request.url.path]())
 
     routes = [*(Route(path, on_loop) for path in ON_LOOP), *(Route(path, in_thread) for path in IN_THREAD)]
-    middleware = [Middleware(TraceMiddleware), Middleware(TenantMiddleware, resolve=tenant_of)]
+    middleware = [Middleware(TraceMiddleware), Middleware(TenantMiddleware, resolve=resolve_tenant)]
     return Starlette(routes=routes, lifespan=lifespan(runtime), middleware=middleware)
 
 
 def fastapi_app(runtime: aj.Runtime) -> FastAPI:
     app = FastAPI(lifespan=lifespan(runtime))
-    app.add_middleware(TenantMiddleware, resolve=tenant_of)
+    app.add_middleware(TenantMiddleware, resolve=resolve_tenant)
     app.add_middleware(TraceMiddleware)
     for path, endpoint in {**ON_LOOP, **IN_THREAD}.items():
         app.get(path)(endpoint)
@@ -81,7 +81,7 @@ def aiohttp_app(runtime: aj.Runtime) -> web.Application:
     async def in_thread(request: web.Request) -> web.Response:
         return web.Response(text=await asyncio.to_thread(IN_THREAD[request.path]))
 
-    app = web.Application(middlewares=[trace_middleware, tenant_middleware(tenant_of)])
+    app = web.Application(middlewares=[trace_middleware, tenant_middleware(resolve_tenant)])
     app.add_routes(web.get(path, on_loop) for path in ON_LOOP)
     app.add_routes(web.get(path, in_thread) for path in IN_THREAD)
     app.cleanup_ctx.append(cleanup_ctx(runtime))

@@ -25,7 +25,7 @@ class Measured:
     system: str
     workload: str
     repeat: int
-    figures: Figures
+    stats: Figures
     error: str | None = None
 
 
@@ -82,9 +82,9 @@ class Report:
     def values(self, system: str, workload: str, metric: str) -> list[float]:
         """One of each repeat that succeeded."""
         return [
-            one.figures[metric]
+            one.stats[metric]
             for one in self.measured
-            if (one.system, one.workload) == (system, workload) and metric in one.figures
+            if (one.system, one.workload) == (system, workload) and metric in one.stats
         ]
 
     def median(self, system: str, workload: str, metric: str) -> float | None:

@@ -41,7 +41,7 @@ _FRAMES: tuple[tuple[str, frozenset[str], str], ...] = tuple(
         ("actorjobs/_brokers/notifier.py", "notify", PUBLISH),
         ("actorjobs/_brokers/notifier.py", "", CONSUME),
         ("actorjobs/_store/", "insert insert_all _accept_plain _accept_all admit rows_of add_runs", INSERT),
-        ("actorjobs/_store/", "claim_due claim_of", CLAIM),
+        ("actorjobs/_store/", "claim_due row_to_claim", CLAIM),
         ("actorjobs/_store/", "settle _settle_row", SETTLE),
         ("actorjobs/_engine/group_commit.py", "_settle _without_content", SETTLE),
         ("actorjobs/_engine/group_commit.py", "_claim", CLAIM),

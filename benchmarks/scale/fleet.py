@@ -200,7 +200,9 @@ async def old(trial: Trial, runs: int = 300_000) -> str:
     await trial.admin.execute("UPDATE actorjobs_runs SET state = 'running', claimed_by = 'gone'")
     await trial.admin.execute("UPDATE actorjobs_runs SET state = 'succeeded', finished_at = now()")
     took: list[float] = []
-    as_workers_do: dict[str, Any] = {"asks_next": False} if "asks_next" in signature(ClaimRequest).parameters else {}
+    as_workers_do: dict[str, Any] = (
+        {"include_next_due": False} if "include_next_due" in signature(ClaimRequest).parameters else {}
+    )
     request = ClaimRequest(queue="q0", jobs={"lone": 1}, limit=5, **as_workers_do)
     async with aj.Runtime(store=trial.url, jobs=[lone]).client() as client:
         for _ in range(20):
@@ -225,10 +227,10 @@ def claim_script() -> str:
     values = {"ns": "'default'", "queue": "'q0'", "jobs": "ARRAY['lone']", "versions": "'{}'", "owner": "'bench'"}
     for name, value in (values | {"limit": "5", "since": "array_fill(text '1970-01-01', ARRAY[10])"}).items():
         sql = sql.replace(f":{name}", value)
-    sql = sql.replace("SELECT claimed.*", "SELECT claimed.*, CAST(is_ours AS int) AS has_turn")
+    sql = sql.replace("SELECT claimed.*", "SELECT claimed.*, CAST(is_ours AS int) AS throttled")
     first, longest = (1000 * getattr(dialect, f"{one}_PAUSE_SECONDS", 0) for one in ("FIRST", "LONGEST"))
     return rf"""{sql} \aset
-\if :has_turn = 0
+\if :throttled = 0
   \set pause least(greatest(2 * :pause, {first:.0f}), {longest:.0f})
   \set this random(:pause / 5, :pause)
   \sleep :this ms
@@ -245,7 +247,7 @@ async def claims(trial: Trial) -> str:
         await trial.admin.execute(_FILL, 200_000)
         await trial.admin.execute("VACUUM ANALYZE actorjobs_runs")
         pgbench = await asyncio.create_subprocess_exec(
-            *f"pgbench -n -M prepared -c {clients} -T 10 -D has_turn=1 -D pause=0 -f - {trial.url}".split(),
+            *f"pgbench -n -M prepared -c {clients} -T 10 -D throttled=1 -D pause=0 -f - {trial.url}".split(),
             env=os.environ | {"PGOPTIONS": "-c enable_seqscan=off -c jit=off"},
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,

@@ -95,7 +95,7 @@ async def look(trial: Trial, runs: int, waiting: int) -> None:
         began = time.perf_counter()
         found = await to_the_end(runtime, search="someone-77@")
         print(f"  {'search to the end':<34} {(time.perf_counter() - began) * 1e3:>9,.1f} ms  {found} runs", flush=True)
-        oldest = (await runtime.store.runs.list(aj.RunFilter(), limit=1, cursor=None, is_oldest_first=True))[0].id
+        oldest = (await runtime.store.runs.list(aj.RunFilter(), limit=1, cursor=None, oldest_first=True))[0].id
         await timed("find the oldest run by its end", lambda: runtime.runs.find(oldest[-12:]))
         await timed("counts", runtime.runs.counts)
         await timed("counts, job=bench:rare", lambda: runtime.runs.counts(job="bench:rare"))
@@ -139,7 +139,7 @@ PAGES = (
         "/queues",
         "/workers",
     ),
-    *("/jobs", "/act?verb=retry&scope=all&q=state:dead_lettered"),
+    *("/jobs", "/runs/bulk?verb=retry&scope=all&q=state:dead_lettered"),
 )
 
 

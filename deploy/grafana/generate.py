@@ -28,7 +28,7 @@ from actorjobs.telemetry._metrics.catalog import (
     SLOT_STATE,
     SWEEP_NAME,
     SWEEP_OUTCOME,
-    WORKER_PART,
+    WORKER_COMPONENT,
     InstrumentKind,
     Metric,
     label,
@@ -54,7 +54,7 @@ def series(metric: Metric, where: Where | None = None, *, suffix: str = "") -> s
     matchers = {**chosen, **(where or {})}
     _check(metric, *matchers)
     inside = ",".join(label(name) + how for name, how in matchers.items())
-    return f"{metric.in_prometheus}{suffix}" + (f"{{{inside}}}" if inside else "")
+    return f"{metric.prometheus_name}{suffix}" + (f"{{{inside}}}" if inside else "")
 
 
 def now(metric: Metric, *by: str, where: Where | None = None, how: str = "sum") -> str:
@@ -263,7 +263,7 @@ BROKER = [
     graph(
         "Parts of workers that fail",
         "The workers' logs and `actorjobs doctor` say why",
-        levels(m.PROBLEMS, WORKER_PART, how="sum"),
+        levels(m.WORKER_ERRORS, WORKER_COMPONENT, how="sum"),
     ),
     graph(
         "Sweeps that fail",
@@ -331,7 +331,7 @@ def variables() -> list[dict[str, Any]]:
 
 def _variable(name: str, metric: Metric, attribute: str) -> dict[str, Any]:
     _check(metric, attribute)
-    query = f"label_values({metric.in_prometheus}, {label(attribute)})"
+    query = f"label_values({metric.prometheus_name}, {label(attribute)})"
     return {
         "name": name,
         "label": name.capitalize(),
@@ -391,7 +391,7 @@ def table() -> str:
     for one in m.METRICS:
         attributes = ", ".join(f"`{attribute}`" for attribute in one.attributes) or "-"
         where = " (reported by one worker)" if one.is_global else ""
-        rows.append(f"| `{one.name}` | {one.kind}, {one.unit} | {attributes} | {one.about}{where} |")
+        rows.append(f"| `{one.name}` | {one.kind}, {one.unit} | {attributes} | {one.description}{where} |")
     return "\n".join([*rows, ""])
 
 

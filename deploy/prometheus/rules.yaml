@@ -42,21 +42,21 @@ groups:
             there are too few places for what comes in.
       # The goal: in thirty days 99 of 100 runs begin within 10 s of being due. Two windows each, so that an alert ends soon
       # after its cause (https://sre.google/workbook/alerting-on-slos/).
-      - alert: ActorjobsRunsWaitFast
+      - alert: ActorjobsQueueLatencyFastBurn
         expr: actorjobs:queue_wait:over_10s_5m > 14.4 * 0.01 and actorjobs:queue_wait:over_10s_1h > 14.4 * 0.01
         for: 2m
         labels: { severity: page }
         annotations:
           summary: "{{ $value | humanizePercentage }} of the runs of queue {{ $labels.actorjobs_queue_name }} wait for more than 10 s"
           action: Start more workers, or pause what fills the queue. At this rate a month's share of late runs is used up in two days.
-      - alert: ActorjobsRunsWaitSlow
+      - alert: ActorjobsQueueLatencySlowBurn
         expr: actorjobs:queue_wait:over_10s_30m > 6 * 0.01 and actorjobs:queue_wait:over_10s_6h > 6 * 0.01
         for: 15m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value | humanizePercentage }} of the runs of queue {{ $labels.actorjobs_queue_name }} wait for more than 10 s"
           action: The queue needs more places than it has. At this rate a month's share of late runs is used up in five days.
-      - alert: ActorjobsPlacesUsedUp
+      - alert: ActorjobsSlotsExhausted
         expr: actorjobs:slots_busy:ratio > 0.95
         for: 15m
         labels: { severity: ticket }
@@ -76,7 +76,7 @@ groups:
         annotations:
           summary: Runs of {{ $labels.actorjobs_job_name }} were given up
           action: See them with `actorjobs runs list --state dead_lettered`; mend the cause, then `actorjobs runs retry`.
-      - alert: ActorjobsManyRunsGivenUp
+      - alert: ActorjobsHighDeadLetterRate
         expr: >-
           sum by (actorjobs_job_name) (actorjobs:runs:rate5m{actorjobs_run_state="dead_lettered"})
             / sum by (actorjobs_job_name) (actorjobs:runs:rate5m) > 0.1
@@ -112,27 +112,27 @@ groups:
         annotations:
           summary: RabbitMQ takes nothing from {{ $labels.instance }}, for want of memory or disk
           action: Free memory or disk there. Runs go on; workers find new ones by polling.
-      - alert: ActorjobsBrokerLost
+      - alert: ActorjobsBrokerDisconnected
         expr: min by (instance) (actorjobs_broker_connected) < 1
         for: 2m
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} has no connection to RabbitMQ"
           action: See whether the broker is up, and what `actorjobs doctor` says. Runs go on; workers poll.
-      - alert: ActorjobsForeignMessages
+      - alert: ActorjobsUnexpectedMessages
         expr: sum (increase(actorjobs_broker_notifications_total{actorjobs_notification_outcome="foreign"}[15m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: Messages that are not ours were ignored
           action: Another program publishes into the queues of actorjobs. Give actorjobs a virtual host of its own.
-      - alert: ActorjobsPartFails
-        expr: max by (instance, actorjobs_worker_part) (actorjobs_worker_problems) > 0
+      - alert: ActorjobsComponentFailing
+        expr: max by (instance, actorjobs_worker_component) (actorjobs_worker_errors) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.actorjobs_worker_part }} keeps failing in {{ $labels.instance }}"
+          summary: "{{ $labels.actorjobs_worker_component }} keeps failing in {{ $labels.instance }}"
           action: The worker's log and `actorjobs doctor` say why. It continues by itself when the cause is gone.
-      - alert: ActorjobsNobodyTells
+      - alert: ActorjobsMetricsAbsent
         expr: count (actorjobs_worker_slots_limit) > 0 unless count (actorjobs_queue_depth) > 0
         for: 5m
         labels: { severity: ticket }

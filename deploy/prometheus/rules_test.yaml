@@ -65,15 +65,15 @@ tests:
         eval_time: 5m
         exp_samples: [{ labels: 'actorjobs:slots_busy:ratio{actorjobs_queue_name="emails"}', value: 1 }]
     alert_rule_test:
-      - { eval_time: 14m, alertname: ActorjobsPlacesUsedUp, exp_alerts: [] }
+      - { eval_time: 14m, alertname: ActorjobsSlotsExhausted, exp_alerts: [] }
       - eval_time: 16m
-        alertname: ActorjobsPlacesUsedUp
+        alertname: ActorjobsSlotsExhausted
         exp_alerts:
           - exp_labels: { severity: ticket, actorjobs_queue_name: emails }
             exp_annotations:
               summary: All places of queue emails have been in use for a quarter of an hour
               action: Scale with `actorjobs queues scale`, or start more workers; see whether the jobs have become slower.
-      - { eval_time: 25m, alertname: ActorjobsPlacesUsedUp, exp_alerts: [] }
+      - { eval_time: 25m, alertname: ActorjobsSlotsExhausted, exp_alerts: [] }
 
   - name: the first dead letter is seen, since its counter begins at 0; and forgotten after a while
     interval: 1m
@@ -109,9 +109,9 @@ tests:
           - labels: '{actorjobs_queue_name="emails", actorjobs_job_name="mail:welcome", actorjobs_run_state="succeeded"}'
             value: 80
     alert_rule_test:
-      - { eval_time: 9m, alertname: ActorjobsManyRunsGivenUp, exp_alerts: [] }
+      - { eval_time: 9m, alertname: ActorjobsHighDeadLetterRate, exp_alerts: [] }
       - eval_time: 20m
-        alertname: ActorjobsManyRunsGivenUp
+        alertname: ActorjobsHighDeadLetterRate
         exp_alerts:
           - exp_labels: { severity: page, actorjobs_job_name: "mail:welcome" }
             exp_annotations:
@@ -185,11 +185,11 @@ tests:
       - { series: 'actorjobs_broker_notifications_total{actorjobs_notification_outcome="foreign"}', values: 0x5 4x20 }
       - { series: 'actorjobs_broker_notifications_total{actorjobs_notification_outcome="received"}', values: 0+100x25 }
     alert_rule_test:
-      - { eval_time: 5m, alertname: ActorjobsBrokerLost, exp_alerts: [] }
+      - { eval_time: 5m, alertname: ActorjobsBrokerDisconnected, exp_alerts: [] }
       - { eval_time: 5m, alertname: ActorjobsBrokerBlocked, exp_alerts: [] }
-      - { eval_time: 5m, alertname: ActorjobsForeignMessages, exp_alerts: [] }
+      - { eval_time: 5m, alertname: ActorjobsUnexpectedMessages, exp_alerts: [] }
       - eval_time: 10m
-        alertname: ActorjobsBrokerLost
+        alertname: ActorjobsBrokerDisconnected
         exp_alerts:
           - exp_labels: { severity: page, instance: a }
             exp_annotations:
@@ -203,7 +203,7 @@ tests:
               summary: RabbitMQ takes nothing from b, for want of memory or disk
               action: Free memory or disk there. Runs go on; workers find new ones by polling.
       - eval_time: 10m
-        alertname: ActorjobsForeignMessages
+        alertname: ActorjobsUnexpectedMessages
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
@@ -213,14 +213,14 @@ tests:
   - name: a part of a worker that keeps failing; a moment does not matter
     interval: 1m
     input_series:
-      - { series: 'actorjobs_worker_problems{actorjobs_worker_part="rescue", instance="a"}', values: _x5 1x30 }
-      - { series: 'actorjobs_worker_problems{actorjobs_worker_part="rescue", instance="b"}', values: _x5 1x2 _x30 }
+      - { series: 'actorjobs_worker_errors{actorjobs_worker_component="rescue", instance="a"}', values: _x5 1x30 }
+      - { series: 'actorjobs_worker_errors{actorjobs_worker_component="rescue", instance="b"}', values: _x5 1x2 _x30 }
     alert_rule_test:
-      - { eval_time: 8m, alertname: ActorjobsPartFails, exp_alerts: [] }
+      - { eval_time: 8m, alertname: ActorjobsComponentFailing, exp_alerts: [] }
       - eval_time: 20m
-        alertname: ActorjobsPartFails
+        alertname: ActorjobsComponentFailing
         exp_alerts:
-          - exp_labels: { severity: ticket, instance: a, actorjobs_worker_part: rescue }
+          - exp_labels: { severity: ticket, instance: a, actorjobs_worker_component: rescue }
             exp_annotations:
               summary: rescue keeps failing in a
               action: The worker's log and `actorjobs doctor` say why. It continues by itself when the cause is gone.
@@ -231,9 +231,9 @@ tests:
       - { series: 'actorjobs_worker_slots_limit{actorjobs_queue_name="emails", instance="a"}', values: 10x30 }
       - { series: 'actorjobs_queue_depth{actorjobs_queue_name="emails", actorjobs_queue_state="ready"}', values: 0x5 _x25 }
     alert_rule_test:
-      - { eval_time: 5m, alertname: ActorjobsNobodyTells, exp_alerts: [] }
+      - { eval_time: 5m, alertname: ActorjobsMetricsAbsent, exp_alerts: [] }
       - eval_time: 20m
-        alertname: ActorjobsNobodyTells
+        alertname: ActorjobsMetricsAbsent
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
@@ -248,9 +248,9 @@ tests:
       - { series: 'actorjobs_queue_wait_duration_seconds_bucket{actorjobs_queue_name="reports", le="10.0"}', values: 0+99x90 }
       - { series: 'actorjobs_queue_wait_duration_seconds_count{actorjobs_queue_name="reports"}', values: 0+100x90 }
     alert_rule_test:
-      - { eval_time: 1m, alertname: ActorjobsRunsWaitFast, exp_alerts: [] }
+      - { eval_time: 1m, alertname: ActorjobsQueueLatencyFastBurn, exp_alerts: [] }
       - eval_time: 75m
-        alertname: ActorjobsRunsWaitFast
+        alertname: ActorjobsQueueLatencyFastBurn
         exp_alerts:
           - exp_labels: { severity: page, actorjobs_queue_name: emails }
             exp_annotations:
@@ -264,14 +264,14 @@ tests:
       - { series: 'actorjobs_queue_wait_duration_seconds_count{actorjobs_queue_name="emails"}', values: 0+100x96 9700+100x24 }
     alert_rule_test:
       - eval_time: 7h
-        alertname: ActorjobsRunsWaitSlow
+        alertname: ActorjobsQueueLatencySlowBurn
         exp_alerts:
           - exp_labels: { severity: ticket, actorjobs_queue_name: emails }
             exp_annotations:
               summary: 10% of the runs of queue emails wait for more than 10 s
               action: The queue needs more places than it has. At this rate a month's share of late runs is used up in five days.
-      - { eval_time: 7h, alertname: ActorjobsRunsWaitFast, exp_alerts: [] }
-      - { eval_time: 9h, alertname: ActorjobsRunsWaitSlow, exp_alerts: [] }
+      - { eval_time: 7h, alertname: ActorjobsQueueLatencyFastBurn, exp_alerts: [] }
+      - { eval_time: 9h, alertname: ActorjobsQueueLatencySlowBurn, exp_alerts: [] }
 
   - name: all workers are gone
     interval: 1m

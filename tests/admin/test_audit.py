@@ -21,7 +21,7 @@ async def mail(email: str) -> None: ...
 
 
 async def trail(runtime: aj.Runtime) -> list[tuple[str, str]]:
-    return [(entry.act, entry.target) async for entry in runtime.audit.export()]
+    return [(entry.action, entry.target) async for entry in runtime.audit.export()]
 
 
 async def test_each_change_by_code_is_on_record_once(every_url: str) -> None:
@@ -68,9 +68,14 @@ async def test_each_change_by_code_is_on_record_once(every_url: str) -> None:
             ("run now", f"schedule daily, as run {now.id}"),
             ("delete", "schedule daily"),
         ]
-        [canceled] = await runtime.audit.list(act="cancel")
-        assert (canceled.by, canceled.via, canceled.reason, canceled.tenant) == ("code", "code", "a mistake", "acme")
-        assert [[one.act for one in await runtime.audit.list(by=by)] for by in ("ann", "bob")] == [
+        [canceled] = await runtime.audit.list(action="cancel")
+        assert (canceled.principal, canceled.via, canceled.reason, canceled.tenant) == (
+            "code",
+            "code",
+            "a mistake",
+            "acme",
+        )
+        assert [[one.action for one in await runtime.audit.list(principal=by)] for by in ("ann", "bob")] == [
             ["replay"],
             ["retry"],
         ]
@@ -89,7 +94,7 @@ async def test_many_runs_and_batches_have_no_entry_for_each_run(make_runtime: Ma
         await runs.replay_many(state="canceled")
         await runs.reschedule_many(state="queued", run_at=datetime.now(UTC) + timedelta(hours=1))
         await runs.delete_many(state="scheduled")
-        entries = [(one.act, one.runs) async for one in runtime.audit.export()]
+        entries = [(one.action, one.runs) async for one in runtime.audit.export()]
         many = ("cancel", "replay", "reschedule", "delete")
         assert entries == [
             ("cancel", None),
@@ -105,10 +110,10 @@ async def test_a_change_that_is_interrupted_says_how_far_it_came(make_runtime: M
         slowly = runtime.runs.cancel_many(queue="mails", rate=0.01, on_progress=lambda *_: has_begun.set())
         work = asyncio.create_task(slowly)
         await has_begun.wait()
-        assert [one.act for one in await runtime.audit.list()] == ["cancel"]
+        assert [one.action for one in await runtime.audit.list()] == ["cancel"]
         work.cancel()
         await asyncio.wait({work})
-        [ended] = await runtime.audit.list(act="cancel ended")
+        [ended] = await runtime.audit.list(action="cancel ended")
         assert (ended.runs, ended.reason) == (1, "it ended early")
 
 
@@ -138,7 +143,7 @@ async def test_the_work_of_handlers_is_not_on_record(make_runtime: MakeRuntime) 
         with aj.acting_as("ann"):
             run = await busy.dispatch()
         await run.result(timeout=60)
-        assert [(one.by, one.act) for one in await runtime.audit.list()] == [("code", "pause")]
+        assert [(one.principal, one.action) for one in await runtime.audit.list()] == [("code", "pause")]
 
 
 async def test_a_message_in_a_transaction_is_on_record_with_its_commit(
@@ -160,7 +165,7 @@ async def test_a_message_in_a_transaction_is_on_record_with_its_commit(
             engine.dispose()
 
         await asyncio.to_thread(send)
-        assert [(one.by, one.target.split()[1]) for one in await runtime.audit.list()] == [
+        assert [(one.principal, one.target.split()[1]) for one in await runtime.audit.list()] == [
             ("ann", "sync"),
             ("bob", "kept"),
         ]
@@ -170,7 +175,7 @@ async def test_when_the_trail_cannot_be_written(make_runtime: MakeRuntime, caplo
     async with make_runtime(mail).client() as runtime:
         run = await mail.dispatch(ADDRESS)
         async with runtime.store.engine.begin() as connection:
-            await connection.execute(text("DROP TABLE actorjobs_acts"))
+            await connection.execute(text("DROP TABLE actorjobs_audit_log"))
         with pytest.raises(aj.StoreUnavailable):
             await runtime.runs.cancel_many(queue="mails")
         assert (await run.run()).state is aj.RunState.QUEUED
@@ -194,10 +199,10 @@ async def test_the_policy_guards_the_trail(make_runtime: MakeRuntime) -> None:
 async def test_workers_delete_entries_after_a_year(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
     async with make_runtime(clock=clock).client() as runtime:
-        await asyncio.gather(*(runtime.audit.note("old", str(number)) for number in range(1100)))
+        await asyncio.gather(*(runtime.audit.record("old", str(number)) for number in range(1100)))
         assert len(await trail(runtime)) == 1100
         await clock.advance(days=300)
-        await runtime.audit.note("new", "it")
+        await runtime.audit.record("new", "it")
         await clock.advance(days=66)
 
         async def is_over() -> bool:

@@ -152,7 +152,7 @@ async def test_after_an_outage_the_next_tries_of_one_customer_start_at_once(make
         customer: Any = {"payload": {"customer_id": "7"}}
         assert await runtime.runs.reschedule_many(**customer, dry_run=True) == aj.BulkResult(matched=9)
         assert (await runtime.runs.reschedule_many(**customer, by="ann")).done == 9
-        assert (await runtime.runs.explain(ours[0].id)).verdict == "paused"
+        assert (await runtime.runs.explain(ours[0].id)).status == "paused"
         await runtime.queues.resume("many")
         for run in ours:
             assert await run.result(timeout=60) == 7
@@ -176,7 +176,7 @@ async def test_runs_that_wait_for_others_are_not_moved_with_the_rest(make_runtim
         held = await many.options(after=first.id).dispatch(Work())
         done = await runtime.runs.reschedule_many(job="test:many", state=["queued", "scheduled"])
         assert done == aj.BulkResult(matched=2, done=1, skipped=1)
-        assert (await held.run()).waits_for_others
+        assert (await held.run()).is_blocked
 
 
 async def test_a_unique_run_whose_place_is_taken_fails_with_the_reason(make_runtime: MakeRuntime) -> None:

@@ -35,16 +35,16 @@ async def test_a_busy_queue_is_explained(make_runtime: MakeRuntime) -> None:
             await asyncio.sleep(0.01)
         rest = [await wait.dispatch(Work()) for _ in range(3)]
         running = await runtime.runs.explain(first.id)
-        assert (running.verdict, "in attempt 1" in running.reasons[0]) == ("running", True)
+        assert (running.status, "in attempt 1" in running.reasons[0]) == ("running", True)
         waiting = await runtime.runs.explain(rest[-1].id)
-        assert waiting.verdict == "busy"
+        assert waiting.status == "busy"
         assert waiting.reasons[0].startswith("All 1 slots of queue waiting on 1 living worker are taken.")
         assert waiting.reasons[1].endswith(f"{first.id} (test:wait).")
         assert waiting.reasons[2].startswith("2 due runs of its queue go first")
         await runtime.queues.pause("waiting", reason="later")
-        assert (await runtime.runs.explain(rest[0].id)).verdict == "paused"
+        assert (await runtime.runs.explain(rest[0].id)).status == "paused"
         await runtime.runs.cancel_many(queue="waiting")
-        assert (await runtime.runs.explain(rest[0].id)).verdict == "canceled"
+        assert (await runtime.runs.explain(rest[0].id)).status == "canceled"
 
 
 @aj.job("test:one", queue="waiting", limits=aj.Concurrency(1, key="one"))
@@ -64,11 +64,11 @@ async def test_a_page_of_runs_has_the_verdicts_of_each(make_runtime: MakeRuntime
             (await one_at_once.dispatch()).id: "limited",
             (await wait.options(queue="off").dispatch(Work())).id: "paused",
             (await wait.options(queue="off", delay=3600).dispatch(Work())).id: "not due",
-            (await wait.options(after=running).dispatch(Work())).id: "after others",
+            (await wait.options(after=running).dispatch(Work())).id: "blocked",
             (await unknown.options(queue="waiting").dispatch(Work())).id: "unknown job",
         }
-        assert await runtime.runs.verdicts(await runtime.runs.list()) == expected
-        assert {run_id: (await runtime.runs.explain(run_id)).verdict for run_id in expected} == expected
+        assert await runtime.runs.statuses(await runtime.runs.list()) == expected
+        assert {run_id: (await runtime.runs.explain(run_id)).status for run_id in expected} == expected
 
 
 @aj.job("test:hang", queue="waiting")
@@ -104,7 +104,7 @@ async def test_handlers_that_hold_all_slots_for_long_are_named(
         await asyncio.sleep(0.3)  # now it is late
         [first, second] = [record.getMessage() for record in caplog.records]
         explained = await runtime.runs.explain(waiting.id)
-        [advice] = [one.advice for one in await runtime.examine() if "are due for" in one.found]
+        [advice] = [one.advice for one in await runtime.diagnose() if "are due for" in one.message]
         for handle in hanging:
             await handle.cancel()
         await waiting.result(timeout=60)
@@ -125,7 +125,7 @@ async def test_late_runs_are_found_behind_very_many_others(
     async with make_runtime(wait).client() as runtime:
         over, _ = await wait.dispatch(Work()), await wait.dispatch(Work())
         await over.cancel()
-        assert [one for one in await runtime.examine() if "1 wait" in one.found and "was accepted" in one.found]
+        assert [one for one in await runtime.diagnose() if "1 wait" in one.message and "was accepted" in one.message]
 
 
 async def test_a_tail_tells_each_step_once_and_in_order(make_runtime: MakeRuntime) -> None:
@@ -210,10 +210,15 @@ async def test_recorded_steps_that_this_code_could_not_read(make_runtime: MakeRu
         async with asyncio.timeout(60):
             while len(await runtime.runs.steps(run.id)) < 2:
                 await asyncio.sleep(0.01)
-        assert (await runtime.check_pending()).misfits == ()
+        assert (await runtime.check_pending()).incompatible == ()
     async with make_runtime(newer).client() as runtime:
-        [misfit] = (await runtime.check_pending()).misfits
-        assert (misfit.job, misfit.runs, "charge" in misfit.reason, "secret" in misfit.reason) == (
+        [find_incompatibility] = (await runtime.check_pending()).incompatible
+        assert (
+            find_incompatibility.job,
+            find_incompatibility.runs,
+            "charge" in find_incompatibility.reason,
+            "secret" in find_incompatibility.reason,
+        ) == (
             "test:pay",
             1,
             True,
@@ -238,10 +243,10 @@ async def test_what_this_code_could_not_perform(make_runtime: MakeRuntime) -> No
         done = await odd.dispatch(Work())
         await done.cancel()
         report = await new.check_pending()
-        assert (report.checked, report.misfits) == (2, ())
+        assert (report.checked, report.incompatible) == (2, ())
     async with old.client():
         report = await old.check_pending()
-    assert [(m.job, m.version, m.reason, m.runs) for m in report.misfits] == [
+    assert [(m.job, m.version, m.reason, m.runs) for m in report.incompatible] == [
         ("test:odd", 1, "payload: a validator raised RuntimeError", 1),
         ("test:wait", 3, "newer version: this code knows it up to 1", 1),
     ]

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 import actorjobs as aj
 from actorjobs._admin.diagnostics import doctor
-from actorjobs._store.backends.postgres import server_info as server_facts
+from actorjobs._store.backends.postgres import server_info as server_info
 from actorjobs._store.sql import diagnostics
 from tests.conftest import MakeRuntime
 from tests.store.databases import admin_engine
@@ -27,7 +27,7 @@ async def nothing() -> None: ...
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "OLD_TRANSACTION_SECONDS", 0.0)
-    monkeypatch.setattr(server_facts, "MANY_TRANSACTIONS", 0)
+    monkeypatch.setattr(server_info, "MANY_TRANSACTIONS", 0)
 
 
 @pytest.fixture
@@ -40,8 +40,8 @@ async def engine(any_url: str) -> AsyncGenerator[AsyncEngine]:
 async def told_of(runtime: aj.Runtime, session: int, check: str = "old transaction") -> list[doctor.Finding]:
     """What is found about the transactions of this session. Those of other tests are found too."""
     await asyncio.sleep(0.15)  # InnoDB renews what it tells only if nobody has asked for a tenth of a second
-    found = [one for one in await runtime.examine() if one.check == check]
-    return [one for one in found if f" {session} (" in one.found]
+    found = [one for one in await runtime.diagnose() if one.check == check]
+    return [one for one in found if f" {session} (" in one.message]
 
 
 async def test_a_forgotten_transaction_is_named_and_how_to_end_it(
@@ -53,7 +53,7 @@ async def test_a_forgotten_transaction_is_named_and_how_to_end_it(
         session = (await forgotten.execute(query)).one()[0]
 
         async def is_idle() -> bool:
-            return any("idle in transaction), open for " in one.found for one in await told_of(runtime, session))
+            return any("idle in transaction), open for " in one.message for one in await told_of(runtime, session))
 
         async def is_gone() -> bool:
             return not await told_of(runtime, session)
@@ -95,8 +95,8 @@ async def test_a_fleet_that_may_open_more_connections_than_the_server_takes(
     async with make_runtime(nothing, store=f"{any_url}?pool_size=1000") as runtime:
 
         async def is_told() -> bool:
-            [finding] = [one for one in await runtime.examine() if one.check == "connections"]
-            return finding.level == "warning" and finding.found.endswith(
+            [finding] = [one for one in await runtime.diagnose() if one.check == "connections"]
+            return finding.level == "warning" and finding.message.endswith(
                 "the living workers need 333 when they are busy"
             )
 
@@ -125,7 +125,7 @@ async def test_a_user_who_may_not_see_the_sessions_of_others_hears_nothing_of_th
         ):
             session = (await forgotten.execute(text(f"SELECT {own}, count(*) FROM actorjobs_runs"))).one()[0]
             await becomes(lambda: told_of(runtime, session))
-            findings = await reader.examine()
+            findings = await reader.diagnose()
             assert not [one for one in findings if one.check in ("old transaction", "server")]
             assert [one.check for one in findings].count("connections") == 1
     finally:
@@ -143,7 +143,7 @@ async def test_stale_sequences_are_reported_with_a_working_repair(postgres_url: 
                     await connection.execute(text(statement))
 
         async def findings() -> list[doctor.Finding]:
-            return [one for one in await runtime.examine() if one.check == "sequences"]
+            return [one for one in await runtime.diagnose() if one.check == "sequences"]
 
         reset = "SELECT setval(oid, 1, false) FROM pg_class WHERE relkind = 'S'"
         first, second = await nothing.dispatch(), await nothing.dispatch()
@@ -153,7 +153,7 @@ async def test_stale_sequences_are_reported_with_a_working_repair(postgres_url: 
 
         await execute(reset)
         [finding] = await findings()
-        assert (finding.level, "actorjobs_events_id_seq" in finding.found) == ("error", True)
+        assert (finding.level, "actorjobs_events_id_seq" in finding.message) == ("error", True)
         repair = finding.advice.partition("run: ")[2]
         with pytest.raises(aj.StoreUnavailable, match="sequence that is behind its table") as raised:
             await runtime.runs.cancel(second.id)

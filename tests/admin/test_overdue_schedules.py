@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 import actorjobs as aj
-from actorjobs._store.schedules import declared
+from actorjobs._store.schedules import build_declaration
 from tests.conftest import MakeRuntime
 from tests.store.databases import write_schedule
 from tests.telemetry.support.measured import Measured
@@ -22,18 +22,18 @@ async def test_doctor_names_only_overdue_schedules(every_url: str, make_runtime:
         for name, due_at in {"late": past, "held": future, "paused": None}.items():
             await runtime.schedules.put(aj.Schedule(name, job=report, every=3600))
             await write_schedule(store, name, next_at=past, due_at=due_at)
-        [finding] = [one for one in await runtime.examine() if one.check == "schedules"]
+        [finding] = [one for one in await runtime.diagnose() if one.check == "schedules"]
         assert finding.level == "error"
-        assert finding.found.startswith("late is overdue by ")
+        assert finding.message.startswith("late is overdue by ")
 
-        await write_schedule(store, "held", problem="its time zone is unknown")
+        await write_schedule(store, "held", last_error="its time zone is unknown")
         assert {*await store.schedules.overdue()} == {"late", "held"}
 
 
 async def test_a_worker_reports_a_schedule_of_another_application(make_runtime: MakeRuntime) -> None:
     measured = Measured()
     async with make_runtime(meter_provider=measured.provider).client() as runtime:
-        await runtime.store.schedules.declare(declared([aj.Schedule("late", job=report, every=3600)]))
+        await runtime.store.schedules.declare(build_declaration([aj.Schedule("late", job=report, every=3600)]))
         past = await runtime.store.now() - timedelta(minutes=7)
         await write_schedule(runtime.store, "late", next_at=past, due_at=past)
     async with make_runtime(report, meter_provider=measured.provider):

@@ -18,16 +18,16 @@ from sqlalchemy import select
 
 import actorjobs as aj
 from actorjobs._admin.privacy import PersonalData
-from actorjobs._jobs import key_of
+from actorjobs._jobs import limit_key
 from actorjobs._model.run import Envelope, new_id
 from actorjobs._store.admin import privacy
-from actorjobs._store.admin.audit import new_act
-from actorjobs._store.admin.data_subject import Person
+from actorjobs._store.admin.audit import new_audit_entry
+from actorjobs._store.admin.data_subject import DataSubject
 from actorjobs._store.backends.sqlite import database as sqlite
-from actorjobs._store.schema.columns import LongText, Word
+from actorjobs._store.schema.columns import LongText, ShortText
 from actorjobs._store.schema.tables import metadata
 from tests.conftest import MakeRuntime
-from tests.support.waiting import PATIENCE_SECONDS, becomes, until
+from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
 ADA, BOB = "ada@example.com", "bob@example.com"
 WHERE = f"payload.email={ADA}"
@@ -95,7 +95,7 @@ async def hang(email: str) -> None:
 @aj.job("privacy:deaf")
 def deaf() -> None:
     called.append("deaf")
-    may_end.wait(PATIENCE_SECONDS)
+    may_end.wait(TIMEOUT_SECONDS)
 
 
 @aj.job("privacy:start")
@@ -146,7 +146,7 @@ async def over(runtime: aj.Runtime) -> None:
 
 
 def runs_in(found: PersonalData) -> dict[str, tuple[str, ...]]:
-    return {place.id: place.found_in for place in found.places if place.kind == "run"}
+    return {place.id: place.found_in for place in found.locations if place.kind == "run"}
 
 
 async def spread(runtime: aj.Runtime) -> dict[str, str]:
@@ -168,7 +168,7 @@ async def spread(runtime: aj.Runtime) -> dict[str, str]:
     await runtime.limits.set(f"email={ADA}", concurrency=1)
     await over(runtime)
     await runtime.queues.pause("default", reason=f"for {ADA}")
-    await runtime.store.acts.add([new_act("grace", "cancel", f"runs with {ADA}", reason=f"{ADA} has asked")])
+    await runtime.store.audit.add([new_audit_entry("grace", "cancel", f"runs with {ADA}", reason=f"{ADA} has asked")])
     await runtime.store.operations.begin("cancel", f"runs with {ADA}")
     return {run.id: name for name, run in runs.items()}
 
@@ -184,28 +184,28 @@ async def erases_everywhere(url: str, caplog: pytest.LogCaptureFixture) -> None:
         assert all(hers[run_id] in columns for run_id, columns in runs_in(dry).items())
         assert dry.counts.keys() == privacy.SEARCHED.keys()
         assert others[1].id in [place.id for place in dry.similar]
-        assert (dry.is_erased, (await runtime.privacy.find(WHERE)).places) == (False, dry.places)
+        assert (dry.is_erased, (await runtime.privacy.find(WHERE)).locations) == (False, dry.locations)
 
         exported = [one async for one in runtime.privacy.export(WHERE)]
-        assert [one["id"] for one in exported] == [place.id for place in dry.places]
+        assert [one["id"] for one in exported] == [place.id for place in dry.locations]
         assert all("ada" in str(one["texts"]).lower() for one in exported)
         assert {one["run"].id for one in exported if "run" in one} == hers.keys()
 
         caplog.clear()
         with caplog.at_level(logging.DEBUG, "actorjobs"):
             done = await runtime.privacy.erase(WHERE, confirm=True, by="grace", reason="ticket 7")
-        assert (done.is_erased, done.problems, done.counts) == (True, [], dry.counts)
+        assert (done.is_erased, done.errors, done.counts) == (True, [], dry.counts)
         assert ADA not in caplog.text
-        left = (await everything(runtime)).replace(f"mary-{ADA}", "").replace(f'"by":"{ADA}"', "")
+        left = (await everything(runtime)).replace(f"mary-{ADA}", "").replace(f'"principal":"{ADA}"', "")
         assert ADA not in left.replace(f"'{ADA}', 'code', 'cancel'", "")  # where she is the operator
         assert "ada%40" not in left
         for run in others:
             await runtime.runs.get(run.id)
-        [act] = [one for one in await runtime.store.acts.list(100) if one.act == "privacy erase"]
-        assert (act.by, act.reason, act.runs) == ("grace", "ticket 7", len(hers))
+        [act] = [one for one in await runtime.store.audit.list(100) if one.action == "privacy erase"]
+        assert (act.principal, act.reason, act.runs) == ("grace", "ticket 7", len(hers))
         assert act.target == "one person, by payload.email"
         again = await runtime.privacy.erase(WHERE, confirm=True)
-        assert (again.is_erased, again.places) == (True, [])
+        assert (again.is_erased, again.locations) == (True, [])
 
         called.clear()
         await runtime.queues.resume("default")
@@ -233,15 +233,15 @@ async def test_the_same_on_mariadb_and_mysql(mariadb_url: str, caplog: pytest.Lo
 
 @pytest.mark.parametrize("is_key", [False, True])
 def test_an_apostrophe_is_a_part_of_an_address(is_key: bool) -> None:
-    person = Person(["payload.email=brien@example.com"])
+    person = DataSubject(["payload.email=brien@example.com"])
     assert not person.is_in("""{"email":"o'brien@example.com"}""", is_key=is_key)
     assert person.is_in("no mailbox 'brien@example.com'", is_key=is_key)
 
 
 def test_the_arguments_of_a_task_are_fields() -> None:
     by_name, by_position = '{"args":[],"kwargs":{"n":42}}', '{"args":[7,42],"kwargs":{}}'
-    assert [Person(["payload.n=42"]).is_in(one) for one in (by_name, by_position)] == [True, False]
-    assert [Person(["payload.args=42"]).is_in(one) for one in (by_name, by_position)] == [False, True]
+    assert [DataSubject(["payload.n=42"]).is_in(one) for one in (by_name, by_position)] == [True, False]
+    assert [DataSubject(["payload.args=42"]).is_in(one) for one in (by_name, by_position)] == [False, True]
 
 
 def test_each_column_with_text_is_searched_or_known_to_be_about_nobody() -> None:
@@ -250,24 +250,26 @@ def test_each_column_with_text_is_searched_or_known_to_be_about_nobody() -> None
     others: dict[str, set[str]] = {}
     for table in metadata.sorted_tables:
         texts = {
-            one.name for one in table.c if isinstance(one.type, Word | LongText) and (table, one.name) not in searched
+            one.name
+            for one in table.c
+            if isinstance(one.type, ShortText | LongText) and (table, one.name) not in searched
         }
         others[table.name.removeprefix("actorjobs_")] = texts - {"id", "run_id", "namespace", "job", "queue", "state"}
     ids = {"parent", "batch", "replay_of", "replayed_as", "input_from", "claimed_by", "traceparent"}
     assert {name: columns for name, columns in others.items() if columns} == {
         "runs": {*ids, "retry", "fingerprint", "unique_digest", "error_group"},  # digests go with their run
-        "attempts": {"outcome", "led_to", "worker", "actor", "span_id", "trace_id"},
+        "attempts": {"outcome", "next_state", "worker", "actor", "span_id", "trace_id"},
         "events": {"event"},
-        "waits": {"after_id", "waiter_id", "takes"},
+        "dependencies": {"depends_on_id", "dependent_id", "input_fields"},
         "batches": {"parent"},
-        "workers": {"host", "boot_id", "lock_path", "blamed", "schedules", "queues", "serves"},
+        "workers": {"host", "boot_id", "lock_path", "blocking_run_id", "schedules", "queues", "metadata"},
         "queues": {"name"},
-        "schedules": {"timing", "release", "older_releases", "last_run"},
+        "schedules": {"timing", "schedules_digest", "previous_digests", "last_run"},
         "limit_settings": {"rule"},
-        "acts": {"act", "by", "via"},  # no operator can erase their own trail
-        "operations": {"act", "stopped_by"},
-        "sessions": {"digest", "name", "proof"},
-        "identity": {"oldest_served"},
+        "audit_log": {"action", "principal", "via"},  # no operator can erase their own trail
+        "operations": {"action", "stopped_by"},
+        "sessions": {"digest", "name", "token_mac"},
+        "identity": {"oldest_compatible"},
     }
 
 
@@ -296,7 +298,7 @@ async def test_a_batch_does_not_call_what_an_erased_run_has_left_with_it(runtime
     assert done.counts == {"run": 2, "batch": 1}
 
     async def has_ended() -> bool:
-        return (await runtime.batches.get(done.places[-1].id)).ended_at is not None
+        return (await runtime.batches.get(done.locations[-1].id)).ended_at is not None
 
     await becomes(has_ended)
     assert "her street" not in await everything(runtime)
@@ -305,7 +307,7 @@ async def test_a_batch_does_not_call_what_an_erased_run_has_left_with_it(runtime
 async def test_a_running_run_is_canceled_and_erased_with_what_it_dispatches_meanwhile(runtime: aj.Runtime) -> None:
     await hang.dispatch(email=ADA)
     await until(lambda: called)
-    done = await runtime.privacy.erase(WHERE, confirm=True, wait=PATIENCE_SECONDS)
+    done = await runtime.privacy.erase(WHERE, confirm=True, wait=TIMEOUT_SECONDS)
     assert (done.is_erased, done.counts) == (True, {"run": 2})
     assert not await runtime.runs.list()
 
@@ -315,9 +317,9 @@ async def test_a_run_that_does_not_end_is_reported_and_found_again(runtime: aj.R
     await until(lambda: called)
     first = await runtime.privacy.erase(WHERE, confirm=True, wait=0)
     assert not first.is_erased
-    assert "still at work" in first.problems[0]
+    assert "still at work" in first.errors[0]
     may_end.set()
-    second = await runtime.privacy.erase(WHERE, confirm=True, wait=PATIENCE_SECONDS)
+    second = await runtime.privacy.erase(WHERE, confirm=True, wait=TIMEOUT_SECONDS)
     assert (second.is_erased, second.counts) == (True, {"run": 2})
     assert not await runtime.runs.list()
 
@@ -331,8 +333,8 @@ async def test_nothing_waits_for_ever_for_an_erased_run(runtime: aj.Runtime) -> 
     await becomes(lambda: runtime.runs.steps(handler.id))
     assert not called
     assert runs_in(await runtime.privacy.erase(WHERE, confirm=True)).keys() == {hers.id}
-    assert (await runtime.runs.wait(follower.id, PATIENCE_SECONDS)).state is aj.RunState.CANCELED
-    assert await handler.result(timeout=PATIENCE_SECONDS) == "RunNotFound"
+    assert (await runtime.runs.wait(follower.id, TIMEOUT_SECONDS)).state is aj.RunState.CANCELED
+    assert await handler.result(timeout=TIMEOUT_SECONDS) == "RunNotFound"
     await until(lambda: called == ["then"])
 
 
@@ -360,20 +362,22 @@ async def test_erased_text_is_not_in_the_files_of_sqlite(runtime: aj.Runtime, tm
 async def test_what_may_stay_in_a_large_file_is_reported(runtime: aj.Runtime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite, "MOST_REBUILT_BYTES", 0)
     await mail.options(delay=3600).dispatch(email=ADA)
-    [problem] = (await runtime.privacy.erase(WHERE, confirm=True)).problems
+    [problem] = (await runtime.privacy.erase(WHERE, confirm=True)).errors
     assert "VACUUM" in problem
     assert (await runtime.privacy.erase(WHERE, confirm=True)).is_erased
 
 
 async def test_an_audit_trail_that_cannot_be_changed_is_reported(runtime: aj.Runtime, tmp_path: Path) -> None:
-    with closing(sqlite3.connect(tmp_path / "runs.db", timeout=PATIENCE_SECONDS)) as connection:
-        connection.execute("CREATE TRIGGER kept BEFORE UPDATE ON actorjobs_acts BEGIN SELECT RAISE(ABORT, 'no'); END")
-    await runtime.store.acts.add([new_act("grace", "cancel", f"runs with {ADA}")])
+    with closing(sqlite3.connect(tmp_path / "runs.db", timeout=TIMEOUT_SECONDS)) as connection:
+        connection.execute(
+            "CREATE TRIGGER kept BEFORE UPDATE ON actorjobs_audit_log BEGIN SELECT RAISE(ABORT, 'no'); END"
+        )
+    await runtime.store.audit.add([new_audit_entry("grace", "cancel", f"runs with {ADA}")])
     await mail.options(delay=3600).dispatch(email=ADA)
     done = await runtime.privacy.erase(WHERE, confirm=True)
     assert not done.is_erased
-    assert "audit trail" in done.problems[0]
-    assert (await runtime.privacy.find(WHERE)).counts == {"act": 1}
+    assert "audit trail" in done.errors[0]
+    assert (await runtime.privacy.find(WHERE)).counts == {"audit entry": 1}
 
 
 async def test_a_tenant_and_the_policy_limit_what_is_erased(make_runtime: MakeRuntime) -> None:
@@ -392,7 +396,7 @@ async def test_a_tenant_and_the_policy_limit_what_is_erased(make_runtime: MakeRu
             with pytest.raises(aj.PolicyDenied):
                 await runtime.privacy.erase(where, confirm=True, tenant=whose)
         await runtime.privacy.erase(WHERE, confirm=True, tenant="acme")
-        assert not (await runtime.privacy.find(WHERE, tenant="acme")).places
+        assert not (await runtime.privacy.find(WHERE, tenant="acme")).locations
         assert (await runtime.privacy.find(WHERE)).counts == {"run": 1, "schedule": 1}
         assert len(await runtime.runs.list()) == 3
 
@@ -409,7 +413,7 @@ async def test_wrong_input_is_refused_without_the_value(
         with pytest.raises(aj.InvalidOption) as raised:
             await runtime.privacy.erase(*where, confirm=True, **options)
         assert ADA not in str(raised.value)
-        assert not await runtime.store.acts.list(1)
+        assert not await runtime.store.audit.list(1)
 
 
 @pytest.mark.parametrize(
@@ -423,8 +427,8 @@ async def test_wrong_input_is_refused_without_the_value(
             ['{"order":{"id":42}}', '{"user":{"id":420}}', "line 42", "user_id=42.5", "superuser_id=42"],
         ),
         ("text=0301234567", ["call 0301234567."], ["03012345678"]),
-        (f"payload.email={'a' * 40}@example.com", [key_of("email", f"{'a' * 40}@example.com")], ["email=#0"]),
+        (f"payload.email={'a' * 40}@example.com", [limit_key("email", f"{'a' * 40}@example.com")], ["email=#0"]),
     ],
 )
 def test_which_texts_name_a_person(where: str, hers: list[str], others: list[str]) -> None:
-    assert [text for text in hers + others if Person([where]).is_in(text)] == hers
+    assert [text for text in hers + others if DataSubject([where]).is_in(text)] == hers

@@ -7,8 +7,8 @@ import pytest
 
 pytest.register_assert_rewrite("tests.brokers.suite")
 
-from actorjobs._brokers.rabbitmq import Declarer, Topology, connected, parse_address  # noqa: E402
-from actorjobs._brokers.rabbitmq.connection import Link  # noqa: E402
+from actorjobs._brokers.rabbitmq import Declarer, Topology, connect_first, parse_broker_url  # noqa: E402
+from actorjobs._brokers.rabbitmq.connection import Connection  # noqa: E402
 from tests.brokers.topologies import forget  # noqa: E402
 
 
@@ -21,14 +21,14 @@ async def namespace(rabbitmq_server: str) -> AsyncGenerator[str]:
 
 
 @pytest.fixture
-async def link(rabbitmq_server: str) -> AsyncGenerator[Link]:
+async def link(rabbitmq_server: str) -> AsyncGenerator[Connection]:
     """A connection past the product."""
-    async with connected(parse_address(rabbitmq_server), name="test:link") as link:
+    async with connect_first(parse_broker_url(rabbitmq_server), name="test:link") as link:
         yield link
 
 
 @pytest.fixture
-async def topology(link: Link, namespace: str) -> Topology:
+async def topology(link: Connection, namespace: str) -> Topology:
     """What one queue `work` needs, declared."""
     topology = Topology(namespace)
     declarer = Declarer(topology)

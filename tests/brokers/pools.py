@@ -11,7 +11,7 @@ from actorjobs._brokers.rabbitmq import RabbitNotifier
 
 
 @dataclass
-class Gate:
+class Limiter:
     """Handlers wait in front of it."""
 
     started: list[str] = field(default_factory=list[str])
@@ -19,7 +19,7 @@ class Gate:
 
 
 @aj.job("brokers:wait", queue="work")
-async def wait(ctx: aj.JobContext[Gate]) -> str:
+async def wait(ctx: aj.JobContext[Limiter]) -> str:
     """Begin, and wait until the gate is open."""
     ctx.app.started.append(ctx.run_id)
     await ctx.app.is_open.wait()

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from actorjobs._brokers.rabbitmq import Topology
-from actorjobs._brokers.rabbitmq.topology import LEVELS, UNIT_SECONDS, Binding, BrokerQueue, ttl_ms, units_of
+from actorjobs._brokers.rabbitmq.topology import LEVELS, UNIT_SECONDS, Binding, BrokerQueue, delay_to_units, ttl_ms
 
 LONGEST = (1 << LEVELS) - 1
 
@@ -38,7 +38,7 @@ class Ladder:
         ends: list[str] = []
         milliseconds = 0
         for binding in self._from(exchange, key):
-            if not binding.is_to_queue:
+            if not binding.targets_queue:
                 found, waited = self._through(binding.target, key)
             elif "x-message-ttl" in self.queues[binding.target].arguments:
                 arguments = self.queues[binding.target].arguments
@@ -66,13 +66,13 @@ def test_a_notification_for_a_queue_that_is_not_there_arrives_nowhere() -> None:
 
 @given(st.floats(0, 1600))
 def test_a_notification_arrives_early_by_two_tenths_of_a_second_at_most(seconds: float) -> None:
-    early = seconds - units_of(seconds) * UNIT_SECONDS
+    early = seconds - delay_to_units(seconds) * UNIT_SECONDS
     assert -1e-6 <= early <= 0.2 + 1e-6
 
 
 @pytest.mark.parametrize(("seconds", "units"), [(-1.0, 0), (0.0, 0), (0.19, 0), (0.25, 1), (1.0, 9), (1e9, LONGEST)])
 def test_a_delay_in_units(seconds: float, units: int) -> None:
-    assert units_of(seconds) == units
+    assert delay_to_units(seconds) == units
 
 
 def test_no_two_namespaces_or_queues_share_a_name() -> None:

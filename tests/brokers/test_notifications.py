@@ -10,10 +10,10 @@ from uuid import uuid4
 import pytest
 
 import actorjobs as aj
-from actorjobs._brokers.rabbitmq import Topology, connected, parse_address
-from actorjobs._brokers.rabbitmq.connection import ChannelRefused, guarded
+from actorjobs._brokers.rabbitmq import Topology, connect_first, parse_broker_url
+from actorjobs._brokers.rabbitmq.connection import ChannelRejected, call_driver
 from actorjobs._brokers.rabbitmq.topology import LEVELS
-from tests.brokers.pools import Gate, notifier_of, quick, wait
+from tests.brokers.pools import Limiter, notifier_of, quick, wait
 from tests.support.rabbitmq.conftest import node, node_of_module
 from tests.support.rabbitmq.nodes import Node
 from tests.support.waiting import becomes, until
@@ -22,15 +22,15 @@ __all__ = ["node", "node_of_module"]
 
 
 @aj.job("brokers:flaky", queue="work", retry=aj.Retry(attempts=3, backoff=aj.Fixed(3)))
-async def flaky(ctx: aj.JobContext[Gate]) -> str:
+async def flaky(ctx: aj.JobContext[Limiter]) -> str:
     if ctx.failures == 0:
         raise RuntimeError("not yet")
     return "in the end"
 
 
 @pytest.fixture
-def gate() -> Gate:
-    return Gate()
+def gate() -> Limiter:
+    return Limiter()
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def work(topology: Topology) -> str:
 
 
 @pytest.fixture
-def options(sqlite_url: str, node: Node, gate: Gate, topology: Topology) -> dict[str, Any]:
+def options(sqlite_url: str, node: Node, gate: Limiter, topology: Topology) -> dict[str, Any]:
     jobs: list[Any] = [wait, quick, flaky]
     own: dict[str, Any] = {"queues": {"work": 2}, "context": lambda: nullcontext(gate), "grace": 0}
     return {"store": sqlite_url, "broker": node.url, "namespace": topology.prefix.split(":")[1], "jobs": jobs, **own}
@@ -53,12 +53,12 @@ def options(sqlite_url: str, node: Node, gate: Gate, topology: Topology) -> dict
 
 async def ready(node: Node, *names: str) -> int:
     """How many messages wait in these queues."""
-    async with connected(parse_address(node.url), name="test:count") as link:
+    async with connect_first(parse_broker_url(node.url), name="test:count") as link:
         found = 0
         for name in names:
             channel = await link.channel()
-            with suppress(ChannelRefused):  # there is no such queue
-                found += (await guarded(channel.queue_declare(name, passive=True))).message_count or 0
+            with suppress(ChannelRejected):  # there is no such queue
+                found += (await call_driver(channel.queue_declare(name, passive=True))).message_count or 0
         return found
 
 
@@ -69,12 +69,12 @@ async def prefetches(node: Node, queue: str) -> list[int]:
 
 
 async def delete(node: Node, queue: str) -> None:
-    async with connected(parse_address(node.url), name="test:delete") as link:
-        await guarded((await link.channel()).queue_delete(queue))
+    async with connect_first(parse_broker_url(node.url), name="test:delete") as link:
+        await call_driver((await link.channel()).queue_delete(queue))
 
 
 async def test_a_dispatch_arrives_in_its_queue_and_the_pool_consumes_it(
-    node: Node, options: dict[str, Any], gate: Gate, work: str
+    node: Node, options: dict[str, Any], gate: Limiter, work: str
 ) -> None:
     async with aj.Runtime(**options).client() as client:
         handle = await client.dispatch(wait)
@@ -117,9 +117,9 @@ async def test_a_failed_attempt_waits_in_a_dead_letter_queue_and_comes_back(
             return await ready(node, *ladder) > 0
 
         await becomes(is_delayed)
-        before = notifier_of(worker).figures.notifications["received"]
+        before = notifier_of(worker).stats.notifications["received"]
         assert (await handle.run()).state is aj.RunState.RETRYING
-        await until(lambda: notifier_of(worker).figures.notifications["received"] > before)
+        await until(lambda: notifier_of(worker).stats.notifications["received"] > before)
         assert await handle.result(timeout=60) == "in the end"
 
 
@@ -135,9 +135,9 @@ async def test_runs_go_on_while_rabbitmq_is_away_and_use_it_when_it_is_back(
             await (await client.dispatch(quick)).result(timeout=60)
         await node.start()
         await until(lambda: not worker.health and not client.health)
-        before = notifier_of(worker).figures.notifications["received"]
+        before = notifier_of(worker).stats.notifications["received"]
         await (await client.dispatch(quick)).result(timeout=60)
-        await until(lambda: notifier_of(worker).figures.notifications["received"] > before)
+        await until(lambda: notifier_of(worker).stats.notifications["received"] > before)
 
 
 @pytest.mark.parametrize("how", ["purged", "deleted", "wiped"])
@@ -172,15 +172,15 @@ async def test_a_message_that_is_not_ours_is_acknowledged_and_counted(
     node: Node, options: dict[str, Any], caplog: pytest.LogCaptureFixture, work: str
 ) -> None:
     async with aj.Runtime(**options) as worker:
-        async with connected(parse_address(node.url), name="test:foreign") as link:
-            await guarded((await link.channel()).basic_publish(b"\x00\xff", routing_key=work))
-        await until(lambda: notifier_of(worker).figures.notifications["foreign"] == 1)
+        async with connect_first(parse_broker_url(node.url), name="test:foreign") as link:
+            await call_driver((await link.channel()).basic_publish(b"\x00\xff", routing_key=work))
+        await until(lambda: notifier_of(worker).stats.notifications["foreign"] == 1)
         await becomes(lambda: holds(node, work, 0))
         assert "not ours" in caplog.text
         assert await (await worker.dispatch(quick)).result(timeout=60) == "done"
 
 
-async def test_urgent_runs_start_first(node: Node, options: dict[str, Any], gate: Gate) -> None:
+async def test_urgent_runs_start_first(node: Node, options: dict[str, Any], gate: Limiter) -> None:
     """Whatever has waited in RabbitMQ, and for how long: the store decides."""
     async with aj.Runtime(**options | {"queues": {"work": 1}}) as worker:
         blocking = await worker.dispatch(wait)

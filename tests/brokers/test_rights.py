@@ -18,7 +18,7 @@ import pytest
 import actorjobs as aj
 from actorjobs._model.run import Outcome, RunState
 from actorjobs.errors import TopologyMismatch
-from tests.brokers.pools import Gate, notifier_of, quick, wait
+from tests.brokers.pools import Limiter, notifier_of, quick, wait
 from tests.support.rabbitmq.nodes import Node, NodeError, has_programs
 from tests.support.waiting import until
 
@@ -33,7 +33,7 @@ pytestmark = [
 
 
 @aj.job("rights:flaky", queue="work", retry=aj.Retry(attempts=3, backoff=aj.Fixed(0.4)))
-async def flaky(ctx: aj.JobContext[Gate]) -> str:
+async def flaky(ctx: aj.JobContext[Limiter]) -> str:
     if ctx.failures < 2:
         raise RuntimeError("not yet")
     return "in the end"
@@ -100,12 +100,12 @@ def without_declaring(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def gate() -> Gate:
-    return Gate()
+def gate() -> Limiter:
+    return Limiter()
 
 
 @pytest.fixture
-def options(sqlite_url: str, gate: Gate) -> dict[str, Any]:
+def options(sqlite_url: str, gate: Limiter) -> dict[str, Any]:
     jobs: list[Any] = [wait, quick, flaky]
     return {"store": sqlite_url, "jobs": jobs, "queues": {"work": 5}, "context": lambda: nullcontext(gate), "grace": 1}
 
@@ -131,25 +131,27 @@ async def test_jobs_are_dispatched_performed_and_retried(client: aj.Runtime, wor
     assert await retried.result(timeout=60) == "in the end"
     attempts = await client.runs.attempts(retried.id)
     assert [one.outcome for one in attempts] == [Outcome.FAILED, Outcome.FAILED, Outcome.SUCCEEDED]
-    assert notifier_of(client).figures.notifications["published"] >= 2
-    assert notifier_of(worker).figures.notifications["received"] >= 1
+    assert notifier_of(client).stats.notifications["published"] >= 2
+    assert notifier_of(worker).stats.notifications["received"] >= 1
 
 
 async def test_nothing_is_wrong_with_their_health(client: aj.Runtime, worker: aj.Runtime) -> None:
     await until(lambda: not worker.health)
     await until(lambda: not client.health)
-    findings = await client.examine()
+    findings = await client.diagnose()
     assert not [one for one in findings if one.level != "ok" and ("topology" in one.check or "broker" in one.check)]
 
 
-async def test_what_runs_is_canceled(client: aj.Runtime, worker: aj.Runtime, gate: Gate) -> None:
+async def test_what_runs_is_canceled(client: aj.Runtime, worker: aj.Runtime, gate: Limiter) -> None:
     handle = await client.dispatch(wait)
     await until(lambda: len(gate.started) == 1)
     await handle.cancel()
     assert (await client.runs.wait(handle.id, timeout=60)).state is RunState.CANCELED
 
 
-async def test_an_operator_cancels_a_run(node: Node, options: dict[str, Any], worker: aj.Runtime, gate: Gate) -> None:
+async def test_an_operator_cancels_a_run(
+    node: Node, options: dict[str, Any], worker: aj.Runtime, gate: Limiter
+) -> None:
     async with aj.Runtime(broker=url_of(node, "actorjobs-operator"), **options).client() as operator:
         handle = await operator.dispatch(wait)
         await until(lambda: len(gate.started) == 1)

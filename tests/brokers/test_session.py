@@ -15,13 +15,13 @@ import aio_pika
 import pytest
 
 import actorjobs as aj
-from actorjobs._brokers.rabbitmq import parse_address
-from actorjobs._brokers.rabbitmq.connection import FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS, Link, Session, Work
+from actorjobs._brokers.rabbitmq import parse_broker_url
+from actorjobs._brokers.rabbitmq.connection import INITIAL_BACKOFF, MAX_BACKOFF, Connection, Session, Work
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import BrokerUnavailable
 from tests.brokers.pools import is_listening, notifier_of, quick
 from tests.support.rabbitmq.proxy import Proxy
-from tests.support.waiting import PATIENCE_SECONDS, until
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 NOBODY = "amqp://somebody:s3cr3t-w0rd@127.0.0.1:1/"
 
@@ -37,14 +37,14 @@ class Impatient(SystemClock):
         await asyncio.sleep(0)
 
 
-async def stay(link: Link) -> None:
+async def stay(link: Connection) -> None:
     await asyncio.Event().wait()
 
 
 def session(url: str, work: Work = stay, *, clock: SystemClock | None = None, seed: int = 1) -> Session:
     return Session(
         role="test",
-        address=parse_address(url),
+        address=parse_broker_url(url),
         name="test",
         work=work,
         clock=clock or SystemClock(),
@@ -84,11 +84,11 @@ async def test_pauses_double_up_to_a_bound_and_no_two_are_alike() -> None:
         await until(lambda clock=clock: len(clock.slept) >= 20)
         await one.stop()
         for number, pause in enumerate(clock.slept):
-            longest = min(LONGEST_PAUSE_SECONDS, FIRST_PAUSE_SECONDS * 2**number)
+            longest = min(MAX_BACKOFF, INITIAL_BACKOFF * 2**number)
             assert longest / 4 <= pause <= longest
         found.append(clock.slept[:20])
     assert not set(found[0]) & set(found[1])
-    assert max(found[0] + found[1]) > LONGEST_PAUSE_SECONDS / 2
+    assert max(found[0] + found[1]) > MAX_BACKOFF / 2
 
 
 async def test_a_host_that_answers_is_found_among_dead_ones(rabbitmq_server: str) -> None:
@@ -96,13 +96,13 @@ async def test_a_host_that_answers_is_found_among_dead_ones(rabbitmq_server: str
     for seed in range(5):
         one = session(f"{login}@127.0.0.1:1,127.0.0.1:2,{host}", seed=seed)
         one.start()
-        await until(lambda one=one: one.link is not None)
+        await until(lambda one=one: one.connection is not None)
         assert one.connections == 1
         await one.stop()
 
 
 async def test_a_first_attempt_that_is_still_made_is_no_problem_yet(rabbitmq_server: str) -> None:
-    async def work(link: Link) -> None:
+    async def work(link: Connection) -> None:
         one.ready()
         await stay(link)
 
@@ -110,7 +110,7 @@ async def test_a_first_attempt_that_is_still_made_is_no_problem_yet(rabbitmq_ser
     assert one.health is None
     assert "not connected" in repr(one)
     one.start()
-    await one.tried()
+    await one.wait_for_first_attempt()
     assert one.health is None
     assert "not connected" not in repr(one)
     await one.stop()
@@ -119,7 +119,7 @@ async def test_a_first_attempt_that_is_still_made_is_no_problem_yet(rabbitmq_ser
 async def test_a_refusal_names_every_host_and_no_password() -> None:
     one = session("amqp://u:s3cr3t-w0rd@127.0.0.1:1,127.0.0.1:2/")
     one.start()
-    await one.tried()
+    await one.wait_for_first_attempt()
     health = one.health or ""
     assert "127.0.0.1:1" in health
     assert "127.0.0.1:2" in health
@@ -128,9 +128,9 @@ async def test_a_refusal_names_every_host_and_no_password() -> None:
 
 
 async def test_work_is_done_anew_on_each_connection(proxy: Proxy) -> None:
-    seen: list[Link] = []
+    seen: list[Connection] = []
 
-    async def work(link: Link) -> None:
+    async def work(link: Connection) -> None:
         seen.append(link)
         one.ready()
         await asyncio.Event().wait()
@@ -150,7 +150,7 @@ async def test_work_that_fails_ends_its_connection_and_no_more(
 ) -> None:
     tries = 0
 
-    async def work(_link: Link) -> None:
+    async def work(_link: Connection) -> None:
         nonlocal tries
         tries += 1
         if tries < 3:
@@ -168,22 +168,22 @@ async def test_work_that_fails_ends_its_connection_and_no_more(
 async def test_a_stop_while_a_connection_is_just_closing_is_not_lost(
     rabbitmq_server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    is_closing, close = asyncio.Event(), Link.close
+    is_closing, close = asyncio.Event(), Connection.close
 
-    async def closing(link: Link) -> None:
+    async def closing(link: Connection) -> None:
         is_closing.set()
         await close(link)
 
-    async def fail(_link: Link) -> None:
+    async def fail(_link: Connection) -> None:
         raise BrokerUnavailable("at once")
 
-    monkeypatch.setattr(Link, "close", closing)
+    monkeypatch.setattr(Connection, "close", closing)
     for _ in range(3):
         is_closing.clear()
         one = session(rabbitmq_server, fail, clock=Impatient())
         one.start()
         await is_closing.wait()
-        await asyncio.wait_for(one.stop(), PATIENCE_SECONDS)
+        await asyncio.wait_for(one.stop(), TIMEOUT_SECONDS)
 
 
 # --- starting a worker -----------------------------------------------------------------------------------------------
@@ -276,7 +276,7 @@ async def test_a_client_that_ends_at_once_leaves_no_task_behind(rabbitmq_server:
     async with aj.Runtime(broker=rabbitmq_server, **options).client() as client:
         await client.dispatch(quick)
         notifier = notifier_of(client)
-    assert notifier.figures.notifications["published"] == 1
+    assert notifier.stats.notifications["published"] == 1
     assert nothing_is_left(before)
 
 

@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 
 import actorjobs as aj
-from actorjobs._brokers.rabbitmq import connected, parse_address
+from actorjobs._brokers.rabbitmq import connect_first, parse_broker_url
 from actorjobs.errors import BrokerUnavailable
 from tests.brokers.pools import quick
 from tests.support.rabbitmq.certificates import Authority, has_openssl
@@ -39,7 +39,7 @@ def node(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iter
 
 
 async def version_at(url: str) -> str:
-    async with connected(parse_address(url), name="test:tls") as link:
+    async with connect_first(parse_broker_url(url), name="test:tls") as link:
         return link.version
 
 

@@ -23,7 +23,7 @@ def test_commands_are_on_record_and_exported(here: Here, shell: Shell, monkeypat
     here.json("queues", "purge", "emails", "--yes")
     status, output, _ = here("audit", "export", "--since", "1h")
     entries = [json.loads(line) for line in output.splitlines()]
-    assert [(one["act"], one["runs"], one["tenant"]) for one in entries] == [
+    assert [(one["action"], one["runs"], one["tenant"]) for one in entries] == [
         ("dispatch", 1, "acme"),
         ("dispatch", 3, None),
         ("cancel", 1, "acme"),
@@ -32,10 +32,10 @@ def test_commands_are_on_record_and_exported(here: Here, shell: Shell, monkeypat
         ("delete", None, None),
         ("delete ended", 3, None),
     ]
-    assert {(one["by"], one["via"]) for one in entries} == {(pwd.getpwuid(os.getuid()).pw_name, "cli")}
+    assert {(one["principal"], one["via"]) for one in entries} == {(pwd.getpwuid(os.getuid()).pw_name, "cli")}
     assert (status, "ada@" in output) == (0, False)
     assert here("audit", "export", "--since", "2100-01-01")[1] == ""
-    assert "a mistake" in here("audit", "list", "--act", "cancel")[1]
+    assert "a mistake" in here("audit", "list", "--action", "cancel")[1]
     assert here("audit", "purge", "--before", "1d", "--yes")[1] == "0 entries are deleted\n"
     assert here("audit", "purge", "--before", "now", "--yes")[1] == "8 entries are deleted\n"
-    assert [one["act"] for one in here.json("audit", "list")] == ["purge"]
+    assert [one["action"] for one in here.json("audit", "list")] == ["purge"]

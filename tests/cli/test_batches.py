@@ -43,7 +43,7 @@ def test_a_burst_performs_what_waits_for_others_and_the_rest_is_steered(shell: S
     assert [run["id"] for run in here.json("runs", "list", "--batch", batch, "--state", "dead_lettered")["runs"]] == [
         dead["id"]
     ]
-    [waits] = [one for one in here.json("doctor")["findings"] if one["check"] == "waits"]
+    [waits] = [one for one in here.json("doctor")["findings"] if one["check"] == "dependencies"]
     assert waits["found"].startswith("1 runs wait for ")
     status, output, _ = here("runs", "explain", last)
     assert (status, "which is dead_lettered: retry that one, or cancel this one" in output) == (0, True)
@@ -64,7 +64,7 @@ async def many_batches() -> None:
 async def sweep() -> tuple[int, int]:
     """How many batches and runs are left after the next steps of all batches."""
     async with aj.Runtime().client() as runtime:
-        await runtime.store.waits.sweep()
+        await runtime.store.dependencies.sweep()
         return await runtime.store.batches.count("acme"), len(await runtime.runs.list())
 
 

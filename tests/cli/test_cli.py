@@ -24,10 +24,10 @@ from actorjobs._store.schema.tables import HEAD
 from tests.cli.conftest import Here, Shell, wait_until_stopping
 from tests.support.ports import free_port
 from tests.support.processes import children_of, is_alive
-from tests.support.waiting import PATIENCE_SECONDS
+from tests.support.waiting import TIMEOUT_SECONDS
 
 
-def wait_for(check: Callable[[], object], seconds: float = PATIENCE_SECONDS) -> None:
+def wait_for(check: Callable[[], object], seconds: float = TIMEOUT_SECONDS) -> None:
     deadline = time.monotonic() + seconds
     while not check():
         assert time.monotonic() < deadline, "it did not happen in time"

@@ -39,10 +39,10 @@ def test_explain(here: Here) -> None:
     assert "No living worker serves queue emails; 0 workers live in all." in output
     here("queues", "pause", "emails", "--reason", "[red]down")
     found = here.json("runs", "explain", run_id)
-    assert (found["verdict"], found["run"]["id"]) == ("paused", run_id)
+    assert (found["status"], found["run"]["id"]) == ("paused", run_id)
     assert found["reasons"][0] == "Queue emails is paused: [red]down."
     here("runs", "cancel", run_id)
-    assert here.json("runs", "explain", run_id)["verdict"] == "canceled"
+    assert here.json("runs", "explain", run_id)["status"] == "canceled"
     assert here("runs", "explain", "nonsense")[0] == 1
 
 
@@ -71,17 +71,17 @@ def test_check_against_pending(shell: Shell, here: Here) -> None:
     assert here.json("check", "--against-pending") == {
         "jobs": ["mail:welcome", "test:sleep"],
         "queues": ["emails", "slow"],
-        "unserved": {},
+        "startup_errors": {},
         "checked": 6,
-        "misfits": [],
+        "incompatible": [],
     }
     assert here("check", "other:runtime")[0] == 0
     found = here.json("check", "other:runtime", "--against-pending", status=1)
-    assert [(m["job"], m["version"], m["runs"]) for m in found["misfits"]] == [
+    assert [(m["job"], m["version"], m["runs"]) for m in found["incompatible"]] == [
         ("mail:welcome", 1, 5),
         ("test:sleep", 1, 1),
     ]
-    invalid, unknown = found["misfits"]
+    invalid, unknown = found["incompatible"]
     assert "email" in invalid["reason"]
     assert invalid["examples"] == ids[:3]
     assert unknown["reason"] == "unknown job"
@@ -117,7 +117,7 @@ UNSERVED = """
 @pytest.mark.long
 def test_what_cannot_be_served(shell: Shell, here: Here) -> None:
     (shell.folder / "other.py").write_text(textwrap.dedent(UNSERVED), encoding="utf-8")
-    assert here.json("check", "other:runtime", status=1)["unserved"].keys() == {"job build", "schedule elsewhere"}
+    assert here.json("check", "other:runtime", status=1)["startup_errors"].keys() == {"job build", "schedule elsewhere"}
     assert "error: job build will not be served: a child process has to import it" in here("check", "other:runtime")[2]
     held = here.json("dispatch", "build", "{}", "--app", "other:runtime")["id"]
     run_id = here.json("dispatch", "good", "{}", "--app", "other:runtime")["id"]
@@ -226,7 +226,7 @@ def test_runs_of_one_customer_start_at_once(here: Here) -> None:
     chosen = ("runs", "reschedule", "--state", "scheduled", "--field", "email=ada")
     assert here.json(*chosen, "--now", "--dry-run")["matched"] == 1
     assert here.json(*chosen, "--now", "--yes", "--rate", "100/s")["done"] == 1
-    assert here.json("runs", "explain", ada)["verdict"] == "no worker"
+    assert here.json("runs", "explain", ada)["status"] == "no worker"
     assert here.json("runs", "reschedule", "--field", "email=ada", "--now", "--yes")["matched"] == 0  # no next attempt
     for when in ((), ("--now", "--at", "5m")):
         assert "say when: --now, or --at 5m" in here("runs", "reschedule", ada, *when)[2]

@@ -11,7 +11,7 @@ from tests.cli.conftest import Here, Shell
 APP = """
     import actorjobs as aj
 
-    @aj.job("shop:mail", readable=["order"])
+    @aj.job("shop:mail", plaintext_fields=["order"])
     async def mail(order: int, email: str) -> None: ...
 
     runtime = aj.Runtime(jobs=[mail])

@@ -31,7 +31,7 @@ def test_a_tenant_is_paused_exported_and_purged(shell: Shell, here: Here) -> Non
     assert shell("worker", "--burst").returncode == 0
     found = here.json("runs", "list")
     ids = {run["tenant"]: run["id"] for run in found["runs"]}
-    assert found["verdicts"] == {ids["acme"]: "no worker", ids["other"]: "succeeded"}
+    assert found["statuses"] == {ids["acme"]: "no worker", ids["other"]: "succeeded"}
     assert "tenant=acme is paused by an operator: unpaid." in here("runs", "explain", ids["acme"])[1]
     assert here("tenants", "resume", "acme")[0] == 0
     assert shell("worker", "--burst").returncode == 0

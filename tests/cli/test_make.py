@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from actorjobs._cli.scaffold.names import read_names
-from actorjobs._cli.scaffold.paths import default_folder
+from actorjobs._cli.scaffold.paths import default_directory
 from tests.cli.conftest import Here, Shell
 
 REGISTERED = """
@@ -172,7 +172,7 @@ def test_the_default_folder(tmp_path: Path, packages: tuple[str, ...], expected:
     for package in packages:
         (tmp_path / package).mkdir(parents=True)
         (tmp_path / package / "__init__.py").touch()
-    assert default_folder(tmp_path) == Path(expected)
+    assert default_directory(tmp_path) == Path(expected)
 
 
 def test_tests_that_are_no_package_stay_none(here: Here, shell: Shell, listing: Listing) -> None:

@@ -34,7 +34,7 @@ def test_list_run_pause_and_resume(shell: Shell, here: Here) -> None:
         app.write(SCHEDULED)
     assert shell("worker", "--burst").returncode == 0
     [listed] = here.json("schedules", "list")
-    assert (listed["name"], listed["tz"], listed["is_served"]) == ("mail:daily", "Europe/Berlin", False)
+    assert (listed["name"], listed["tz"], listed["has_worker"]) == ("mail:daily", "Europe/Berlin", False)
     assert "not declared by any living worker" in here("schedules", "list")[1]
     assert "not declared by any living worker: mail:daily" in here("doctor")[1]
     made = here.json("schedules", "run", "mail:daily")

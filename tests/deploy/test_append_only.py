@@ -14,7 +14,7 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DBAPIError
 
 import actorjobs as aj
-from actorjobs._store.schema.tables import acts
+from actorjobs._store.schema.tables import audit_log
 from actorjobs.web import Dashboard, Tokens, User
 from tests.deploy.test_postgres_roles import PASSWORD, Database, database, flaky
 from tests.store.databases import admin_engine
@@ -59,9 +59,9 @@ def browser_of(runtime: aj.Runtime) -> httpx.AsyncClient:
 
 async def check(url: str, *, owner_url: str) -> None:
     async with aj.Runtime(store=owner_url).client() as owner:
-        await owner.audit.note("old", "it")
+        await owner.audit.record("old", "it")
         async with owner.store.engine.begin() as connection:
-            await connection.execute(update(acts).values(at=datetime.now(UTC) - timedelta(days=400)))
+            await connection.execute(update(audit_log).values(at=datetime.now(UTC) - timedelta(days=400)))
     async with aj.Runtime(store=url, jobs=[flaky]) as runtime, browser_of(runtime) as browser:
         assert (await browser.post("/signin", data={"token": TOKEN})).status_code == 200
         run = (await browser.post("/api/v1/runs", json={"job": flaky.name, "payload": {}})).json()["id"]
@@ -70,27 +70,27 @@ async def check(url: str, *, owner_url: str) -> None:
         started = (await browser.post("/api/v1/bulk", json={"verb": "cancel", "q": "state:scheduled"})).json()
 
         async def is_over() -> bool:
-            return bool((await browser.get(f"/api/v1/operations/{started['operation']}")).json()["is_over"])
+            return bool((await browser.get(f"/api/v1/operations/{started['operation']}")).json()["is_finished"])
 
         await becomes(is_over)
         await browser.post("/signout")
         await runtime.queues.pause("default")
         expected = ["old", "sign in", "dispatch", "cancel", "cancel ended", "sign out", "pause"]
         for statement in (
-            "UPDATE actorjobs_acts SET act = 'x'",
-            "DELETE FROM actorjobs_acts",
-            "TRUNCATE actorjobs_acts",
+            "UPDATE actorjobs_audit_log SET action = 'x'",
+            "DELETE FROM actorjobs_audit_log",
+            "TRUNCATE actorjobs_audit_log",
         ):
             with pytest.raises(DBAPIError, match="denied"):
                 async with runtime.store.engine.begin() as connection:
                     await connection.execute(text(statement))
-        with pytest.raises(aj.StoreRefused):
+        with pytest.raises(aj.StorePermissionDenied):
             await runtime.audit.purge(datetime.now(UTC))
         assert runtime.health == {}
     async with aj.Runtime(store=url).client() as client:  # its first sweep, which is refused the old entry
         purged = await client.store.retention.purge(dict.fromkeys(aj.RunState, 0.0), 10)
         assert (purged.deleted, purged.has_more) == (2, False)
-        assert [entry.act async for entry in client.audit.export()] == expected
+        assert [entry.action async for entry in client.audit.export()] == expected
     async with aj.Runtime(store=owner_url).client() as owner:
         assert await owner.audit.purge(datetime.now(UTC) - timedelta(days=365)) == 1
-        assert [entry.act async for entry in owner.audit.export()] == [*expected[1:], "purge"]
+        assert [entry.action async for entry in owner.audit.export()] == [*expected[1:], "purge"]

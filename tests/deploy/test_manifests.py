@@ -135,8 +135,8 @@ def test_probes_ask_what_the_worker_serves() -> None:
         "readiness": "/ready",
     }
     assert {one["port"] for one in probes.values()} == {"health"}
-    patience = container["livenessProbe"]["periodSeconds"] * container["livenessProbe"]["failureThreshold"]
-    assert patience > 300, "the worker's own end of a stuck loop comes first: it leaves a stack"
+    timeout = container["livenessProbe"]["periodSeconds"] * container["livenessProbe"]["failureThreshold"]
+    assert timeout > 300, "the worker's own end of a stuck loop comes first: it leaves a stack"
 
 
 def test_selectors_meet_their_pods() -> None:
@@ -159,7 +159,7 @@ def test_keda_asks_for_what_the_api_tells() -> None:
         ).groups()
         assert ("Service", service) in every
         [endpoint] = [one for one in ENDPOINTS if (one.method, PREFIX + one.path) == ("GET", path)]
-        [told] = get_args(endpoint.answers)
+        [told] = get_args(endpoint.response_type)
         asked += re.fullmatch(r'#\(name=="default"\)\.(\w+)', trigger["metadata"]["valueLocation"]).groups()
         assert asked[-1] in told.__dataclass_fields__
     assert asked == ["ready", "running"]

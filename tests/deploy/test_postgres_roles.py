@@ -109,8 +109,8 @@ async def test_each_role_can_do_its_work(database: Database, broker: str, rabbit
             replayed = await client.runs.replay(run.id)
             assert len(await client.runs.list()) == 3
             operation = await client.store.operations.begin("replay", f"run {run.id}")  # as the dashboard does
-            await client.store.operations.go_on(operation, 1, 1)
-            assert [one.act for one in await client.audit.list()] == ["replay", "retry", "cancel", "pause"]
+            await client.store.operations.report_progress(operation, 1, 1)
+            assert [one.action for one in await client.audit.list()] == ["replay", "retry", "cancel", "pause"]
             await client.runs.cancel(replayed.id)
             await client.runs.delete(run.id)
             await client.dispatch_many([flaky.envelope() for _ in range(3)])
@@ -121,7 +121,7 @@ async def test_each_role_can_do_its_work(database: Database, broker: str, rabbit
                 await batch.dispatch(flaky)
             await worker.queues.resume("default")
             assert (await ended(client, batch)).state == "succeeded"
-            assert not [one for one in await worker.examine() if one.level == "error"]
+            assert not [one for one in await worker.diagnose() if one.level == "error"]
         rows = await database.query("reader", "SELECT count(*) FROM actorjobs_runs")
         assert rows[0][0] == 7
     finally:
@@ -138,7 +138,7 @@ async def test_each_role_can_do_its_work(database: Database, broker: str, rabbit
         ("client", "UPDATE actorjobs_queues SET is_paused = true"),
         ("client", "DELETE FROM actorjobs_workers"),
         ("client", "UPDATE actorjobs_attempts SET outcome = 'succeeded'"),
-        ("client", "UPDATE actorjobs_acts SET act = 'x'"),
+        ("client", "UPDATE actorjobs_audit_log SET action = 'x'"),
         ("worker", "DROP TABLE actorjobs_runs"),
         ("worker", "CREATE TABLE mine (id int)"),
         ("client", "TRUNCATE actorjobs_runs"),
@@ -153,7 +153,7 @@ async def test_and_nothing_else(database: Database, role: str, statement: str) -
 
 
 async def test_a_web_process_cannot_perform(database: Database) -> None:
-    with pytest.raises(aj.StoreRefused, match="permission denied for table actorjobs_workers") as refused:
+    with pytest.raises(aj.StorePermissionDenied, match="permission denied for table actorjobs_workers") as refused:
         async with aj.Runtime(store=database.of("client"), jobs=[flaky]):
             pass
     assert PASSWORD not in str(refused.value)

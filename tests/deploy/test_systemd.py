@@ -68,26 +68,26 @@ class Told:
     """What the service has said, with the moment of each datagram."""
 
     line: socket.socket
-    words: list[tuple[float, str]] = field(default_factory=list)
+    syntax: list[tuple[float, str]] = field(default_factory=list)
     port: int = 0
 
     def hear(self) -> list[str]:
         while True:
             try:
-                self.words.append((time.monotonic(), self.line.recv(4096).decode()))
+                self.syntax.append((time.monotonic(), self.line.recv(4096).decode()))
             except BlockingIOError:
-                return [text for _, text in self.words]
+                return [text for _, text in self.syntax]
 
     async def until(self, word: str, *, times: int = 1) -> float:
         """The moment when it was said; the last one of several."""
         deadline = time.monotonic() + 60
         while time.monotonic() < deadline:
             self.hear()
-            moments = [moment for moment, text in self.words if word in text.split("\n")]
+            moments = [moment for moment, text in self.syntax if word in text.split("\n")]
             if len(moments) >= times:
                 return moments[-1]
             await asyncio.sleep(0.02)
-        raise AssertionError(f"{word} was not said {times} times: {self.words}")
+        raise AssertionError(f"{word} was not said {times} times: {self.syntax}")
 
 
 @asynccontextmanager
@@ -153,7 +153,7 @@ async def test_it_says_when_it_is_up_alive_and_about_to_end(told: Told, tmp_path
         assert await told.until(f"STATUS=performing runs of unit, stored at sqlite:///{tmp_path}/actorjobs.db")
         for times in itertools.count(10):  # on a busy machine some are late
             await told.until("WATCHDOG=1", times=times)
-            beats = [moment for moment, text in told.words if text == "WATCHDOG=1" and moment > began]
+            beats = [moment for moment, text in told.syntax if text == "WATCHDOG=1" and moment > began]
             if any(later - earlier < WATCHDOG_SECONDS * 0.75 for earlier, later in itertools.pairwise(beats)):
                 break
         process.send_signal(signal.SIGTERM)
@@ -170,7 +170,7 @@ async def test_a_loop_that_stands_still_does_not_feed_the_watchdog(told: Told, t
             await handle.result(timeout=60)
             assert await (await inherited.dispatch()).result(timeout=60) == []
         told.hear()
-        beats = [moment for moment, text in told.words if text == "WATCHDOG=1"]
+        beats = [moment for moment, text in told.syntax if text == "WATCHDOG=1"]
         assert max(later - earlier for earlier, later in itertools.pairwise(beats)) > 2.5
         process.send_signal(signal.SIGTERM)
         assert await process.wait() == 0

@@ -24,15 +24,15 @@ def test_what_is_wrong_is_named() -> None:
     seeds: Any = module_from_spec(spec)
     loader.exec_module(seeds)
     table = (ROOT / "docs" / "seeds.md").read_text(encoding="utf-8")
-    assert seeds.problems(table) == []
+    assert seeds.errors(table) == []
     lines = table.splitlines()
     row = next(index for index, line in enumerate(lines) if line.startswith("| SQ-05"))
     without = "\n".join(lines[:row] + lines[row + 1 :])
-    assert seeds.problems(without) == ["SQ-05 has no row"]
+    assert seeds.errors(without) == ["SQ-05 has no row"]
     untested = "\n".join([*lines[:row], "| SQ-05 | `id` | |", *lines[row + 1 :]])
-    assert seeds.problems(untested) == ["SQ-05 has no test"]
+    assert seeds.errors(untested) == ["SQ-05 has no test"]
     mistaken = table.replace("::test_registration`", "::test_registering`", 1)
-    assert seeds.problems(mistaken) == ["FRJ-01: there is no tests/runtime/test_runtime.py::test_registering"]
-    assert seeds.problems(table + "\n| SQ-99 | x | `tests/docs/test_seeds.py::test_what_is_wrong_is_named` |") == [
+    assert seeds.errors(mistaken) == ["FRJ-01: there is no tests/runtime/test_runtime.py::test_registering"]
+    assert seeds.errors(table + "\n| SQ-99 | x | `tests/docs/test_seeds.py::test_what_is_wrong_is_named` |") == [
         "SQ-99 is no row of a seed"
     ]

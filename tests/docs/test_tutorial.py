@@ -21,7 +21,7 @@ from tests.docs.test_pages import ROOT, perform
 from tests.store.databases import create_database, drop_database
 
 SHOP = ROOT / "examples" / "shop"
-PATIENCE_SECONDS = 300.0
+TIMEOUT_SECONDS = 300.0
 
 
 @pytest.mark.system
@@ -70,13 +70,13 @@ def test_the_deployed_shop_handles_an_order(empty_database: str, tmp_path: Path)
         "PYTHONPATH": f"{SHOP.parent}:{ROOT}",
     }
     run = commands()
-    subprocess.run(run.pop("migrate"), env=environment, cwd=tmp_path, check=True, timeout=PATIENCE_SECONDS)
+    subprocess.run(run.pop("migrate"), env=environment, cwd=tmp_path, check=True, timeout=TIMEOUT_SECONDS)
     with ExitStack() as stack:
 
         def start(name: str) -> subprocess.Popen[bytes]:
             output: IO[bytes] = stack.enter_context((tmp_path / name).open("wb"))
             process = subprocess.Popen(run[name], env=environment, cwd=tmp_path, stdout=output, stderr=output)
-            stack.callback(process.wait, PATIENCE_SECONDS)
+            stack.callback(process.wait, TIMEOUT_SECONDS)
             stack.callback(process.terminate)
             return process
 
@@ -97,7 +97,7 @@ def answers(url: str) -> bool:
 
 
 def until(is_so: Callable[[], bool], folder: Path) -> None:
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while not is_so():
         if time.monotonic() > deadline:
             pytest.fail("\n".join(f"{path.name}:\n{path.read_text()}" for path in folder.iterdir() if not path.suffix))

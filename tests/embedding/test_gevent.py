@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 import actorjobs as aj
-from tests.support.waiting import PATIENCE_SECONDS
+from tests.support.waiting import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.long
 
@@ -25,7 +25,7 @@ monkey.patch_all()
 
 import asyncio, sys, gevent, pytest
 import actorjobs as aj
-from actorjobs._tasks import run_apart
+from actorjobs._tasks import run_in_new_loop
 
 @aj.job("gevent:mail")
 def mail(order: int) -> None: ...
@@ -43,7 +43,7 @@ for order in range(2):
             runtime.run_sync(lambda: runtime.runs.get("01890000-0000-7000-8000-000000000000"))
         mail.dispatch_sync(order)
 
-calls = [gevent.spawn(run_apart, lambda: asyncio.sleep(0.01, "done")) for _ in range(2)]
+calls = [gevent.spawn(run_in_new_loop, lambda: asyncio.sleep(0.01, "done")) for _ in range(2)]
 print(*(call.get() for call in calls))
 """
 
@@ -76,7 +76,7 @@ async def check_gunicorn(store_url: str) -> None:
         )
         base_url = f"http://127.0.0.1:{listener.getsockname()[1]}"
     try:
-        async with httpx.AsyncClient(base_url=base_url, timeout=PATIENCE_SECONDS, trust_env=False) as client:
+        async with httpx.AsyncClient(base_url=base_url, timeout=TIMEOUT_SECONDS, trust_env=False) as client:
             responses = await asyncio.gather(*(client.get(f"/{order}") for order in range(3 * CONCURRENCY)))
     finally:
         server.terminate()
@@ -93,6 +93,6 @@ async def check_gunicorn(store_url: str) -> None:
 
 def test_errors_and_timeouts_reach_the_calling_greenlet(sqlite_url: str) -> None:
     command = [sys.executable, "-X", "faulthandler", "-c", SCRIPT, sqlite_url]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_SECONDS, check=False)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)
     assert (result.returncode, result.stdout) == (0, "done done\n"), result.stderr
     assert "Traceback" not in result.stderr

@@ -183,7 +183,7 @@ async def test_each_entry_asks_for_its_own_action(make_runtime: MakeRuntime, act
                 lambda: runs.cancel_many(job="test:none"),
                 lambda: anext(aiter(runs.tail(since=later - timedelta(days=1)))),
                 runtime.check_pending,
-                runtime.examine,
+                runtime.diagnose,
                 queues.list,
                 lambda: runs.get(handle.id),
                 runs.list,

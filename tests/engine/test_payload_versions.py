@@ -14,7 +14,7 @@ from tests.conftest import MakeRuntime
 from tests.support.waiting import until
 
 
-class Address(BaseModel):
+class BrokerUrl(BaseModel):
     street: str
     city: str
 
@@ -27,11 +27,11 @@ def split_address(payload: Any, version: int) -> Any:
 
 
 @aj.job("mail:letter", version=3, upcast=split_address, retry=aj.Retry(attempts=1))
-async def letter(payload: Address) -> str:
+async def letter(payload: BrokerUrl) -> str:
     return payload.city
 
 
-class Letter(aj.Job[Address, str]):
+class Letter(aj.Job[BrokerUrl, str]):
     name = "mail:letter-class"
     version = 2
 
@@ -39,7 +39,7 @@ class Letter(aj.Job[Address, str]):
     def upcast(cls, payload: Any, version: int) -> Any:
         return split_address(payload, version)
 
-    async def perform(self, payload: Address, ctx: aj.JobContext) -> str:
+    async def perform(self, payload: BrokerUrl, ctx: aj.JobContext) -> str:
         return payload.city
 
 
@@ -68,7 +68,7 @@ async def test_older_payloads_are_brought_up_to_date(
 
 async def test_a_dispatch_says_which_version_its_payload_has(make_runtime: MakeRuntime) -> None:
     async with make_runtime(letter).client():
-        handle = await letter.dispatch(Address(street="a", city="b"))
+        handle = await letter.dispatch(BrokerUrl(street="a", city="b"))
         assert (await handle.run()).version == 3
 
 
@@ -87,16 +87,16 @@ async def test_what_a_newer_producer_asks_for_waits_visibly(make_runtime: MakeRu
         unknown = await producer.dispatch(old("mail:new", 1, {}))
     today = aj.job("mail:letter", version=2)(_letter_of_yesterday)
     async with make_runtime(today) as yesterday:
-        verdicts = await yesterday.runs.verdicts(await yesterday.runs.list())
-        assert verdicts == {newer.id: "newer version", unknown.id: "unknown job"}
-        held = [one.found for one in await yesterday.examine() if "are held" in one.found]
+        statuses = await yesterday.runs.statuses(await yesterday.runs.list())
+        assert statuses == {newer.id: "newer version", unknown.id: "unknown job"}
+        held = [one.message for one in await yesterday.diagnose() if "are held" in one.message]
         assert [words.split(":")[0] for words in held] == ["1 are held"] * 2
     async with make_runtime(letter) as tomorrow:
         run = await tomorrow.runs.wait(newer.id, timeout=60)
         assert (run.state, run.result, run.attempt) == (aj.RunState.SUCCEEDED, "b", 1)
 
 
-async def _letter_of_yesterday(payload: Address) -> None: ...
+async def _letter_of_yesterday(payload: BrokerUrl) -> None: ...
 
 
 @aj.job("mail:digest", unique=aj.Unique(("email",), while_="queued", on_conflict="replace"))

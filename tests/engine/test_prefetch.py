@@ -12,13 +12,13 @@ import actorjobs as aj
 from actorjobs._engine import fetcher
 from actorjobs._engine import pool as pools
 from tests.conftest import MakeRuntime
-from tests.support.waiting import PATIENCE_SECONDS, becomes, until
+from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
 PLACES = 4
 QUICK_RUNS = 200
 
 
-class Gate:
+class Limiter:
     """Where handlers wait until they are let through."""
 
     def __init__(self) -> None:
@@ -37,22 +37,22 @@ class Gate:
             self.inside -= 1
 
 
-gate = Gate()
+gate = Limiter()
 
 
 @pytest.fixture(autouse=True)
 def _new_gate() -> None:
     global gate
-    gate = Gate()
+    gate = Limiter()
 
 
 @pytest.fixture(autouse=True)
 def _scale_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make empty runs count as quick, and keep prefetched runs, on any machine."""
-    monkeypatch.setattr(fetcher, "QUICK_SECONDS", PATIENCE_SECONDS)
-    monkeypatch.setattr(fetcher, "SLOW_SECONDS", 20 * PATIENCE_SECONDS)
-    monkeypatch.setattr(pools, "SLOW_SECONDS", 20 * PATIENCE_SECONDS)
-    monkeypatch.setattr(pools, "AHEAD_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr(fetcher, "QUICK_SECONDS", TIMEOUT_SECONDS)
+    monkeypatch.setattr(fetcher, "SLOW_SECONDS", 20 * TIMEOUT_SECONDS)
+    monkeypatch.setattr(pools, "SLOW_SECONDS", 20 * TIMEOUT_SECONDS)
+    monkeypatch.setattr(pools, "PREFETCH_SECONDS", TIMEOUT_SECONDS)
 
 
 @aj.job("ahead:work", queue="work")
@@ -92,7 +92,7 @@ async def test_more_are_claimed_than_performed(make_runtime: MakeRuntime) -> Non
 async def test_what_finds_no_place_is_handed_back_for_others(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pools, "AHEAD_SECONDS", 0.2)
+    monkeypatch.setattr(pools, "PREFETCH_SECONDS", 0.2)
     async with make_runtime(work, queues={"work": PLACES}) as runtime:
         await _made_quick(runtime)
         handles = await _slow(runtime, PLACES * 2)

@@ -16,7 +16,7 @@ from typing import Any
 from aiormq.abc import AbstractChannel
 
 import actorjobs as aj
-from actorjobs._brokers.rabbitmq import Topology, connected, parse_address
+from actorjobs._brokers.rabbitmq import Topology, connect_first, parse_broker_url
 from tests.brokers.pools import notifier_of
 from tests.faults import app
 from tests.faults.app import Work
@@ -144,8 +144,8 @@ class Bench:
 
     async def notifies(self, worker: aj.Runtime, within: float = SOON) -> None:
         """Dispatch until a notification reaches this idle worker through RabbitMQ, and nothing is wrong with either."""
-        figures, began = notifier_of(worker).figures, time.monotonic()
-        while notifier_of(worker).figures.notifications["received"] == figures.notifications["received"]:
+        figures, began = notifier_of(worker).stats, time.monotonic()
+        while notifier_of(worker).stats.notifications["received"] == figures.notifications["received"]:
             problems = {**self.client.health, **worker.health}
             assert time.monotonic() - began < within, f"RabbitMQ is not used: {problems}"
             await self.dispatch()
@@ -155,7 +155,7 @@ class Bench:
     @asynccontextmanager
     async def channel(self) -> AsyncGenerator[AbstractChannel]:
         """A channel past the product: what an operator, or a foreigner, may do to the broker."""
-        async with connected(parse_address(self.broker), name="test:meddle") as link:
+        async with connect_first(parse_broker_url(self.broker), name="test:meddle") as link:
             yield await link.channel()
 
     @property

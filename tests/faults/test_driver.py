@@ -45,7 +45,7 @@ class Phantoms:
         monkeypatch.setattr(owner, name, call)
 
 
-def place_of(call: str) -> tuple[Any, str]:
+def source_location(call: str) -> tuple[Any, str]:
     if call == "connect":
         return aio_pika.Connection, "connect"
     if call == "channel":
@@ -67,12 +67,12 @@ async def test_a_phantom_cancellation_ends_nothing_but_a_connection(
 ) -> None:
     worker = await bench.worker(at_once=1)
     await bench.notifies(worker)
-    phantoms = Phantoms(monkeypatch, *place_of(call), after=after)
+    phantoms = Phantoms(monkeypatch, *source_location(call), after=after)
     phantoms.left = 3
     notifier = notifier_of(worker)
     for session in (notifier._publishing, notifier._consuming):
-        if session.link is not None:
-            await session.link.close()
+        if session.connection is not None:
+            await session.connection.close()
     async with asyncio.timeout(60):
         while phantoms.left:
             runs = [await bench.dispatch(via=worker), await bench.dispatch(via=worker, delay=0.3)]
@@ -85,12 +85,12 @@ async def test_a_connection_lost_while_publishing_costs_one_notification(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     notifier = notifier_of(bench.client)
-    await until(lambda: notifier.figures.is_connected)
-    phantoms = Phantoms(monkeypatch, *place_of("basic_publish"), after=False)
+    await until(lambda: notifier.stats.is_connected)
+    phantoms = Phantoms(monkeypatch, *source_location("basic_publish"), after=False)
     phantoms.left = 1
     for delay in (0, 5, 10, 20):
         notifier.notify("work", delay=delay)
-    await until(lambda: notifier.figures.notifications["published"] == 3)
+    await until(lambda: notifier.stats.notifications["published"] == 3)
     await bench.client.close()
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from actorjobs._brokers.rabbitmq import connected, parse_address
+from actorjobs._brokers.rabbitmq import connect_first, parse_broker_url
 from tests.faults.app import Work
 from tests.faults.bench import Bench, canceled
 from tests.support.rabbitmq.nodes import Cluster, Node
@@ -101,7 +101,7 @@ async def test_runs_go_on_without_a_quorum(three: Bench, cluster: Cluster) -> No
 async def test_a_queue_whose_only_node_is_down_comes_back_with_it(three: Bench, cluster: Cluster) -> None:
     """A classic queue lives on one node. While that is down, the others answer that the queue is not found."""
     home = cluster.nodes[0]
-    async with connected(parse_address(home.url), name="test:classic") as link:
+    async with connect_first(parse_broker_url(home.url), name="test:classic") as link:
         channel = await link.channel()
         await channel.queue_declare(three.work_queue, durable=True, arguments={"x-queue-type": "classic"})
     assert await cluster.leader_of(three.work_queue) is home

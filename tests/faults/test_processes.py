@@ -16,13 +16,13 @@ from tests.faults.bench import ELSEWHERE, ROOT, Bench, until
 
 pytestmark = pytest.mark.system
 
-STEPS = ("claim_due:after:1", "settle:before:1", "settle:after:1", "_publish:after:1")
+DURATION_BUCKETS = ("claim_due:after:1", "settle:before:1", "settle:after:1", "_publish:after:1")
 
 
 @pytest.mark.long
 async def test_workers_may_die_at_any_step(bench: Bench) -> None:
     """One worker after the other dies, all on the same runs; none is lost, none is done twice."""
-    for step in STEPS:
+    for step in DURATION_BUCKETS:
         await bench.dispatch_many(15, Work(seconds=0.05))
         await bench.dispatch(Work(failures=1))  # whose retry is published
         process = await bench.process(FAULTS_DIE=step, FAULTS_AT_ONCE="5")

@@ -31,7 +31,7 @@ async def test_foreign_messages_are_acknowledged_and_ignored(bench: Bench, caplo
         for body, properties in FOREIGN.values():
             given = commands.Basic.Properties(**properties)
             await channel.basic_publish(body, routing_key=bench.work_queue, properties=given)
-        await until(lambda: notifier_of(worker).figures.notifications["foreign"] == len(FOREIGN))
+        await until(lambda: notifier_of(worker).stats.notifications["foreign"] == len(FOREIGN))
         assert "a message that is not ours" in caplog.text
         await bench.notifies(worker)
         await worker.close()  # what is not acknowledged goes back into the queue

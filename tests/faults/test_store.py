@@ -19,7 +19,7 @@ from tests.support.waiting import becomes
 
 async def next_heartbeat(bench: Bench) -> None:
     async def beats() -> list[object]:
-        return [worker.beat_at for worker in await bench.client.store.workers.list()]
+        return [worker.last_heartbeat_at for worker in await bench.client.store.workers.list()]
 
     before = await beats()
 

@@ -37,7 +37,7 @@ async def test_a_batch_keeps_counting_the_purged_runs_of_a_tenant(
         await clock.advance(10)
         if deleted == "canceled":
             await runtime.runs.cancel_many(tenant="acme")
-            await runtime.store.batches.forget("acme")
+            await runtime.store.batches.delete_for_tenant("acme")
         await runtime.runs.delete_many(tenant="acme", state=["scheduled", "succeeded", "canceled"])
         await clock.advance(20)
         await clock.advance(60)

@@ -224,7 +224,7 @@ async def test_a_sweep_keeps_the_wake_ups_of_another_namespace(url: str, clock: 
         [child] = await runtime.runs.list(job=work.name)
         await runtime.store.runs.cancel(child.id, None, None)  # as if its process died before waking the parent
         async with aj.Runtime(store=url, namespace="other", clock=clock).client() as other:
-            await other.store.waits.sweep()
+            await other.store.dependencies.sweep()
         await clock.advance(60)
         assert (await run.run()).result == "canceled"
 

@@ -49,8 +49,8 @@ async def test_a_run_says_what_it_waits_for(make_runtime: MakeRuntime) -> None:
         [reason] = (await runtime.runs.explain(later.id)).reasons
         assert f"run {bad.id} (test:add), which is dead_lettered: retry that one" in reason
         explained = await runtime.runs.explain(last.id)
-        assert (explained.verdict, later.id in explained.reasons[0]) == ("after others", True)
-        assert (await runtime.check_pending()).misfits == ()
+        assert (explained.status, later.id in explained.reasons[0]) == ("blocked", True)
+        assert (await runtime.check_pending()).incompatible == ()
         await later.cancel("not any more")
         assert (await runtime.runs.wait(last.id, timeout=60)).reason == f"it waited for {later.id}, which was canceled"
 

@@ -11,7 +11,7 @@ from pydantic import Field
 from sqlalchemy import select, update
 
 import actorjobs as aj
-from actorjobs._codec.encryption import ENCRYPTED, key_id_of
+from actorjobs._codec.encryption import ENCRYPTED, parse_key_id
 from actorjobs._store.admin import key_rotation as rotation
 from actorjobs._store.schema.tables import metadata, runs
 
@@ -22,7 +22,12 @@ seen: list[object] = []
 Open = Callable[..., aj.Runtime]
 
 
-@aj.job("secret:order", readable=["order_id"], retry=aj.Retry(2, aj.Fixed(1)), limits=aj.Concurrency(1, by="order_id"))
+@aj.job(
+    "secret:order",
+    plaintext_fields=["order_id"],
+    retry=aj.Retry(2, aj.Fixed(1)),
+    limits=aj.Concurrency(1, by="order_id"),
+)
 async def order(ctx: aj.JobContext, order_id: int, email: str) -> dict[str, str]:
     if not ctx.state:
         await ctx.progress(0.5, f"writing to {email}")
@@ -94,7 +99,7 @@ async def stored(runtime: aj.Runtime) -> list[str]:
 
 
 async def keys_used(runtime: aj.Runtime) -> set[str]:
-    return {key_id_of(text) for text in await stored(runtime) if text.startswith(ENCRYPTED)}
+    return {parse_key_id(text) for text in await stored(runtime) if text.startswith(ENCRYPTED)}
 
 
 async def shows(runtime: aj.Runtime, word: str) -> bool:
@@ -102,7 +107,7 @@ async def shows(runtime: aj.Runtime, word: str) -> bool:
 
 
 async def findings(runtime: aj.Runtime) -> list[str]:
-    return [one.level for one in await runtime.examine() if one.check == "encryption"]
+    return [one.level for one in await runtime.diagnose() if one.check == "encryption"]
 
 
 async def do_everything(runtime: aj.Runtime, clock: aj.VirtualClock) -> aj.RunHandle[str]:
@@ -170,7 +175,7 @@ async def test_keys_are_rotated(with_keys: Open, clock: aj.VirtualClock, monkeyp
             assert await runtime.rotate_keys() == planned == rotation.Rotation(changed=planned.changed)
             assert (await keys_used(runtime), await shows(runtime, EMAIL)) == ({aj.Keys(*keys).ids[0]}, False)
             assert await runtime.rotate_keys() == rotation.Rotation()
-            assert (await runtime.audit.list())[0].act == "rotate keys"
+            assert (await runtime.audit.list())[0].action == "rotate keys"
     async with with_keys(NEW) as runtime:
         await runtime.runs.send(waiting.id, "approval", "yes")
         await clock.advance(seconds=1)
@@ -201,7 +206,7 @@ async def test_without_the_key_people_see_what_is_readable(with_keys: Open, cloc
         run = await runtime.runs.get(run_id)
         note = {"$encrypted": f"this process lacks the key {run.missing_key}"}
         assert (run.payload, run.result, run.missing_key) == ({**note, "order_id": 1042}, note, aj.Keys(OLD).ids[0])
-        assert (run.errors[0].name, run.damage) == ("ConnectionError", None)
+        assert (run.errors[0].name, run.corruption) == ("ConnectionError", None)
         assert "ACTORJOBS_ENCRYPTION_KEYS" in (await runtime.runs.explain(run_id)).reasons[-1]
         for needs_it in (runtime.runs.handle(run_id, run.job).result, partial(runtime.runs.replay, run_id)):
             with pytest.raises(aj.EncryptionKeyMissing, match=aj.Keys(OLD).ids[0]):
@@ -228,7 +233,7 @@ async def test_a_worker_without_the_key_loses_nothing(
         await clock.advance(minutes=3)
         assert seen == ["looked up"] * 2
         assert not len(await runtime.runs.list(state=["dead_lettered", "canceled"]))
-        assert any(aj.Keys(OLD).ids[0] in one.reason for one in (await runtime.check_pending()).misfits)
+        assert any(aj.Keys(OLD).ids[0] in one.reason for one in (await runtime.check_pending()).incompatible)
         assert "error" in await findings(runtime)
     async with with_keys(OLD, NEW) as runtime:
         await clock.advance(minutes=2)
@@ -273,8 +278,8 @@ async def test_the_payload_of_another_run_makes_a_dead_letter(runtime: aj.Runtim
         await connection.execute(update(runs).values(payload=payload))
     await clock.advance(minutes=1)
     ended = await runtime.runs.get(run.id)
-    assert (ended.state, ended.damage, seen) == ("dead_lettered", "payload is not JSON", [])
-    assert (await runtime.rotate_keys()).damaged == 1
+    assert (ended.state, ended.corruption, seen) == ("dead_lettered", "payload is not JSON", [])
+    assert (await runtime.rotate_keys()).corrupt == 1
 
 
 async def test_keys_come_from_a_variable(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -288,9 +293,9 @@ async def test_keys_come_from_a_variable(sqlite_url: str, monkeypatch: pytest.Mo
 @pytest.mark.parametrize(
     ("options", "queue", "why"),
     [
-        ({"limits": aj.Concurrency(1, by="email")}, aj.Queue(), r"say readable=\['email'\]"),
-        ({}, aj.Queue(fair_by="email"), r"say readable=\['email'\]"),
-        ({"readable": ["password"]}, aj.Queue(), "'password' is secret"),
+        ({"limits": aj.Concurrency(1, by="email")}, aj.Queue(), r"say plaintext_fields=\['email'\]"),
+        ({}, aj.Queue(fair_by="email"), r"say plaintext_fields=\['email'\]"),
+        ({"plaintext_fields": ["password"]}, aj.Queue(), "'password' is secret"),
     ],
 )
 async def test_no_field_is_stored_plain_unawares(sqlite_url: str, options: Any, queue: aj.Queue, why: str) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from actorjobs._store.limits.statements import LaneSql
+from actorjobs._store.limits.statements import PartitionSql
 from tests.conftest import MakeRuntime
 from tests.support.waiting import until
 
@@ -23,13 +23,13 @@ async def test_the_newer_limits_win_once(
     make_runtime: MakeRuntime, every_url: str, monkeypatch: pytest.MonkeyPatch, before: Any, after: Any
 ) -> None:
     moves: list[tuple[str, str]] = []
-    place = LaneSql.place
+    place = PartitionSql.assign
 
-    def record(self: LaneSql, connection: Any, run_ids: Sequence[str], lane: str) -> None:
-        moves.extend((run_id, lane) for run_id in run_ids)
-        place(self, connection, run_ids, lane)
+    def record(self: PartitionSql, connection: Any, run_ids: Sequence[str], partition_key: str) -> None:
+        moves.extend((run_id, partition_key) for run_id in run_ids)
+        place(self, connection, run_ids, partition_key)
 
-    monkeypatch.setattr(LaneSql, "place", record)
+    monkeypatch.setattr(PartitionSql, "assign", record)
     running: set[str] = set()
     overlaps: list[int] = []
 
@@ -48,6 +48,6 @@ async def test_the_newer_limits_win_once(
     ):
         await new.dispatch_many([new_job.envelope() for _ in range(40)])
         await until(lambda: len(overlaps) == 40)
-    assert Counter(lane for _, lane in moves) == {}
+    assert Counter(partition_key for _, partition_key in moves) == {}
     if after:
         assert max(overlaps) == 1

@@ -14,13 +14,13 @@ from actorjobs.testing.harness import JobHarness
 from tests.conftest import MakeRuntime
 from tests.support.waiting import until
 
-gates: dict[str, asyncio.Event] = {}
+limiters: dict[str, asyncio.Event] = {}
 working, most = Counter[str](), Counter[str]()
 
 
 @pytest.fixture(autouse=True)
 def fresh() -> None:
-    for one in (gates, working, most):
+    for one in (limiters, working, most):
         one.clear()
 
 
@@ -28,7 +28,7 @@ def fresh() -> None:
 async def limited(customer: str, seconds: float = 0.0) -> None:
     working[customer] += 1
     most[customer] = max(most[customer], working[customer])
-    if gate := gates.get(customer):
+    if gate := limiters.get(customer):
         await gate.wait()
     await asyncio.sleep(seconds)
     working[customer] -= 1
@@ -53,14 +53,14 @@ async def test_a_run_that_has_waited_for_another_starts_beside_a_full_limit(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(notifier, "POLL_SECONDS", math.inf)
-    gates["a"] = asyncio.Event()
+    limiters["a"] = asyncio.Event()
     async with make_runtime(limited, free):
         handles = [await limited.dispatch("a") for _ in range(3)]
         await until(lambda: working == {"a": 2})
         for _ in range(10):
             first = await free.dispatch()
             await (await free.options(after=first).dispatch()).result(timeout=60)
-        gates["a"].set()
+        limiters["a"].set()
         for handle in handles:
             await handle.result(timeout=60)
 
@@ -69,12 +69,12 @@ async def test_the_next_one_starts_as_soon_as_there_is_room(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(notifier, "POLL_SECONDS", math.inf)
-    gates.update(a=asyncio.Event(), b=asyncio.Event())
+    limiters.update(a=asyncio.Event(), b=asyncio.Event())
     async with make_runtime(limited, free):
         handles = [await limited.dispatch(customer, 0.02) for customer in "ab" * 20]
         await (await free.dispatch()).result(timeout=60)
         await until(lambda: working == {"a": 2, "b": 2})
-        for gate in gates.values():
+        for gate in limiters.values():
             gate.set()
         for handle in handles:
             await handle.result(timeout=60)
@@ -82,24 +82,24 @@ async def test_the_next_one_starts_as_soon_as_there_is_room(
 
 
 async def test_who_waits_is_told_for_what(make_runtime: MakeRuntime) -> None:
-    gates["a"] = asyncio.Event()
+    limiters["a"] = asyncio.Event()
     async with make_runtime(limited, free) as runtime:
         first, second, third = [await limited.dispatch("a") for _ in range(3)]
         while working["a"] < 2:
             await asyncio.sleep(0.01)
         explained = await runtime.runs.explain(third.id)
         told = " ".join(explained.reasons)
-        assert explained.verdict == "limited"
+        assert explained.status == "limited"
         assert "customer=a is reached: 2 at once" in told
         assert first.id in told
         assert second.id in told
-        assert [finding.level for finding in await runtime.examine() if finding.check == "queue limited"] == ["ok"]
-        gates["a"].set()
+        assert [finding.level for finding in await runtime.diagnose() if finding.check == "queue limited"] == ["ok"]
+        limiters["a"].set()
         await third.result(timeout=60)
 
 
 async def test_every_process_follows_an_operator(make_runtime: MakeRuntime) -> None:
-    gates["a"] = asyncio.Event()
+    limiters["a"] = asyncio.Event()
     async with make_runtime(limited, free) as runtime, make_runtime().client() as operator:
         handles = [await limited.dispatch("a") for _ in range(4)]
         await operator.limits.set("customer=a", concurrency=3, reason="they have paid")
@@ -107,7 +107,7 @@ async def test_every_process_follows_an_operator(make_runtime: MakeRuntime) -> N
         [use] = [one for one in await runtime.limits.list() if one.key == "customer=a"]
         assert (use.running, use.waiting, use.is_full, use.is_set, use.reason) == (3, 1, True, True, "they have paid")
         await operator.limits.clear("customer=a")
-        gates["a"].set()
+        limiters["a"].set()
         for handle in handles:
             await handle.result(timeout=60)
         with pytest.raises(aj.InvalidOption):
@@ -117,14 +117,14 @@ async def test_every_process_follows_an_operator(make_runtime: MakeRuntime) -> N
 
 
 async def test_a_limit_holds_on_another_queue_too(make_runtime: MakeRuntime) -> None:
-    gates["a"] = asyncio.Event()
+    limiters["a"] = asyncio.Event()
     async with make_runtime(limited, free, queues={"other": 10}):
         handles = [await limited.options(queue="other", delay=delay).dispatch("a") for delay in (0, 0, 0, 0.1, 0.1)]
         await until(lambda: working["a"] >= 2)
         # This run is due last, so the worker has considered all others when it ends.
         await (await free.options(queue="other", delay=0.1).dispatch()).result(timeout=60)
         assert most["a"] == 2
-        gates["a"].set()
+        limiters["a"].set()
         for handle in handles:
             await handle.result(timeout=60)
         assert most["a"] == 2
@@ -138,7 +138,7 @@ async def test_a_breaker_waits_for_a_dependency(make_runtime: MakeRuntime, clock
             assert (await failing.run()).state is aj.RunState.DEAD_LETTERED
         handles = [await call.dispatch(False) for _ in range(5)]
         await clock.advance(59)
-        assert (await runtime.runs.explain(handles[0].id)).verdict == "limited"
+        assert (await runtime.runs.explain(handles[0].id)).status == "limited"
         assert {(await handle.run()).attempt for handle in handles} == {0}
         await clock.advance(10)
         runs = [await handle.run() for handle in handles]

@@ -126,13 +126,13 @@ async def test_a_schedule_that_the_database_refuses_holds_up_no_other(
         async with runtime.store.engine.begin() as connection:
             await connection.execute(text(f"CREATE TRIGGER refuse {refuse}"))
         await clock.advance(minutes=3)
-        problems = {one.name: one.problem for one in await runtime.schedules.list() if one.problem}
+        problems = {one.name: one.last_error for one in await runtime.schedules.list() if one.last_error}
         assert [*problems] == ["c"]
         assert len(noted.ticks) == 12
         async with runtime.store.engine.begin() as connection:
             await connection.execute(text("DROP TRIGGER refuse"))
         await clock.advance(minutes=1)
-        assert (await runtime.schedules.get("c")).problem is None
+        assert (await runtime.schedules.get("c")).last_error is None
     assert len([record for record in caplog.records if "schedule c cannot make its run" in record.message]) == 1
 
 

@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 import actorjobs as aj
 from actorjobs._jobs.dispatch.routing import find_dispatcher
 from actorjobs.testing.harness import JobHarness
-from tests.support.waiting import PATIENCE_SECONDS, until
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 DAY = timedelta(days=1)
 TWICE = aj.Retry(attempts=3, backoff=aj.Fixed(10))
@@ -478,7 +478,7 @@ async def test_messages_come_in_their_order(every_url: str) -> None:
         for _ in range(2):
             await runs.send(run.id, "m", Approval(by="2"), key="second")
         await harness.advance(101)
-        assert [step.name for step in await runs.steps(run.id) if not step.is_over] == ["sleep()", "wait_for(m)#3"]
+        assert [step.name for step in await runs.steps(run.id) if not step.is_finished] == ["sleep()", "wait_for(m)#3"]
         await harness.advance(1001)
         assert (await run.run()).result == ["1", "2", None]
         with pytest.raises(aj.RunStateConflict, match="nobody will read"):
@@ -507,7 +507,7 @@ async def test_a_message_in_a_transaction(every_url: str) -> None:
         runs, run = harness.runtime.runs, await job.dispatch()
         await harness.advance(200)
         told = await runs.explain(run.id)
-        assert (told.verdict, "waits for the message 'm' since" in told.reasons[0]) == ("not due", True)
+        assert (told.status, "waits for the message 'm' since" in told.reasons[0]) == ("not due", True)
         async with harness.runtime.store.engine.connect() as connection:
             await runs.send(run.id, "m", Approval(by="lost"), tx=connection)
             await connection.rollback()
@@ -598,8 +598,8 @@ async def test_a_declared_message_reaches_a_run_of_the_same_transaction(every_ur
 async def test_an_open_transaction_with_a_message_holds_up_only_its_run(
     any_url: str, does: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("actorjobs._engine.group_commit.LOCKED_SECONDS", PATIENCE_SECONDS)
-    monkeypatch.setattr("actorjobs._worker.steps.LOCKED_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr("actorjobs._engine.group_commit.LOCKED_SECONDS", TIMEOUT_SECONDS)
+    monkeypatch.setattr("actorjobs._worker.steps.LOCKED_SECONDS", TIMEOUT_SECONDS)
     begun, writing = set[str](), set[str]()
     may_go_on = {name: asyncio.Event() for name in ("locked", "other")}
 
@@ -615,7 +615,7 @@ async def test_an_open_transaction_with_a_message_holds_up_only_its_run(
     async with aj.Runtime(store=any_url, jobs=[job]) as runtime:
         locked, other = await job.dispatch("locked"), await job.dispatch("other")
         await until(lambda: len(begun) == 2)
-        async with asyncio.timeout(PATIENCE_SECONDS), runtime.store.engine.begin() as tx:
+        async with asyncio.timeout(TIMEOUT_SECONDS), runtime.store.engine.begin() as tx:
             await runtime.runs.send(locked.id, "m", 1, tx=tx)
             sends = [asyncio.create_task(runtime.runs.send(locked.id, "m", number)) for number in (2, 3)]
             may_go_on["locked"].set()
@@ -630,7 +630,7 @@ async def test_an_open_transaction_with_a_message_holds_up_only_its_run(
             assert await other.result() == ([4, 5, 6] if does == "wait" else [])
             assert (await locked.run()).state == "running"
         await asyncio.gather(*sends, return_exceptions=does != "wait")  # else the run may be over first
-        assert await locked.result(PATIENCE_SECONDS) == ([1, 2, 3] if does == "wait" else [])
+        assert await locked.result(TIMEOUT_SECONDS) == ([1, 2, 3] if does == "wait" else [])
         assert {one.outcome for one in await runtime.runs.attempts(locked.id)} <= {"snoozed", "succeeded"}
 
 
@@ -639,7 +639,7 @@ async def test_a_run_that_stays_in_its_actor_gets_messages_of_its_process_at_onc
     async def job(ctx: aj.JobContext) -> list[int | None]:
         return [await ctx.wait_for("m", int, timeout=1) for _ in range(2)]
 
-    async with asyncio.timeout(PATIENCE_SECONDS), performing(sqlite_url, job) as harness:
+    async with asyncio.timeout(TIMEOUT_SECONDS), performing(sqlite_url, job) as harness:
         run = await job.dispatch()
         for number in (1, 2):
             await harness.drain()
@@ -655,7 +655,7 @@ async def test_a_locked_run_is_told_later_that_another_has_ended(any_url: str) -
         with suppress(aj.RunFailed):
             await ctx.wait_for(children[name])
 
-    async with asyncio.timeout(PATIENCE_SECONDS), performing(any_url, parent, child) as harness:
+    async with asyncio.timeout(TIMEOUT_SECONDS), performing(any_url, parent, child) as harness:
         runtime = harness.runtime
         children = {name: await child.dispatch() for name in ("locked", "other")}
         locked, other = await parent.dispatch("locked"), await parent.dispatch("other")
@@ -999,7 +999,7 @@ async def test_a_replay_may_begin_with_the_step_that_has_failed(sqlite_url: str)
     async with performing(sqlite_url, job) as harness:
         run = await job.dispatch()
         await harness.drain()
-        [told] = [one for one in await harness.runtime.examine() if one.check == "dead letters"]
+        [told] = [one for one in await harness.runtime.diagnose() if one.check == "dead letters"]
         assert "runs retry --error" in told.advice  # a plain replay would charge again
         await harness.runtime.runs.replay(run.id, from_step="ship")
         await harness.drain()
@@ -1027,7 +1027,7 @@ async def test_errors_do_not_show_the_secrets_of_steps_and_messages(sqlite_url: 
     async with aj.Runtime(store=sqlite_url, jobs=[job]) as runtime:
         run = await job.dispatch()
         await runtime.runs.send(run.id, "card", Card(pin="pin-0815"))
-        errors = (await runtime.runs.wait(run.id, PATIENCE_SECONDS)).errors
+        errors = (await runtime.runs.wait(run.id, TIMEOUT_SECONDS)).errors
     assert {error.message for error in errors} == {"•••••• is not ••••••"}
 
 
@@ -1065,7 +1065,7 @@ async def test_the_check_finds_steps_however_they_are_named(sqlite_url: str, nam
         assert not (await harness.runtime.runs.list(search=run.id[-8:])).runs  # it is in the key of the child
     async with aj.Runtime(store=sqlite_url, jobs=[after]).client() as runtime:
         report = await runtime.check_pending()
-    found = [one.reason.partition(":")[0] for one in report.misfits]
+    found = [one.reason.partition(":")[0] for one in report.incompatible]
     assert (found, report.unchecked) == (([], {"steps:job": [name]}) if name == "removed" else ([name], {}))
 
 

@@ -300,7 +300,7 @@ async def test_the_replay_of_a_run_that_waits_waits_too(runtime: aj.Runtime) -> 
     last = await aj.chain(work.options(after=dead).step("good"), follow.step()).dispatch()
     await last.cancel()
     replayed = await last.replay()
-    assert (await replayed.run()).waits_for_others
+    assert (await replayed.run()).is_blocked
     await failed(runtime)
     await dead.replay()
     assert await replayed.result(timeout=60) == await last.result(timeout=60) == "good, then more"

@@ -15,7 +15,7 @@ from typing import Any
 import httpx
 
 from tests.support.ports import free_port
-from tests.support.waiting import PATIENCE_SECONDS
+from tests.support.waiting import TIMEOUT_SECONDS
 
 
 class Served:
@@ -30,14 +30,14 @@ class Served:
         """Its exit status; what it said is in `said` then."""
         if self.process.returncode is None:
             self.process.send_signal(signal.SIGTERM)
-        output, _ = await asyncio.wait_for(self.process.communicate(), PATIENCE_SECONDS)
+        output, _ = await asyncio.wait_for(self.process.communicate(), TIMEOUT_SECONDS)
         self.said += output.decode()
         assert self.process.returncode is not None
         return self.process.returncode
 
     async def until(self, run: str, *states: str) -> dict[str, Any]:
         """What the server shows of that run once it is in one of these states."""
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while True:
             shown: dict[str, Any] = (
                 (await self.http.get(f"/runs/{run}", headers={"x-tenant": "operator"})).raise_for_status().json()
@@ -53,7 +53,7 @@ async def serving(command: list[str], folder: Path, variables: Mapping[str, str]
     """`python COMMAND` in `folder`, listening on a free port that it is told as PORT."""
     port: int = free_port()
     process = await started(command, folder, {**variables, "PORT": str(port)})
-    async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=PATIENCE_SECONDS) as http:
+    async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=TIMEOUT_SECONDS) as http:
         served = Served(process, http)
         try:
             await _until_it_answers(served)
@@ -77,7 +77,7 @@ async def started(command: list[str], folder: Path, variables: Mapping[str, str]
 
 
 async def _until_it_answers(served: Served) -> None:
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while True:
         try:
             await served.http.get("/")

@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 import actorjobs as aj
-from tests.integrations.serving import PATIENCE_SECONDS, Served, serving, started
+from tests.integrations.serving import TIMEOUT_SECONDS, Served, serving, started
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 FRAMEWORKS = ("starlette", "fastapi", "aiohttp")
@@ -102,5 +102,5 @@ async def test_sigterm_lets_running_work_end(served: Served, framework: str, tmp
     assert await served.stop() in (0, -signal.SIGTERM), served.said
     assert "Traceback" not in served.said
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/actorjobs.db").client() as client:
-        ended = await client.runs.wait(run, timeout=PATIENCE_SECONDS)
+        ended = await client.runs.wait(run, timeout=TIMEOUT_SECONDS)
         assert (ended.state, ended.attempt) == ("succeeded", 1)

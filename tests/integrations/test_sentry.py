@@ -67,7 +67,7 @@ async def test_a_dead_letter_is_one_event(sqlite_url: str, caplog: pytest.LogCap
 
 
 async def test_each_failure_if_asked(sqlite_url: str) -> None:
-    observer = SentryObserver(each_failure=True)
+    observer = SentryObserver(report_retries=True)
     async with aj.Runtime(jobs=[charge, export], store=sqlite_url, observers=[observer]):
         await charge.dispatch(1)
         await export.dispatch()

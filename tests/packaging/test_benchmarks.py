@@ -314,7 +314,7 @@ def test_every_bound_has_two_ends() -> None:
 
 
 def test_a_missing_environment_says_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("benchmarks.harness.environments.FOLDER", tmp_path)
+    monkeypatch.setattr("benchmarks.harness.environments.DIRECTORY", tmp_path)
     assert not is_installed("oban")
     assert "--install" in why_missing("oban")
     (tmp_path / "oban").mkdir()

@@ -22,7 +22,7 @@ PUBLIC_API = {
         JobRef Keys LeaseLost NoRuntime Observation Options Outcome PayloadInvalid Policy PolicyDenied Process
         ProcessDied Queue Rate RegistrationClosed RestartActor ResultInvalid ResultTimeout Retry RetryLater Run
         RunFailed RunFilter RunHandle RunNotFound RunState RunStateConflict Runtime Schedule SchemaOutdated Snooze
-        StepFailed StepRecord StoreRefused StoreUnavailable SystemClock TopologyMismatch Traced
+        StepFailed StepRecord StorePermissionDenied StoreUnavailable SystemClock TopologyMismatch Traced
         TransactionRolledBack Unique UnknownJob UnknownQueue UnknownSchedule VirtualClock acting_as chain
         current_context current_tenant job listener tenant
     """,
@@ -33,20 +33,20 @@ PUBLIC_API = {
     """,
     "actorjobs.config": "DEFAULT_STORE EMBEDDED Settings load_settings",
     "actorjobs.errors": """
-        ActorJobsError AmbiguousRuntime AttemptCanceled AttemptTimedOut BrokerUnavailable Cancel CanceledItself
+        ActorJobsError AmbiguousRuntime AttemptCanceled AttemptTimedOut BrokerUnavailable Cancel UnexpectedCancellation
         ContextMissing DuplicateJob DuplicateRun EncryptionKeyMissing Fail FlowControl IdempotencyConflict
         IgnoredCancellation InvalidOption LeaseLost NoRuntime PayloadInvalid PolicyDenied ProcessDied
         RegistrationClosed RestartActor ResultInvalid ResultTimeout RetryLater RunFailed RunNotFound
-        RunStateConflict SchemaOutdated Snooze StepFailed StoreRefused StoreUnavailable TopologyMismatch
-        TransactionRolledBack UnknownJob UnknownQueue UnknownSchedule ValueRefused
+        RunStateConflict SchemaOutdated Snooze StepFailed StorePermissionDenied StoreUnavailable TopologyMismatch
+        TransactionRolledBack UnknownJob UnknownQueue UnknownSchedule ValueRejected
     """,
     "actorjobs.events": "Event emit listener record",
     "actorjobs.integrations": "",
     "actorjobs.integrations.aiohttp": "Resolve cleanup_ctx tenant_middleware trace_middleware",
     "actorjobs.integrations.alembic": "include_name",
     "actorjobs.integrations.celery": """
-        Celery CeleryBridge CeleryObserver Migration ModelFields OtherArguments OtherKeywords TrialBridge
-        call_errback call_task find_application forward job_name migrate return_refused
+        Celery CeleryBridge CeleryObserver Migration ModelFields ExtraArgs ExtraKwargs CanaryBridge
+        call_errback call_task find_application forward job_name migrate requeue_rejected
     """,
     "actorjobs.integrations.django": "job_options",
     "actorjobs.integrations.django.backend": "TaskBackend",

@@ -20,7 +20,7 @@ async def note(n: int) -> int:
 
 async def test_many_requests_leave_the_worker_a_connection(postgres_url: str) -> None:
     async with aj.Runtime(store=f"{postgres_url}?pool_size=6", jobs=[note]) as runtime:
-        requests = runtime.store.runs._core.requests
+        requests = runtime.store.runs._context.requests
         sleep = text("SELECT pg_sleep(0.2)")
         asked = [requests.read(lambda connection: connection.execute(sleep)) for _ in range(2000)]
         answers = asyncio.gather(*asked)

@@ -7,9 +7,9 @@ from typing import Annotated
 from pydantic import BaseModel, Field
 
 import actorjobs as aj
-from actorjobs._codec.redaction import MASK
-from actorjobs._runtime.redaction import Masks
-from actorjobs._runtime.titles import Names
+from actorjobs._codec.redaction import REDACTED
+from actorjobs._runtime.redaction import RedactorRegistry
+from actorjobs._runtime.titles import JobLabels
 from tests.conftest import MakeRuntime
 
 
@@ -18,7 +18,7 @@ class Confirmation(BaseModel):
     pin: Annotated[str, Field(repr=False)]
 
 
-@aj.job("mail:confirm", title="order confirmation", shows=["order_id", "customer"], aliases=["mail:old"])
+@aj.job("mail:confirm", title="order confirmation", display_fields=["order_id", "customer"], aliases=["mail:old"])
 async def confirm(order_id: int, customer: str, pin: Annotated[str, Field(repr=False)]) -> None: ...
 
 
@@ -29,15 +29,18 @@ async def other(payload: Confirmation) -> None: ...
 async def test_what_people_call_a_job_is_known_from_the_workers(make_runtime: MakeRuntime) -> None:
     async with make_runtime(confirm, other) as runtime, make_runtime().client() as client:
         workers = await client.store.workers.list()
-        for names in (Names(client, workers), Names(runtime, ())):
+        for names in (JobLabels(client, workers), JobLabels(runtime, ())):
             for job in ("mail:confirm", "mail:old"):
-                assert (names.title(job), [*names.shows(job)]) == ("order confirmation", ["order_id", "customer"])
+                assert (names.title(job), [*names.display_fields(job)]) == (
+                    "order confirmation",
+                    ["order_id", "customer"],
+                )
             for job in ("mail:other", "mail:nowhere"):
-                assert (names.title(job), [*names.shows(job)]) == (None, [])
+                assert (names.title(job), [*names.display_fields(job)]) == (None, [])
 
 
 async def test_what_is_secret_is_known_under_old_names_too(make_runtime: MakeRuntime) -> None:
     async with make_runtime(confirm), make_runtime().client() as client:
-        masks = await Masks(client).ask()
+        redactors = await RedactorRegistry(client).refresh()
         for job in ("mail:confirm", "mail:old"):
-            assert masks.of_job(job).content({"pin": "1234", "order_id": 7}) == {"pin": MASK, "order_id": 7}
+            assert redactors.for_job(job).content({"pin": "1234", "order_id": 7}) == {"pin": REDACTED, "order_id": 7}

@@ -22,7 +22,7 @@ from actorjobs._admin import runs
 from actorjobs._model.run import is_run_id, new_id
 from actorjobs._store.search import pagination as pages
 from tests.conftest import MakeRuntime
-from tests.support.waiting import PATIENCE_SECONDS, until
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 
 class Work(BaseModel):
@@ -281,7 +281,7 @@ async def test_pause_resume_and_scale_are_followed(make_runtime: MakeRuntime) ->
         handle = await wait_long.dispatch(Work())
         await until(lambda: runtime.statistics()["waiting"].is_paused)
         explained = await runtime.runs.explain(handle.id)
-        assert (explained.run.state, explained.verdict) == (aj.RunState.QUEUED, "paused")
+        assert (explained.run.state, explained.status) == (aj.RunState.QUEUED, "paused")
         with pytest.raises(aj.UnknownQueue, match="'waiting'"):
             await runtime.queues.pause("waitin")
         await runtime.queues.resume("waiting")
@@ -313,7 +313,7 @@ async def test_leaving_lets_work_end_and_hands_back_what_does_not(make_runtime: 
         finally:
             reasons.append(ctx.cancel_reason)
 
-    async with make_runtime(gated, grace=PATIENCE_SECONDS):
+    async with make_runtime(gated, grace=TIMEOUT_SECONDS):
         short = await gated.dispatch()
         await until(lambda: short.id in started)
         asyncio.get_running_loop().call_later(0.2, may_end.set)
@@ -494,7 +494,7 @@ async def test_an_envelope_made_by_hand_is_checked(make_runtime: MakeRuntime, ch
 async def test_what_a_job_has_built_is_not_read_a_second_time_and_a_copy_is(make_runtime: MakeRuntime) -> None:
     read: list[int] = []
 
-    class Counted(BaseModel):
+    class AttemptStats(BaseModel):
         n: int
 
         @field_validator("n")
@@ -504,18 +504,18 @@ async def test_what_a_job_has_built_is_not_read_a_second_time_and_a_copy_is(make
             return n
 
     @aj.job("test:counted")
-    async def counted(payload: Counted) -> None: ...
+    async def counted(payload: AttemptStats) -> None: ...
 
     async with make_runtime(counted).client() as runtime:
-        built = [counted.envelope(Counted(n=1)), runtime.envelope("test:counted", {"n": 2})]
+        built = [counted.envelope(AttemptStats(n=1)), runtime.envelope("test:counted", {"n": 2})]
         before = len(read)
         assert before >= 4  # made, and read back as the worker will
         await runtime.dispatch_many(built)
-        await runtime.dispatch(counted.envelope(Counted(n=3)))
+        await runtime.dispatch(counted.envelope(AttemptStats(n=3)))
         assert len(read) == before + 2
         await runtime.dispatch_many([one.model_copy(update={"id": new_id()}) for one in built])
         assert len(read) == before + 4
-        changed = counted.envelope(Counted(n=4))
+        changed = counted.envelope(AttemptStats(n=4))
         for wrong in ("no number", object(), {1: 2}):
             changed.payload["n"] = wrong
             for refused in (runtime.dispatch_many([changed]), runtime.dispatch(changed)):

@@ -90,6 +90,6 @@ def _of_run(old: Run, new: Run) -> str | None:
             return STARTED_EARLY
     if new.outcomes != new.attempt - (new.state is RunState.RUNNING):
         return OUTCOMES
-    if old.is_asked and old.state is RunState.RUNNING and new.state in WAITING:
+    if old.is_cancel_requested and old.state is RunState.RUNNING and new.state in WAITING:
         return CANCEL_IGNORED
     return None

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
-from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, AttemptResult, Standing, advance, decide
+from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING, AttemptCounters, AttemptResult, advance, decide
 from actorjobs._model.run import Outcome, RunState, Transition
 
 NO_RUN = -1
@@ -32,8 +32,8 @@ class Run(NamedTuple):
     outcomes: int = 0
     """How many outcomes of attempts were recorded."""
     failures: int = 0
-    losses: int = 0
-    is_asked: bool = False
+    lost_attempts: int = 0
+    is_cancel_requested: bool = False
     """An operator canceled it while it ran."""
 
 
@@ -154,21 +154,21 @@ def _settling(state: State, worker: Worker, world: World) -> Iterator[Step]:
     if not is_held and world.flaw is not Flaw.SETTLE_IS_NOT_FENCED:
         yield Step("worker settles in vain", idle)
         return
-    for outcome in (Outcome.SUCCEEDED, Outcome.FAILED, *([Outcome.CANCELED] if run.is_asked else [])):
+    for outcome in (Outcome.SUCCEEDED, Outcome.FAILED, *([Outcome.CANCELED] if run.is_cancel_requested else [])):
         settled = _settled(run, outcome, world)
         yield Step(f"worker settles run {worker.run}: {outcome}", _written(idle, worker.run, settled, world))
 
 
 def _settled(run: Run, outcome: Outcome, world: World) -> Run:
-    standing = Standing(failures=run.failures, max_attempts=run.max_attempts, losses=run.losses)
-    decision = decide(standing, AttemptResult(outcome=outcome, delay=1.0))
-    is_canceled = run.is_asked and world.flaw is not Flaw.SETTLE_IGNORES_CANCEL
+    counters = AttemptCounters(failures=run.failures, max_attempts=run.max_attempts, lost_attempts=run.lost_attempts)
+    decision = decide(counters, AttemptResult(outcome=outcome, delay=1.0))
+    is_canceled = run.is_cancel_requested and world.flaw is not Flaw.SETTLE_IGNORES_CANCEL
     return run._replace(
         state=RunState.CANCELED if is_canceled and outcome is not Outcome.SUCCEEDED else decision.state,
         is_due=decision.state in TERMINAL or not decision.delay,
         outcomes=run.outcomes + 1,
         failures=decision.failures,
-        losses=decision.losses,
+        lost_attempts=decision.lost_attempts,
     )
 
 
@@ -186,7 +186,7 @@ def _unowed(state: State, world: World) -> Iterator[Step]:
         if run is None:
             continue
         if run.state is RunState.RUNNING:
-            asked = run._replace(is_asked=True)
+            asked = run._replace(is_cancel_requested=True)
             yield Step(f"cancel running run {number}", _written(state, number, asked, world), is_owed=False)
         elif run.state in WAITING:
             canceled = run._replace(state=advance(run.state, Transition.CANCEL), is_due=True)
@@ -197,7 +197,7 @@ def _unowed(state: State, world: World) -> Iterator[Step]:
 
 def _reopened(run: Run) -> Run:
     queued = advance(run.state, Transition.REOPEN)
-    return run._replace(state=queued, max_attempts=run.failures + 1, losses=0, is_asked=False)
+    return run._replace(state=queued, max_attempts=run.failures + 1, lost_attempts=0, is_cancel_requested=False)
 
 
 def _written(state: State, number: int, run: Run, world: World) -> State:

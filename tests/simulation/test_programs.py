@@ -20,12 +20,12 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 import actorjobs as aj
 from actorjobs._model.claims import ClaimRequest, ClaimResult
 from actorjobs._model.lifecycle import TERMINAL, WAITING
-from actorjobs._store.records import Released
+from actorjobs._store.records import UnblockResult
 from actorjobs._worker.lease import LockFile, new_owner_id, new_worker
 from tests.simulation.programs import Numbers, Writer, programs, readable
 from tests.simulation.reference import CALLBACK_SECONDS, PAUSE_SECONDS, Batch
 
-AT_ONCE = 50
+BATCH_SIZE = 50
 PROGRAMS = int(os.environ.get("ACTORJOBS_PROGRAMS", "300"))
 IS_SEARCH = "ACTORJOBS_PROGRAMS" in os.environ
 """Then each run plays others."""
@@ -129,16 +129,16 @@ class Player:
     def _lose(self) -> None:
         """Let the looks for waiting runs fail during this line: then sweeps have to start them."""
 
-        async def release(*_: object) -> Released:
+        async def release(*_: object) -> UnblockResult:
             raise aj.StoreUnavailable("lost")
 
-        vars(self.runtime.store.waits)["release"] = release
+        vars(self.runtime.store.dependencies)["unblock"] = release
 
     async def _kill(self) -> None:
         """Let another worker claim runs during this line, and die."""
         attempts, lock = self.runtime.store.attempts, LockFile(new_owner_id())
         claim = attempts.claim_due
-        await self.runtime.store.workers.join(new_worker(lock.path))
+        await self.runtime.store.workers.register(new_worker(lock.path))
         lock.close()
 
         async def claim_due(requests: Sequence[ClaimRequest], _: str) -> Sequence[ClaimResult]:
@@ -151,8 +151,8 @@ class Player:
         if "claim_due" in vars(store.attempts):
             await self.clock.settle()
             del vars(store.attempts)["claim_due"]
-            await self.runtime.examine(is_repairing=True)  # as other workers do without a virtual clock
-        while vars(store.waits).pop("release", None):
+            await self.runtime.diagnose(repair=True)  # as other workers do without a virtual clock
+        while vars(store.dependencies).pop("unblock", None):
             for _ in range(4):  # sweeps come first, and what they start may let others start
                 await self.clock.settle()
         await self.clock.settle()
@@ -173,7 +173,7 @@ class Player:
         await self.runtime.limits.resume("fragile")  # its failures do not count in the next program
         if difference is not None:  # leave nothing that would disturb the next program
             for tenant in tenants:
-                await self.runtime.store.batches.forget(tenant)
+                await self.runtime.store.batches.delete_for_tenant(tenant)
                 await self.runtime.runs.delete_many(tenant=tenant, state=[*WAITING, *TERMINAL])
             await self.clock.advance(3600)
         return difference
@@ -238,7 +238,7 @@ async def _wrong_end(runtime: aj.Runtime, writer: Writer, names: Mapping[str, An
     for run in (await runtime.runs.list(limit=1000, tenant=aj.current_tenant(), state=WAITING)).runs:
         if run.finished_at is None:
             told = await runtime.runs.explain(run.id)
-            if told.verdict != "after others":
+            if told.status != "blocked":
                 return f"{run.job} {run.payload} still is {run.state}: {told.reasons}"
     for batch in writer.reference.batches:
         if batch.label in names and batch.is_over:
@@ -264,9 +264,9 @@ def test_a_few_programs_do_what_the_reference_does(sqlite_url: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("part", range(-(-PROGRAMS // AT_ONCE)))
+@pytest.mark.parametrize("part", range(-(-PROGRAMS // BATCH_SIZE)))
 def test_programs_do_what_the_reference_does(part: int, sqlite_url: str) -> None:
-    _play(IN_MEMORY if part else sqlite_url, part, AT_ONCE)
+    _play(IN_MEMORY if part else sqlite_url, part, BATCH_SIZE)
 
 
 @pytest.mark.long

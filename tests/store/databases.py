@@ -149,12 +149,12 @@ def engine_of(store: Store) -> AsyncEngine:
 async def write_limit(store: Store, run_id: str, reason: str | None) -> None:
     async with engine_of(store).begin() as connection:
         await connection.execute(
-            update(runs).where(runs.c.id == run_id).values(lane="" if reason is None else f"5\x1f{reason}")
+            update(runs).where(runs.c.id == run_id).values(partition_key="" if reason is None else f"5\x1f{reason}")
         )
 
 
 async def write_schedule(store: Store, name: str, **columns: Any) -> None:
-    mine = schedules.c.namespace == store._core.namespace  # pyright: ignore[reportPrivateUsage]
+    mine = schedules.c.namespace == store._context.namespace  # pyright: ignore[reportPrivateUsage]
     async with engine_of(store).begin() as connection:
         await connection.execute(update(schedules).where(mine, schedules.c.name == name).values(**columns))
 

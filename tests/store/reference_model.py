@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from actorjobs._model.claims import Fence, Settlement
-from actorjobs._model.lifecycle import LOSSES_UNTIL_POISON_CANDIDATE, REOPENABLE, TERMINAL, WAITING, Decision, advance
+from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD, REOPENABLE, TERMINAL, WAITING, Decision, advance
 from actorjobs._model.run import Envelope, Outcome, Run, RunState, Transition
-from actorjobs._store.records import Mark
+from actorjobs._store.records import RunSummary
 
 Slot = tuple[str, object]
 """The place that a unique run takes: while what, and with which payload."""
@@ -27,9 +27,9 @@ class Entry:
     seq: int = 1
     attempt: int = 0
     failures: int = 0
-    losses: int = 0
+    lost_attempts: int = 0
     owner: str | None = None
-    is_asked: bool = False
+    is_cancel_requested: bool = False
     slot: Slot | None = None
     """The place that it takes. A run that was unique while it waited has `("started", payload)` afterwards."""
     is_superseded: bool = False
@@ -48,7 +48,7 @@ class Entry:
 
     @property
     def is_poison_candidate(self) -> bool:
-        return self.losses >= LOSSES_UNTIL_POISON_CANDIDATE
+        return self.lost_attempts >= POISON_CANDIDATE_THRESHOLD
 
     @property
     def urgency(self) -> tuple[int, datetime]:
@@ -57,11 +57,27 @@ class Entry:
     def is_due(self, now: datetime) -> bool:
         return self.waits and self.available_at <= now and (self.expires_at is None or self.expires_at > now)
 
-    def agrees_with(self, run: Run, mark: Mark) -> None:
+    def agrees_with(self, run: Run, mark: RunSummary) -> None:
         """What the store says of the run is what is written here."""
-        ours = (self.state, self.attempt, self.seq, self.failures, self.losses, self.max_attempts, self.is_asked)
-        is_asked = run.cancel_requested_at is not None
-        theirs = (run.state, run.attempt, mark.seq, run.failures, run.losses, run.max_attempts, is_asked)
+        ours = (
+            self.state,
+            self.attempt,
+            self.seq,
+            self.failures,
+            self.lost_attempts,
+            self.max_attempts,
+            self.is_cancel_requested,
+        )
+        is_cancel_requested = run.cancel_requested_at is not None
+        theirs = (
+            run.state,
+            run.attempt,
+            mark.seq,
+            run.failures,
+            run.lost_attempts,
+            run.max_attempts,
+            is_cancel_requested,
+        )
         assert theirs == ours, f"{run.id}: the store says {theirs}, not {ours}"
         assert run.available_at == self.available_at
         assert run.expires_at == self.expires_at
@@ -85,11 +101,11 @@ class Ledger:
 
     # accepting
 
-    def twin_of(self, envelope: Envelope) -> Entry | None:
+    def find_duplicate(self, envelope: Envelope) -> Entry | None:
         slot = slot_of(envelope)
         return next((entry for entry in self.runs.values() if slot is not None and entry.slot == slot), None)
 
-    def holder_of(self, key: str | None) -> Entry | None:
+    def find_current_holder(self, key: str | None) -> Entry | None:
         """The run with this key. One that has failed gives it to the next dispatch."""
         holders = (one for one in self.runs.values() if one.envelope.idempotency_key == key and not one.has_lost_key)
         holder = None if key is None else next(holders, None)
@@ -112,7 +128,7 @@ class Ledger:
     def replace(self, twin: Entry, envelope: Envelope, now: datetime) -> None:
         twin.state = advance(twin.state, Transition.REPLACE)
         twin.available_at, twin.expires_at = _times(envelope, now)
-        twin.max_attempts, twin.failures, twin.losses = envelope.max_attempts, 0, 0
+        twin.max_attempts, twin.failures, twin.lost_attempts = envelope.max_attempts, 0, 0
         twin.seq += 1
         twin.envelope = envelope.model_copy(update={"id": twin.id})
 
@@ -150,9 +166,9 @@ class Ledger:
 
     def _end(self, entry: Entry, decision: Decision, now: datetime) -> None:
         is_success = decision.transition is Transition.SUCCEED
-        is_canceled = (entry.is_asked or entry.is_superseded) and not is_success
+        is_canceled = (entry.is_cancel_requested or entry.is_superseded) and not is_success
         entry.state = advance(entry.state, Transition.CANCEL if is_canceled else decision.transition)
-        entry.failures, entry.losses = decision.failures, decision.losses
+        entry.failures, entry.lost_attempts = decision.failures, decision.lost_attempts
         entry.successes += is_success
         if entry.state in TERMINAL:
             entry.slot = _after_the_end(entry.slot)
@@ -171,13 +187,13 @@ class Ledger:
         if entry.waits:
             entry.state, entry.slot = advance(entry.state, Transition.CANCEL), _after_the_end(entry.slot)
         elif entry.state is RunState.RUNNING:
-            entry.is_asked = True
+            entry.is_cancel_requested = True
 
     def reopen(self, entry: Entry, now: datetime) -> None:
         entry.state, entry.slot = advance(entry.state, Transition.REOPEN), slot_of(entry.envelope)
         entry.available_at, entry.expires_at, entry.seq = now, None, entry.seq + 1
         entry.max_attempts = max(entry.max_attempts, entry.failures + 1)
-        entry.losses, entry.is_asked = 0, False
+        entry.lost_attempts, entry.is_cancel_requested = 0, False
 
     def reschedule(self, entry: Entry, due: datetime) -> None:
         entry.state = advance(entry.state, Transition.RESCHEDULE)

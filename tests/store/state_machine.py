@@ -22,7 +22,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.fetcher import Fetcher, Load, PoisonCandidates
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Settlement
-from actorjobs._model.lifecycle import REOPENABLE, TABLE, AttemptResult, Standing, decide
+from actorjobs._model.lifecycle import REOPENABLE, TABLE, AttemptCounters, AttemptResult, decide
 from actorjobs._model.run import Envelope, Outcome, RunState
 from actorjobs._store import Store, open_store
 from actorjobs._support.clock import VirtualClock
@@ -91,7 +91,7 @@ class Process:
 
     async def join(self) -> None:
         self.owner = f"worker-{next(_numbers)}"
-        await self.store.workers.join(worker(self.owner))
+        await self.store.workers.register(worker(self.owner))
 
     def crash(self) -> None:
         """All that was in its memory is gone."""
@@ -260,7 +260,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         self._do(self._dispatch_keyed(self._process(which), envelope))
 
     async def _dispatch_keyed(self, process: Process, envelope: Envelope) -> None:
-        holder = self._ledger.holder_of(envelope.idempotency_key)
+        holder = self._ledger.find_current_holder(envelope.idempotency_key)
         if holder is None:
             await self._accept(process, envelope)
             return
@@ -284,7 +284,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         self._do(self._dispatch_unique(self._process(which), envelope, on_conflict))
 
     async def _dispatch_unique(self, process: Process, envelope: Envelope, on_conflict: str) -> None:
-        twin = self._ledger.twin_of(envelope)
+        twin = self._ledger.find_duplicate(envelope)
         if twin is None:
             await self._accept(process, envelope)
             return
@@ -343,7 +343,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         for entry, claim in zip(claimed, claims, strict=True):
             assert entry.is_due(self._clock.now()), "never before its time, never from a state that does not wait"
             assert (claim.seq, claim.attempt, claim.owner) == (entry.seq, entry.attempt + 1, process.owner)
-            assert (claim.failures, claim.losses) == (entry.failures, entry.losses)
+            assert (claim.failures, claim.lost_attempts) == (entry.failures, entry.lost_attempts)
             if entry.is_poison_candidate:
                 process.candidate = entry.id
             self._ledger.claim(entry, process.owner)
@@ -390,7 +390,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         """The answer to the first one was lost; or somebody thinks better of it, and is too late."""
         settlement = self._settled[-1 - which % len(self._settled)]
         if not is_same:
-            canceled = decide(Standing(), AttemptResult(outcome=Outcome.CANCELED))
+            canceled = decide(AttemptCounters(), AttemptResult(outcome=Outcome.CANCELED))
             settlement = replace(settlement, outcome=Outcome.CANCELED, decision=canceled)
 
         async def again() -> None:
@@ -411,14 +411,14 @@ class DeliveryMachine(RuleBasedStateMachine):
         self._ledger.alive.remove(owner)
         match how:
             case "crashes":
-                assert await process.store.workers.beat(owner) is not None
+                assert await process.store.workers.heartbeat(owner) is not None
                 self._ledger.silent[owner] = self._clock.now()
                 process.crash()
             case "leaves":
-                await process.store.workers.leave(owner)
+                await process.store.workers.unregister(owner)
             case _:
                 assert await self._declare_dead(self._store, {owner}) == [owner]
-                assert await process.store.workers.beat(owner) is None
+                assert await process.store.workers.heartbeat(owner) is None
         await self._join(process)
 
     @rule(which=any_of_them, queue=st.sampled_from(QUEUES), outcome=outcomes, delay=some_seconds)
@@ -456,7 +456,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     async def _sweep(self, store: Store) -> None:
         now = self._clock.now()
         for owner in self._ledger.alive:
-            assert await store.workers.beat(owner) is not None
+            assert await store.workers.heartbeat(owner) is not None
         silent = self._ledger.silent
         dead = sorted(o for o, at in silent.items() if (now - at).total_seconds() > DEAD_AFTER_SECONDS)
         assert await self._declare_dead(store, set(dead)) == dead
@@ -492,7 +492,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         self._do(self._reopen(self._entry(which)))
 
     async def _reopen(self, entry: Entry) -> None:
-        twin = self._ledger.twin_of(entry.envelope)
+        twin = self._ledger.find_duplicate(entry.envelope)
         if entry.state not in REOPENABLE:
             with pytest.raises(RunStateConflict):
                 await self._store.runs.reopen(entry.id, None, "ann")
@@ -538,7 +538,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     async def _compare(self) -> None:
         page = await self._store.runs.list(EVERYTHING, limit=1000, cursor=None)
         assert {run.id for run in page} == set(self._ledger.runs)
-        marks = {mark.run_id: mark for mark in await self._store.runs.marks(list(self._ledger.runs), 1)}
+        marks = {mark.run_id: mark for mark in await self._store.runs.summaries(list(self._ledger.runs), 1)}
         for run in page:
             self._ledger.runs[run.id].agrees_with(run, marks[run.id])
 

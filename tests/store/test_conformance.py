@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from sqlalchemy.engine import make_url
 
-from actorjobs._model.claims import released
+from actorjobs._model.claims import release_claim
 from actorjobs._model.run import new_id
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock, SystemClock
@@ -116,9 +116,9 @@ async def test_a_batch_does_not_end_while_a_run_is_being_added(any_url: str) -> 
         await store.batches.seal(batch)
         async with store.engine.connect() as connection:
             await store.dispatches.insert_all([envelope(batch=batch)], connection)
-            assert not (await store.waits.release((), (batch,))).ended
+            assert not (await store.dependencies.unblock((), (batch,))).ended
             await connection.commit()
-        await store.waits.release((), (batch,))
+        await store.dependencies.unblock((), (batch,))
         assert (await store.batches.get(batch)).ended_at is None
 
 
@@ -129,7 +129,7 @@ async def test_a_run_that_moves_is_counted_once(any_url: str) -> None:
 
         async def move() -> None:
             for _ in range(50):
-                await settle(store, *map(released, await take(store)))
+                await settle(store, *map(release_claim, await take(store)))
 
         moving = asyncio.create_task(move())
         while not moving.done():
@@ -173,11 +173,11 @@ async def test_an_open_connection_shows_that_a_silent_worker_lives(any_url: str)
     async with opening(any_url) as open_store:
         theirs, ours = [await open_store("default", SystemClock()) for _ in range(2)]
         for owner in ("silent", "never-beat"):
-            await theirs.workers.join(worker(owner))
-        await theirs.workers.beat("silent")
+            await theirs.workers.register(worker(owner))
+        await theirs.workers.heartbeat("silent")
         seen = await ours.workers.list()
         assert [one.id for one in await ours.workers.without_connection(seen)] == ["never-beat"]
-        long_ago = [replace(one, beat_at=datetime.now(UTC) - timedelta(minutes=2)) for one in seen]
+        long_ago = [replace(one, last_heartbeat_at=datetime.now(UTC) - timedelta(minutes=2)) for one in seen]
         assert await ours.workers.without_connection(long_ago) == long_ago
         await theirs.close()
 

@@ -30,10 +30,10 @@ from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
     InvalidOption,
     SchemaOutdated,
-    StoreRefused,
+    StorePermissionDenied,
     StoreUnavailable,
     TransactionRolledBack,
-    ValueRefused,
+    ValueRejected,
 )
 from tests.store.conformance.support import (
     EVERYTHING,
@@ -56,7 +56,7 @@ from tests.store.databases import (
     drop_database,
     is_unavailable,
 )
-from tests.support.waiting import PATIENCE_SECONDS
+from tests.support.waiting import TIMEOUT_SECONDS
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ async def admin(mariadb_url: str) -> AsyncGenerator[AsyncEngine]:
 
 async def until() -> AsyncIterator[None]:
     """Try again, for a minute."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         yield
         await asyncio.sleep(0.05)
@@ -154,9 +154,9 @@ async def test_encryption_that_was_asked_for_is_not_done_without(stores: Stores,
         (1047, StoreUnavailable),  # a Galera node that is not ready
         (1290, StoreUnavailable),  # read-only after a fail-over
         (1105, StoreUnavailable),  # whatever else there may be
-        (1142, StoreRefused),
-        (1406, ValueRefused),
-        (1264, ValueRefused),
+        (1142, StorePermissionDenied),
+        (1406, ValueRejected),
+        (1264, ValueRejected),
     ],
 )
 async def test_only_what_is_surely_about_a_value_is_taken_for_that(
@@ -201,7 +201,7 @@ async def test_a_newer_schema_is_refused_once_it_does_not_serve_this_release(sto
         await connection.execute(text(f"UPDATE {VERSION_TABLE} SET version_num = '9999'"))
     await accepted(await stores.opened(empty_url), envelope())
     async with store.engine.begin() as connection:
-        await connection.execute(text("UPDATE actorjobs_identity SET oldest_served = '9999'"))
+        await connection.execute(text("UPDATE actorjobs_identity SET oldest_compatible = '9999'"))
     for attempt in (store.open, store.migrate):
         with pytest.raises(SchemaOutdated, match=r"9999.*upgrade the package"):
             await attempt()
@@ -255,14 +255,14 @@ def _is_compared(_item: object, name: str | None, kind: str, *_rest: object) -> 
 
 INDEXES_OF_RUNS = {
     "actorjobs_runs_batch": ["batch", "state", "id"],
-    "actorjobs_runs_due": ["namespace", "queue", "state", "lane", "priority", "available_at"],
+    "actorjobs_runs_due": ["namespace", "queue", "state", "partition_key", "priority", "available_at"],
     "actorjobs_runs_ended": ["namespace", "batch", "retention", "state", "finished_at"],
     "actorjobs_runs_expiring": ["namespace", "state", "expires_at"],
     "actorjobs_runs_key": ["namespace", "idempotency_key", "tenant", "job"],
     "actorjobs_runs_listed": ["namespace", "state", "id", "error_group"],
     "actorjobs_runs_owned": ["claimed_by", "state"],
     "actorjobs_runs_parent": ["parent", "id"],
-    "actorjobs_runs_poison": ["namespace", "queue", "losses"],
+    "actorjobs_runs_poison": ["namespace", "queue", "lost_attempts"],
     "actorjobs_runs_unique": ["namespace", "tenant", "job", "unique_digest"],
 }
 
@@ -369,18 +369,18 @@ class Wrong(SystemClock):
 
 async def test_times_are_the_databases_not_the_machines(stores: Stores, mariadb_url: str, admin: AsyncEngine) -> None:
     store = await stores.opened(mariadb_url, clock=Wrong())
-    joined = await store.workers.join(worker())
+    joined = await store.workers.register(worker())
     claim = await taken(store, expires_in=60)
     [state] = await store.attempts.settle([ending(claim, Outcome.FAILED)])
     assert state is RunState.RETRYING
     assert await expire(store, 10) == []
-    await store.workers.beat("worker-1")
+    await store.workers.heartbeat("worker-1")
     [beaten] = await store.workers.list()
     await store.runs.cancel(claim.run_id, None, None)
     run = await store.runs.get(claim.run_id)
     async with admin.connect() as connection:
         now = await connection.run_sync(MysqlDialect(SystemClock()).now)
-    times = [joined, beaten.beat_at, claim.claimed_at, run.inserted_at, run.available_at, run.canceled_at]
+    times = [joined, beaten.last_heartbeat_at, claim.claimed_at, run.inserted_at, run.available_at, run.canceled_at]
     times += [entry.at for entry in await store.runs.history(run.id)]
     assert all(at is not None and abs(now - at) < timedelta(minutes=1) for at in times), times
 
@@ -866,7 +866,7 @@ async def test_everything_else_answers_on_many_rows(store: Store, filled: AsyncE
     await store.runs.list(EVERYTHING, limit=100, cursor=page.cursor)
     await store.runs.count_by_state(EVERYTHING)
     await store.queues.list()
-    await store.queues.look("w", [QUEUE])
+    await store.queues.poll("w", [QUEUE])
     await store.attempts.lost(100)
     assert await expire(store, 100) == []
     await store.retention.purge({RunState.SUCCEEDED: 1e9}, 1000)

@@ -18,10 +18,10 @@ from sqlalchemy import Column, Connection, Table, insert, select, update
 
 from actorjobs._model.run import After, RunState, new_id
 from actorjobs._store import Store
-from actorjobs._store.records import Released
+from actorjobs._store.records import UnblockResult
 from actorjobs._store.schema.columns import Serial, UtcDateTime
-from actorjobs._store.schema.tables import identity, metadata, runs, steps, waits
-from actorjobs._store.workflows.steps import TELLS
+from actorjobs._store.schema.tables import dependencies, identity, metadata, runs, steps
+from actorjobs._store.workflows.steps import AWAITS_RESULT
 from actorjobs._support.clock import Clock, SystemClock, VirtualClock
 from tests.store.conformance import OpenStore, StoreSuite
 from tests.store.conformance.features.schedules import put, schedule
@@ -37,8 +37,8 @@ TABLES = [table for table in metadata.tables.values() if table is not identity]
 
 
 async def populate(store: Store) -> None:
-    await store.workers.join(worker("neighbor-alive"))
-    await store.workers.join(worker("neighbor-dead"))
+    await store.workers.register(worker("neighbor-alive"))
+    await store.workers.register(worker("neighbor-dead"))
     await store.workers.declare_dead(await store.workers.list(["neighbor-dead"]))
     await put(store, schedule("a"), schedule("b"), is_declared=True)
     in_state = {state: (await brought_to(store, state)).id for state in RunState}
@@ -56,7 +56,9 @@ async def populate(store: Store) -> None:
     async with store.engine.begin() as connection:
         # Worker ids are unique across namespaces.
         await connection.execute(update(runs).where(runs.c.claimed_by == OWNER).values(claimed_by="neighbor-alive"))
-        await connection.execute(insert(waits).values(waiter_id=parent, after_id=child, takes=TELLS))
+        await connection.execute(
+            insert(dependencies).values(dependent_id=parent, depends_on_id=child, input_fields=AWAITS_RESULT)
+        )
         await connection.execute(insert(steps).values(run_id=parent, name="step", attempt=1, at=LONG_AGO))
         for table, rows in (await connection.run_sync(read_rows)).items():
             if not rows:
@@ -78,7 +80,7 @@ def read_rows(connection: Connection) -> Rows:
     its_runs = select(runs.c.id).where(runs.c.namespace == NEIGHBOR)
     found: Rows = {}
     for table in TABLES:
-        owner = next(table.c[name] for name in ("namespace", "run_id", "waiter_id") if name in table.c)
+        owner = next(table.c[name] for name in ("namespace", "run_id", "dependent_id") if name in table.c)
         query = select(*(column for column in table.columns if not isinstance(column.type, Serial)))
         query = query.where(owner == NEIGHBOR if owner.name == "namespace" else owner.in_(its_runs))
         found[table] = [dict(row) for row in connection.execute(query.order_by(*table.primary_key)).mappings()]
@@ -118,9 +120,9 @@ class BesideNeighbor:
         Dependencies have no namespace column, and a join would make every poll scan them.
         """
         await store.queues.declare([QUEUE])
-        look = await store.queues.look(OWNER, [QUEUE])
-        assert (look.due, look.limited, look.sweeps) == ({}, set(), {"waits"})
-        assert await store.waits.sweep() == Released()
+        look = await store.queues.poll(OWNER, [QUEUE])
+        assert (look.due, look.limited, look.sweeps) == ({}, set(), {"dependencies"})
+        assert await store.dependencies.sweep() == UnblockResult()
 
 
 @pytest.mark.long
@@ -147,10 +149,10 @@ async def test_ids_of_another_namespace_are_not_found(every_url: str) -> None:
         await neighbor.sessions.begin("digest", "ann", "proof", timedelta(days=1))
 
         await store.sessions.end("digest")
-        await store.batches.call(batch, {"then": [envelope()]})
+        await store.batches.set_callbacks(batch, {"then": [envelope()]})
 
         assert await neighbor.sessions.find("digest") == ("ann", "proof")
         assert not (await neighbor.batches.flow(batch, 10)).callbacks["then"]
         assert await store.batches.tenants([batch]) == {}
-        assert await store.batches.of_replayed(member) is None
+        assert await store.batches.find_for_replay(member) is None
         assert not (await store.batches.flow(batch, 10)).runs

@@ -25,7 +25,7 @@ def url(request: pytest.FixtureRequest) -> str:
 async def store(stores: Stores, url: str, monkeypatch: pytest.MonkeyPatch) -> Store:
     monkeypatch.setattr(pages, "FIRST_WINDOW", 3)
     monkeypatch.setattr(pages, "LARGEST_WINDOW", 5)
-    monkeypatch.setattr(pages, "IDS_AT_ONCE", 2)
+    monkeypatch.setattr(pages, "ID_BATCH_SIZE", 2)
     return await stores.opened(url)
 
 
@@ -46,13 +46,13 @@ async def to_the_end(store: Store, where: RunFilter, **options: Any) -> tuple[li
 
 
 @pytest.mark.parametrize(
-    "patience", [pytest.param(0.0, marks=pytest.mark.long), 60.0], ids=["gives up at once", "has time"]
+    "timeout", [pytest.param(0.0, marks=pytest.mark.long), 60.0], ids=["gives up at once", "has time"]
 )
 @pytest.mark.parametrize("few", [0, 5000], ids=["many", "few"])
 async def test_no_run_is_left_out_or_doubled(
-    store: Store, monkeypatch: pytest.MonkeyPatch, patience: float, few: int
+    store: Store, monkeypatch: pytest.MonkeyPatch, timeout: float, few: int
 ) -> None:
-    monkeypatch.setattr(pages, "SCAN_SECONDS", patience)
+    monkeypatch.setattr(pages, "SCAN_SECONDS", timeout)
     monkeypatch.setattr(pages, "FEW", few)
     runs = [
         await brought_to(store, state, tags=("rare",) if number == 0 else ())
@@ -60,14 +60,14 @@ async def test_no_run_is_left_out_or_doubled(
     ]
     ids = sorted(run.id for run in runs)
     choices = [None, *itertools.combinations(RunState, 1), *itertools.pairwise(RunState), tuple(RunState)]
-    for is_oldest_first, states in itertools.product((True, False), choices):
+    for oldest_first, states in itertools.product((True, False), choices):
         for tag in (None, "rare", "nobody"):
             wanted = {
                 run.id for run in runs if (states is None or run.state in states) and (tag is None or tag in run.tags)
             }
-            found, _ = await to_the_end(store, RunFilter(state=states, tag=tag), is_oldest_first=is_oldest_first)
-            in_order = [id for id in (ids if is_oldest_first else ids[::-1]) if id in wanted]
-            assert found == in_order, (is_oldest_first, states, tag)
+            found, _ = await to_the_end(store, RunFilter(state=states, tag=tag), oldest_first=oldest_first)
+            in_order = [id for id in (ids if oldest_first else ids[::-1]) if id in wanted]
+            assert found == in_order, (oldest_first, states, tag)
 
 
 async def test_a_short_page_has_a_cursor_that_goes_on(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -125,7 +125,7 @@ async def test_on_sqlite_what_is_rare_is_found_by_its_index(stores: Stores, sqli
             await store.runs.list(RunFilter(state=states), limit=5, cursor=None)
             await store.runs.count_by_state(RunFilter(state=states))
         await store.queues.list()
-        await store.runs.marks([], 5)
+        await store.runs.summaries([], 5)
     finally:
         event.remove(Engine, "before_cursor_execute", note)
     assert len(asked) > 10

@@ -34,16 +34,16 @@ from actorjobs._store.backends.postgres.dialect import PostgresDialect
 from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.schema.tables import HEAD, VERSION_TABLE, metadata
 from actorjobs._store.sql import migrate, pooled, scan_cursor
-from actorjobs._store.sql.new_rows import rows_of
+from actorjobs._store.sql.new_rows import envelopes_to_rows
 from actorjobs._store.workflows import admission
 from actorjobs._support.clock import SystemClock
 from actorjobs.errors import (
     InvalidOption,
     SchemaOutdated,
-    StoreRefused,
+    StorePermissionDenied,
     StoreUnavailable,
     TransactionRolledBack,
-    ValueRefused,
+    ValueRejected,
 )
 from tests.store.conformance.support import (
     EVERYTHING,
@@ -68,7 +68,7 @@ from tests.store.databases import (
     is_unavailable,
 )
 from tests.support.rabbitmq.proxy import Proxy
-from tests.support.waiting import PATIENCE_SECONDS, answered
+from tests.support.waiting import TIMEOUT_SECONDS, answered
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ async def admin(postgres_url: str) -> AsyncGenerator[AsyncEngine]:
 
 async def until() -> AsyncIterator[None]:
     """Try again, for a minute."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         yield
         await asyncio.sleep(0.05)
@@ -226,7 +226,7 @@ async def test_a_server_that_freezes_is_left_for_the_next_one(
     stores: Stores, postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It closes no connection, and its system still takes what is sent. No statement may wait for its own time-out."""
-    monkeypatch.setattr(postgres, "STATEMENT_TIMEOUT_SECONDS", 10 * PATIENCE_SECONDS)
+    monkeypatch.setattr(postgres, "STATEMENT_TIMEOUT_SECONDS", 10 * TIMEOUT_SECONDS)
     for module in (postgres, postgres_hosts):
         monkeypatch.setattr(module, "HOST_TIMEOUT_SECONDS", 2.0)
     url = make_url(postgres_url)
@@ -330,10 +330,10 @@ async def test_notifications_that_do_not_arrive_are_noticed(store: Store, monkey
         ("57P03", StoreUnavailable),  # starting up
         ("42P01", StoreUnavailable),  # a table that is being replaced
         ("P0001", StoreUnavailable),  # whatever else there may be
-        ("42501", StoreRefused),
-        ("22001", ValueRefused),
-        ("23514", ValueRefused),
-        ("54000", ValueRefused),
+        ("42501", StorePermissionDenied),
+        ("22001", ValueRejected),
+        ("23514", ValueRejected),
+        ("54000", ValueRejected),
     ],
 )
 async def test_only_what_is_surely_about_a_value_is_taken_for_that(
@@ -378,7 +378,7 @@ async def test_a_newer_schema_is_refused_once_it_does_not_serve_this_release(sto
         await connection.execute(text(f"UPDATE {VERSION_TABLE} SET version_num = '9999'"))
     await accepted(await stores.opened(empty_url), envelope())
     async with store.engine.begin() as connection:
-        await connection.execute(text("UPDATE actorjobs_identity SET oldest_served = '9999'"))
+        await connection.execute(text("UPDATE actorjobs_identity SET oldest_compatible = '9999'"))
     for attempt in (store.open, store.migrate):
         with pytest.raises(SchemaOutdated, match=r"9999.*upgrade the package"):
             await attempt()
@@ -443,18 +443,18 @@ class Wrong(SystemClock):
 
 async def test_times_are_the_databases_not_the_machines(stores: Stores, postgres_url: str, admin: AsyncEngine) -> None:
     store = await stores.opened(postgres_url, clock=Wrong())
-    joined = await store.workers.join(worker())
+    joined = await store.workers.register(worker())
     claim = await taken(store, expires_in=60)
     [state] = await store.attempts.settle([ending(claim, Outcome.FAILED)])
     assert state is RunState.RETRYING
     assert await expire(store, 10) == []
-    await store.workers.beat("worker-1")
+    await store.workers.heartbeat("worker-1")
     [beaten] = await store.workers.list()
     await store.runs.cancel(claim.run_id, None, None)
     run = await store.runs.get(claim.run_id)
     async with admin.connect() as connection:
         now = (await connection.execute(text("SELECT clock_timestamp()"))).scalar_one()
-    times = [joined, beaten.beat_at, claim.claimed_at, run.inserted_at, run.available_at, run.canceled_at]
+    times = [joined, beaten.last_heartbeat_at, claim.claimed_at, run.inserted_at, run.available_at, run.canceled_at]
     times += [entry.at for entry in await store.runs.history(run.id)]
     assert all(at is not None and abs(now - at) < timedelta(minutes=1) for at in times), times
 
@@ -478,7 +478,7 @@ async def foreign_insert(admin: AsyncEngine, key: str) -> AsyncGenerator[None]:
     """Somebody's open transaction that has taken this idempotency key; in the end it is rolled back."""
     one = envelope(idempotency_key=key)
     statements = PostgresDialect(SystemClock())
-    [row] = rows_of([one])
+    [row] = envelopes_to_rows([one])
     assert not isinstance(row, Exception)
     async with admin.connect() as connection:
         await connection.run_sync(lambda c: statements.add_runs(c, "default", [(one, row)]))
@@ -794,7 +794,7 @@ async def test_hot_statements_go_by_index(store: Store, admin: AsyncEngine) -> N
     demand = {"ns": "default", "queue": "queue-3", "jobs": [JOB], "versions": "{}", "limit": 20, "owner": "w"}
     demand["since"] = [EPOCH.isoformat()] * 10
     where = {"ns": "default", "queue": "queue-3"}
-    settled = '[{"id":"%s","attempt":1,"owner":"w","outcome":"succeeded","state":"succeeded","is_over":true}]'
+    settled = '[{"id":"%s","attempt":1,"owner":"w","outcome":"succeeded","state":"succeeded","is_finished":true}]'
     hot: dict[str, tuple[Any, dict[str, Any]]] = {
         "claim": (statements._claim, demand),
         "claim a poison candidate": (statements._claim_poison_candidates, demand),
@@ -828,7 +828,7 @@ async def test_plans_that_are_made_on_empty_tables_go_by_index(store: Store, adm
     event.listen(database._engine, "before_cursor_execute", note)
     await brought_to(store, RunState.SUCCEEDED)
     await take(store)
-    await store.queues.look("w", [QUEUE])
+    await store.queues.poll("w", [QUEUE])
     await store.queues.list()
     await store.attempts.running("w")
     await store.attempts.lost(100)
@@ -837,11 +837,11 @@ async def test_plans_that_are_made_on_empty_tables_go_by_index(store: Store, adm
     await store.runs.states([envelope().id])
     batch = await store.batches.open(new_id(), "batch")
     [later] = await accepted(store, envelope(after=[After(id=batch)]))
-    await store.waits.release((), (batch,))
-    await store.waits.sweep()
+    await store.dependencies.unblock((), (batch,))
+    await store.dependencies.sweep()
     await store.batches.seal(batch)
-    [ended] = (await store.waits.release((later,), (batch,))).ended
-    assert (await store.waits.release((ended,), ())).queues
+    [ended] = (await store.dependencies.unblock((later,), (batch,))).ended
+    assert (await store.dependencies.unblock((ended,), ())).queues
     statements |= {sql for sql, _ in database._direct._compiled.values()}
     async with AsyncEngine(database._engine).connect() as connection:
         driver = (await connection.get_raw_connection()).driver_connection
@@ -900,7 +900,7 @@ async def test_where_searches_are_slow_what_was_long_in_committing_is_found_a_li
     store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scan_cursor, "SLOW_SECONDS", 0.0)
-    monkeypatch.setattr(scan_cursor, "WHOLE_EVERY_SECONDS", 3600.0)
+    monkeypatch.setattr(scan_cursor, "FULL_SCAN_INTERVAL", 3600.0)
     async with admin.connect() as connection, connection.begin():
         [late] = await store.dispatches.insert_all([envelope()], connection)
         await asyncio.sleep(0.5)

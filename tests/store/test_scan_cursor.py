@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from actorjobs._store.sql.scan_cursor import SLACK, SLOW_SECONDS, WHOLE_EVERY_SECONDS, ScanCursor
+from actorjobs._store.sql.scan_cursor import FULL_SCAN_INTERVAL, SLACK, SLOW_SECONDS, ScanCursor
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 
@@ -21,7 +21,7 @@ def searched(cursor: ScanCursor, time: Time, *, seconds: float, found: list[tupl
     search = cursor.begin()
     time.now += seconds
     cursor.end(search, found)
-    return search.is_whole
+    return search.is_complete
 
 
 def test_as_long_as_searches_are_quick_all_of_them_are_whole() -> None:
@@ -36,7 +36,7 @@ def test_after_a_slow_one_they_begin_where_it_got_to() -> None:
     cursor = ScanCursor(bands=2, monotonic=time)
     assert searched(cursor, time, seconds=SLOW_SECONDS * 2, found=[(1, NOON), (1, NOON - timedelta(hours=1))])
     search = cursor.begin()
-    assert not search.is_whole
+    assert not search.is_complete
     assert search.since[1] == NOON - SLACK
     assert search.since[0] < NOON - timedelta(days=10_000), "in the other band nothing was found"
 
@@ -46,7 +46,7 @@ def test_now_and_then_one_is_whole_again() -> None:
     cursor = ScanCursor(monotonic=time)
     assert searched(cursor, time, seconds=SLOW_SECONDS * 2, found=[(0, NOON)])
     assert not searched(cursor, time, seconds=0.001, found=[])
-    time.now += WHOLE_EVERY_SECONDS
+    time.now += FULL_SCAN_INTERVAL
     assert searched(cursor, time, seconds=0.001, found=[]), "and this one was quick:"
     assert searched(cursor, time, seconds=0.001, found=[])
 
@@ -76,9 +76,9 @@ def test_what_was_committed_late_is_searched_from_there_on() -> None:
     search = cursor.begin()
     time.now += 1.0
     cursor.end(search, [], NOON)
-    assert not cursor.begin().is_whole
-    time.now += WHOLE_EVERY_SECONDS * 10
+    assert not cursor.begin().is_complete
+    time.now += FULL_SCAN_INTERVAL * 10
     late = NOON - timedelta(seconds=5)
     assert searched(cursor, time, seconds=SLOW_SECONDS * 2, found=[(0, late)] * 20)
     search = cursor.begin()
-    assert (search.is_whole, search.since) == (False, [late - SLACK])
+    assert (search.is_complete, search.since) == (False, [late - SLACK])

@@ -44,7 +44,7 @@ async def store(stores: Stores, sqlite_url: str) -> Store:
     return await stores.opened(sqlite_url)
 
 
-def path_of(url: str) -> Path:
+def format_path(url: str) -> Path:
     return Path(url.removeprefix("sqlite:///"))
 
 
@@ -54,7 +54,7 @@ def modes_in(folder: Path) -> dict[str, int]:
 
 def other_writer(url: str) -> sqlite3.Connection:
     """Somebody else's connection, in the middle of a writing transaction."""
-    connection = sqlite3.connect(path_of(url), isolation_level=None)
+    connection = sqlite3.connect(format_path(url), isolation_level=None)
     connection.execute("BEGIN IMMEDIATE")
     return connection
 
@@ -222,7 +222,7 @@ async def test_a_newer_schema_is_refused_once_it_does_not_serve_this_release(
         await connection.execute(text(f"UPDATE {VERSION_TABLE} SET version_num = '9999'"))
     await accepted(await stores.opened(sqlite_url), envelope())
     async with store.engine.begin() as connection:
-        await connection.execute(text("UPDATE actorjobs_identity SET oldest_served = '9999'"))
+        await connection.execute(text("UPDATE actorjobs_identity SET oldest_compatible = '9999'"))
     newer = await stores.made(sqlite_url)
     with pytest.raises(SchemaOutdated, match=r"9999.*upgrade the package"):
         await newer.open()
@@ -318,7 +318,7 @@ async def test_a_file_that_is_no_database_is_unavailable(stores: Stores, tmp_pat
 async def test_a_damaged_database_is_unavailable(stores: Stores, store: Store, sqlite_url: str) -> None:
     await accepted(store, *(envelope(payload="x" * 1000) for _ in range(300)))
     await store.close()
-    path, noise = path_of(sqlite_url), random.Random(7)
+    path, noise = format_path(sqlite_url), random.Random(7)
     content = bytearray(path.read_bytes())
     content[4096:] = noise.randbytes(len(content) - 4096)
     path.write_bytes(content)
@@ -370,7 +370,7 @@ def run_python(script: str, *arguments: str) -> subprocess.Popen[str]:
 
 async def test_a_file_that_may_not_be_written_is_unavailable(store: Store, sqlite_url: str) -> None:
     await store.close()
-    path = path_of(sqlite_url)
+    path = format_path(sqlite_url)
     path.chmod(0o444)
     for folder in (path.parent, path.parent.parent):
         folder.chmod(0o555)
@@ -488,7 +488,7 @@ async def test_a_closed_store_keeps_no_connection(stores: Stores, sqlite_url: st
             await asyncio.sleep(0)
             await store.close()
             await asyncio.gather(*reads, return_exceptions=True)
-        database = path_of(sqlite_url)
+        database = format_path(sqlite_url)
         files = [path.stat() for path in database.parent.glob(f"{database.name}*")]
         assert not any(os.path.samestat(opened, file) for opened in _open_files() for file in files)
 

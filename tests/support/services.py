@@ -6,7 +6,7 @@ from random import Random
 
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.events import Events
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._jobs.middleware import Hooks
 from actorjobs._jobs.policy import Guard
 from actorjobs._jobs.registry import Registry
@@ -16,11 +16,11 @@ from actorjobs.telemetry._tracing.tracer import open_carrier
 from actorjobs.testing import RecordingDispatcher
 
 
-def core_on(store: Store, clock: Clock | None = None) -> Core:
+def core_on(store: Store, clock: Clock | None = None) -> Services:
     """Without jobs, hooks, policy and spans. Dispatches of handlers are only recorded."""
     clock, random = clock or SystemClock(), Random(0)
     notifier = Notifier(store=store, clock=clock, random=random)
-    return Core(
+    return Services(
         registry=Registry({}),
         hooks=Hooks(),
         guard=Guard(None),

@@ -25,7 +25,7 @@ LEAST_KILLS = 3
 KILLERS = 2
 DISPATCHES_PER_SECOND = 60
 SECONDS = float(os.environ.get("ACTORJOBS_CRASH_SECONDS", "10"))
-QUIET_SECONDS = float(os.environ.get("ACTORJOBS_CRASH_QUIET", "400"))
+IDLE_POLL_INTERVAL = float(os.environ.get("ACTORJOBS_CRASH_QUIET", "400"))
 """Runs of which none ends for so long stand still. A slow machine takes long for all of them, but not for one."""
 
 
@@ -75,7 +75,7 @@ async def until_all_over(runtime: aj.Runtime, fleet: Fleet) -> None:
         counts = await runtime.runs.count_by_state()
         left = sum(counts[state] for state in aj.RunState if state not in TERMINAL)
         if left != before:
-            before, deadline = left, time.monotonic() + QUIET_SECONDS
+            before, deadline = left, time.monotonic() + IDLE_POLL_INTERVAL
         if left == 0 or time.monotonic() > deadline:
             return
         await asyncio.sleep(0.3)

@@ -16,7 +16,7 @@ from tests.system.apps import crash_app
 from tests.system.support.fleet import seed_of_test
 from tests.system.test_crash import SECONDS, WORKERS, Fleet, kill, until_all_over
 
-STEPS = 4
+DURATION_BUCKETS = 4
 
 
 async def produce(runtime: aj.Runtime, dice: random.Random, until: float) -> tuple[list[str], list[str]]:
@@ -34,7 +34,7 @@ async def produce(runtime: aj.Runtime, dice: random.Random, until: float) -> tup
             await batch.dispatch_many(members)
             await in_.dispatch(aj.chain(*[crash_app.part.step()] * 2))
         batches += [batch.id, in_.id]
-        chains.append((await aj.chain(*(crash_app.part.step() for _ in range(STEPS))).dispatch()).id)
+        chains.append((await aj.chain(*(crash_app.part.step() for _ in range(DURATION_BUCKETS))).dispatch()).id)
         await asyncio.sleep(dice.expovariate(20))
     return batches, chains
 
@@ -67,7 +67,7 @@ async def test_every_callback_comes_once_when_workers_are_killed(system_store_ur
     seed = seed_of_test()
     dice = random.Random(seed)
     environment = {"ACTORJOBS_STORE_URL": system_store_url, "CRASH_EFFECTS": str(tmp_path)}
-    environment["ACTORJOBS_COUNT_LOSSES"] = "false"  # a run that is hit five times in a row is not to blame
+    environment["ACTORJOBS_COUNT_LOST_ATTEMPTS"] = "false"  # a run that is hit five times in a row is not to blame
     fleet = Fleet("tests.system.apps.crash_app:runtime", environment, tmp_path)
     runtime = aj.Runtime(store=system_store_url, jobs=[crash_app.part, crash_app.callback])
     async with runtime.client():
@@ -84,7 +84,7 @@ async def test_every_callback_comes_once_when_workers_are_killed(system_store_ur
                 await ended(runtime, aj.Batch(batch_id, runtime))
             wrong = [words for batch_id in batches for words in await broken(runtime, batch_id)]
             runs = [await runtime.runs.get(run_id) for run_id in chains]
-            wrong += [f"chain {run.id} is {run.state}: {run.result}" for run in runs if run.result != STEPS]
+            wrong += [f"chain {run.id} is {run.state}: {run.result}" for run in runs if run.result != DURATION_BUCKETS]
         finally:
             await fleet.stop()
     print(f"\nseed {seed}: {kills.result()} kills, {len(batches)} batches, {len(chains)} chains")

@@ -78,7 +78,7 @@ async def test_limits_hold_when_workers_are_killed(system_store_url: str, tmp_pa
     effects = tmp_path / "effects"
     effects.mkdir()
     environment = {"ACTORJOBS_STORE_URL": system_store_url, "CRASH_EFFECTS": str(effects)}
-    environment["ACTORJOBS_COUNT_LOSSES"] = "false"  # a run that is hit five times in a row is not to blame
+    environment["ACTORJOBS_COUNT_LOST_ATTEMPTS"] = "false"  # a run that is hit five times in a row is not to blame
     fleet = Fleet("tests.system.apps.crash_app:runtime", environment, tmp_path)
     runtime = aj.Runtime(store=system_store_url, jobs=[crash_app.limited], queues={"limited": 10})
     async with runtime.client():

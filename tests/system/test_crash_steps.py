@@ -24,7 +24,7 @@ CUSTOMERS = 30
 KILLS = round(SECONDS / KILL_EVERY_SECONDS)
 SENT = (("1", "2"), ("1", "1", "2"), ("1", "2", "1"), ("1", "2", "2"))
 """What is sent to a run. Each message has its text as its key, so that the run gets it once."""
-CUT_OFF = {aj.Outcome.LOST, aj.Outcome.INTERRUPTED}
+DISCONNECTED = {aj.Outcome.LOST, aj.Outcome.INTERRUPTED}
 """The ends of an attempt whose worker was killed, or stood still for so long that its runs were taken from it."""
 
 
@@ -32,7 +32,7 @@ async def until_it_waits(runtime: aj.Runtime, run_id: str) -> None:
     """Until the run waits for a message. Not for ever: what never comes to wait is found at the end."""
     for _ in range(20):
         steps = await answered(lambda: runtime.runs.steps(run_id))
-        if any(one.name.startswith("wait_for") and not one.is_over for one in steps):
+        if any(one.name.startswith("wait_for") and not one.is_finished for one in steps):
             return
         await asyncio.sleep(0.5)
 
@@ -92,7 +92,7 @@ def broken(
         yield f"{about} has returned {run.result}, should be the attempt that booked ({bookings}) and messages 1 and 2"
     charges = [number for number, effects in seen.items() for _ in effects.started]
     shipments = [number for number, effects in seen.items() if effects.ended]
-    cut_off = [one.number for one in attempts if one.outcome in CUT_OFF]
+    cut_off = [one.number for one in attempts if one.outcome in DISCONNECTED]
     if not charges or not shipments or len(charges) + len(shipments) > 2 + len(cut_off):
         yield f"{about} has charged in attempts {charges} and shipped in {shipments}, cut off were only {cut_off}"
 
@@ -104,7 +104,7 @@ async def test_steps_are_kept_when_workers_are_killed(system_store_url: str, tmp
     effects = tmp_path / "effects"
     effects.mkdir()
     environment = {"ACTORJOBS_STORE_URL": system_store_url, "CRASH_EFFECTS": str(effects)}
-    environment["ACTORJOBS_COUNT_LOSSES"] = "false"  # a run that is hit five times in a row is not to blame
+    environment["ACTORJOBS_COUNT_LOST_ATTEMPTS"] = "false"  # a run that is hit five times in a row is not to blame
     fleet = Fleet("tests.system.apps.crash_app:runtime", environment, tmp_path)
     runtime = aj.Runtime(store=system_store_url, jobs=[crash_app.order])
     async with runtime.client():

@@ -20,15 +20,15 @@ from sqlalchemy.exc import DBAPIError
 from starlette.applications import Starlette
 
 import actorjobs as aj
-from actorjobs._store.records import Counted
-from actorjobs._store.schema.columns import EPOCH, LongText, UtcDateTime, Word
-from actorjobs._store.schema.tables import STEPS, metadata
+from actorjobs._store.records import AttemptStats
+from actorjobs._store.schema.columns import EPOCH, LongText, ShortText, UtcDateTime
+from actorjobs._store.schema.tables import DURATION_BUCKETS, metadata
 from actorjobs.web import Dashboard, Tokens, User
 from tests.store.databases import admin_engine
 
 LIMIT = 180
 """In seconds; reached only if something stands still."""
-PAGES = ("", "/runs", "/errors", "/queues", "/limits", "/workers", "/jobs", "/schedules", "/batches", "/acts")
+PAGES = ("", "/runs", "/errors", "/queues", "/limits", "/workers", "/jobs", "/schedules", "/batches", "/audit")
 API = ("/runs", "/queues", "/limits", "/errors")
 JSON = ('{"n":1,}', "[1", "7", "null", '"x"', "[[1]]", "[" * 600 + "]" * 600)
 NO_TEXT = ("CAST(x'22ff22' AS TEXT)", "x'00ff'")
@@ -51,23 +51,23 @@ class Order(BaseModel):
     n: int
 
 
-@aj.job("damage:order", queue="orders", retry=aj.Retry(attempts=1))
+@aj.job("corruption:order", queue="orders", retry=aj.Retry(attempts=1))
 async def order(order: Order) -> int:
     if order.n < 0:
         raise ValueError(order.n)
     return order.n
 
 
-@aj.job("damage:mail", queue="mails", limits=[aj.Rate(1000, per=1, key="mails")])
+@aj.job("corruption:mail", queue="mails", limits=[aj.Rate(1000, per=1, key="mails")])
 async def mail(n: int) -> int:
     return n
 
 
-@aj.job("damage:nightly", queue="orders")
+@aj.job("corruption:nightly", queue="orders")
 async def nightly() -> None: ...
 
 
-@aj.job("damage:wait", queue="orders")
+@aj.job("corruption:wait", queue="orders")
 async def wait(ctx: aj.JobContext) -> None:
     await ctx.wait_for("approval", int)
 
@@ -125,9 +125,9 @@ class Shop:
         assert ids <= listed.union(run.id for run in page)
         assert made[0].id in {run.id for run in await self.runtime.runs.list(limit=1000, payload={"n": "2"})}
         assert sum((await self.runtime.runs.count_by_state(payload={"n": "2"})).values()) >= 1
-        assert not (await self.runtime.runs.cancel_many(aj.RunFilter(job="damage:order"), limit=1000)).failed
+        assert not (await self.runtime.runs.cancel_many(aj.RunFilter(job="corruption:order"), limit=1000)).failed
         async with aj.Runtime(store=self.url, jobs=[order, mail, nightly], schedules=SCHEDULES).client():
-            await self.runtime.runs.delete_many(aj.RunFilter(job="damage:mail"))
+            await self.runtime.runs.delete_many(aj.RunFilter(job="corruption:mail"))
         await self.runtime.runs.delete(made[0].id)
 
 
@@ -162,7 +162,7 @@ def values_for(column: Column[Any]) -> Sequence[str]:
             return TIMES
         case LongText():
             return [*(f"'{value}'" for value in (*JSON, *WORDS)), *NO_TEXT]
-        case Word():
+        case ShortText():
             return [*(f"'{value}'" for value in WORDS), *(() if column.name in ("id", "claimed_by") else NO_TEXT)]
         case Double():
             return FRACTIONS
@@ -197,7 +197,7 @@ async def test_runs(system_store_url: str, columns_of: ColumnsOf) -> None:
                     continue
                 victims.append(value.strip("'") if column.name == "id" else victim)
                 if value in UNREADABLE and column.name not in PLAIN_TEXT:
-                    assert column.name in str((await shop.runtime.runs.get(victims[-1])).damage), value
+                    assert column.name in str((await shop.runtime.runs.get(victims[-1])).corruption), value
             if column.name != "available_at":
                 await shop.is_damaged(runs.c.available_at, "inserted_at", "state = 'scheduled'")
             await shop.check_others()
@@ -223,7 +223,7 @@ async def test_lost_runs(system_store_url: str, columns_of: ColumnsOf) -> None:
         assert not shop.runtime.health
         await shop.check_others()
         for run in await shop.runtime.runs.list(state="running", limit=1000):
-            assert run.damage is not None
+            assert run.corruption is not None
             await shop.runtime.runs.delete(run.id)
 
 
@@ -244,8 +244,8 @@ async def filled(shop: Shop) -> None:
     await shop.browser.post("/queues/mails/resume")
     await runtime.store.operations.begin("cancel", "all runs")
     await runtime.store.sessions.begin("digest", "ann", "proof", timedelta(hours=1))
-    await runtime.store.statistics.note_waiting({"mails": 5})
-    counted = Counted(succeeded=1, within=[0] * (len(STEPS) + 1))
+    await runtime.store.statistics.record_backlog({"mails": 5})
+    counted = AttemptStats(succeeded=1, within=[0] * (len(DURATION_BUCKETS) + 1))
     await runtime.store.statistics.add({("mails", mail.name): counted})  # the worker does so only after ten seconds
 
 
@@ -255,7 +255,7 @@ async def test_other_tables(system_store_url: str, columns_of: ColumnsOf) -> Non
     async with opened(system_store_url) as shop:
         await filled(shop)
         for table in metadata.sorted_tables:
-            if table.name == "actorjobs_waits":
+            if table.name == "actorjobs_dependencies":
                 await mail.options(after=await order.dispatch(Order(n=1), delay=3600)).dispatch(1)
             if table.name != "actorjobs_runs":
                 await _check_table(shop, table, columns_of(table))
@@ -273,7 +273,7 @@ async def test_what_people_have_set_is_named_and_can_be_removed(sqlite_url: str)
         await runtime.limits.clear("tenant=acme")
         assert not any(one.is_set for one in await runtime.limits.list())
         for schedule in await runtime.schedules.list():
-            assert "its envelope cannot be read" in str(schedule.problem)
+            assert "its envelope cannot be read" in str(schedule.last_error)
             await runtime.schedules.delete(schedule.name)
         assert all("concurrency lies between" in str(one.reason) for one in await runtime.queues.list())
         assert (await runtime.queues.scale("mails", 5)).reason is None

@@ -75,7 +75,7 @@ async def at_work(url: str) -> AsyncGenerator[aj.Runtime]:
         assert {ended[run_id] for run_id in ids} == {1}
 
 
-async def is_served(runtime: aj.Runtime) -> None:
+async def has_worker(runtime: aj.Runtime) -> None:
     """All is well within seconds, and the first dispatch to every queue after that goes through."""
     deadline = time.monotonic() + RECOVERY_SECONDS
     while runtime.health:
@@ -101,7 +101,7 @@ async def test_ten_restarts_cost_nothing(server: PostgresServer) -> None:
             await server.stop("immediate" if number % 2 else "fast")
             await is_unwell(runtime)
             await server.start()
-            await is_served(runtime)
+            await has_worker(runtime)
 
 
 @pytest.mark.long
@@ -121,7 +121,7 @@ async def test_a_server_without_room_for_us_is_waited_for(server: PostgresServer
         for connection in taken:
             await connection.close()
         await others.dispose()
-        await is_served(runtime)
+        await has_worker(runtime)
 
 
 TERMINATE_OTHERS = """
@@ -143,7 +143,7 @@ async def test_connections_to_a_server_that_became_read_only_are_replaced(postgr
         await asyncio.sleep(2)
         # Sessions of the read-only time stay as they are.
         await connection.execute(text(f"ALTER DATABASE {name} RESET default_transaction_read_only"))
-        await is_served(runtime)
+        await has_worker(runtime)
     await admin.dispose()
 
 
@@ -156,7 +156,7 @@ async def test_a_table_that_is_away_for_a_moment_stops_nobody(any_url: str) -> N
         await is_unwell(runtime, lambda health: "actorjobs_runs" in str(health))
         await asyncio.sleep(2)
         await connection.execute(text("ALTER TABLE elsewhere RENAME TO actorjobs_runs"))
-        await is_served(runtime)
+        await has_worker(runtime)
     await admin.dispose()
 
 
@@ -175,7 +175,7 @@ async def test_an_outcome_that_is_refused_holds_up_no_other(postgres_url: str) -
         for handle in refused:
             assert await handle.result(timeout=60) == "done"
         assert {ended[handle.id] for handle in refused} == {1}
-        await is_served(runtime)
+        await has_worker(runtime)
     await admin.dispose()
 
 
@@ -202,7 +202,7 @@ async def test_a_dispatch_whose_answer_is_lost_says_that_its_run_may_exist(postg
             await connection.execute(text(statement))
         async with aj.Runtime(store=proxy.url, jobs=[work]).client() as runtime:
             dispatching = asyncio.create_task(refusal(runtime.dispatch(work.envelope(0.0))))
-            await becomes(connection, IS_HELD)
+            await becomes(connection, IS_BLOCKED)
             proxy.black_hole(to_server=False)
             await connection.execute(text("SELECT pg_advisory_unlock(7)"))
             await becomes(connection, "SELECT count(*) = 1 FROM actorjobs_runs")
@@ -211,7 +211,7 @@ async def test_a_dispatch_whose_answer_is_lost_says_that_its_run_may_exist(postg
             error = await dispatching
         await connection.execute(text("DROP FUNCTION hold CASCADE"))
     await admin.dispose()
-    assert error.may_have_happened
+    assert error.may_have_committed
     assert "same idempotency key" in str(error)
 
 
@@ -228,7 +228,7 @@ HOLD = (
     END $$""",
     "CREATE TRIGGER hold BEFORE INSERT ON actorjobs_runs FOR EACH ROW EXECUTE FUNCTION hold()",
 )
-IS_HELD = """
+IS_BLOCKED = """
     SELECT count(*) = 1 FROM pg_locks JOIN pg_database ON pg_database.oid = database
     WHERE datname = current_database() AND locktype = 'advisory' AND NOT granted
 """
@@ -240,11 +240,11 @@ async def test_a_dispatch_that_cannot_be_sent_says_that_there_is_no_run(any_url:
         proxy.refuse()
         proxy.reset()
         many = [work.envelope(0.0), work.envelope(0.0)]
-        while (await refusal(runtime.dispatch_many(many))).may_have_happened:
+        while (await refusal(runtime.dispatch_many(many))).may_have_committed:
             pass  # a connection whose end has not arrived yet
         for dispatching in (runtime.dispatch_many(many), runtime.dispatch(many[0])):
             error = await refusal(dispatching)
-            assert not error.may_have_happened
+            assert not error.may_have_committed
             assert str(error).endswith("Nothing was accepted")
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import actorjobs as aj
-from actorjobs._model.timing import MOST_MADE_UP
+from actorjobs._model.timing import MAX_CATCH_UP
 from tests.system.apps.schedule_app import NIGHT, QuickClock, work
 from tests.system.support.fleet import Fleet
 
@@ -43,7 +43,7 @@ async def test_the_clocks_change_while_workers_are_killed(tmp_path: Path) -> Non
         kills = 0
         while clock.now() < UNTIL or not kills or not await have_ticked(runtime):
             await asyncio.sleep(dice.uniform(0.2, 1.5))
-            at_work = fleet.at_work
+            at_work = fleet.in_flight
             if len(at_work) > 1:  # all could be starting for longer than missed ticks are made up
                 victim = dice.choice(at_work)
                 victim.kill()
@@ -54,7 +54,7 @@ async def test_the_clocks_change_while_workers_are_killed(tmp_path: Path) -> Non
         ticks, told = await ticks_of(runtime), {one.name: one for one in await runtime.schedules.list()}
     missed = {name: one.missed for name, one in told.items()}
     print(f"\nseed {seed}: {kills} kills, {sum(map(len, ticks.values()))} ticks, missed {missed}")
-    assert [name for name, one in told.items() if one.problem] == []
+    assert [name for name, one in told.items() if one.last_error] == []
     for schedule in schedules:
         made, begin = sorted(ticks[schedule.name]), first[schedule.name]
         assert begin is not None
@@ -63,7 +63,7 @@ async def test_the_clocks_change_while_workers_are_killed(tmp_path: Path) -> Non
         assert len(made) + missed[schedule.name] == len(expected), f"{schedule.name}, seed {seed}"
         # Ticks are missed only when no worker has had the processor for long: then the latest are made up.
         in_a_row = [(is_made, len([*some])) for is_made, some in groupby(expected, made.__contains__)]
-        assert all(count >= MOST_MADE_UP for is_made, count in in_a_row[1:] if is_made), f"{schedule.name}, seed {seed}"
+        assert all(count >= MAX_CATCH_UP for is_made, count in in_a_row[1:] if is_made), f"{schedule.name}, seed {seed}"
 
 
 async def have_ticked(runtime: aj.Runtime) -> bool:

@@ -18,7 +18,7 @@ from tests.brokers.topologies import forget
 from tests.system.apps.soak_app import KEYS, callback, debounced, limited, part, scheduled, unique
 from tests.system.support.checker import TERMINAL
 from tests.system.support.fleet import Fleet, seed_of_test
-from tests.system.test_crash import QUIET_SECONDS, WORKERS, until_all_over
+from tests.system.test_crash import IDLE_POLL_INTERVAL, WORKERS, until_all_over
 
 SECONDS = float(os.environ.get("ACTORJOBS_SOAK_SECONDS", "1800"))
 DISPATCHES_PER_SECOND = 10
@@ -46,7 +46,7 @@ async def restart(fleet: Fleet, dice: random.Random, until: float) -> int:
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(SECONDS + 2 * QUIET_SECONDS + 120)
+@pytest.mark.timeout(SECONDS + 2 * IDLE_POLL_INTERVAL + 120)
 async def test_every_queue_is_served_in_the_end(postgres_url: str, rabbitmq_server: str, tmp_path: Path) -> None:
     seed = seed_of_test()
     dice, namespace = random.Random(seed), f"soak-{uuid4().hex[:12]}"
@@ -82,7 +82,7 @@ async def test_every_queue_is_served_in_the_end(postgres_url: str, rabbitmq_serv
             try:
                 last = [await kind(0) for kind in kinds]
                 last += [await app.schedules.run_now(one.name) for one in await app.schedules.list()]
-                ended = [await app.runs.wait(run.id, QUIET_SECONDS) for run in last]
+                ended = [await app.runs.wait(run.id, IDLE_POLL_INTERVAL) for run in last]
                 for one in await app.schedules.list():
                     await app.schedules.pause(one.name)
                 await until_all_over(app, fleet)

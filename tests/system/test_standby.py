@@ -10,7 +10,7 @@ import pytest
 
 from actorjobs._admin.diagnostics import doctor
 from actorjobs._store import open_store
-from actorjobs._store.backends.postgres import server_info as server_facts
+from actorjobs._store.backends.postgres import server_info as server_info
 from actorjobs._support.clock import SystemClock
 from tests.support.waiting import becomes
 from tests.system.support import postgres
@@ -20,8 +20,8 @@ from tests.system.support.postgres import PostgresServer
 @pytest.mark.long
 async def test_what_keeps_dead_rows_without_a_session(postgres_programs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "OLD_TRANSACTION_SECONDS", 0.0)
-    monkeypatch.setattr(server_facts, "MANY_TRANSACTIONS", 0)
-    monkeypatch.setattr(server_facts, "VERY_MANY_TRANSACTIONS", 0)
+    monkeypatch.setattr(server_info, "MANY_TRANSACTIONS", 0)
+    monkeypatch.setattr(server_info, "VERY_MANY_TRANSACTIONS", 0)
     more = "-c max_prepared_transactions=2 -c hot_standby_feedback=on -c wal_receiver_status_interval=1"
     monkeypatch.setattr(postgres, "SETTINGS", f"{postgres.SETTINGS} {more}")
     async with AsyncExitStack() as stack:
@@ -31,7 +31,7 @@ async def test_what_keeps_dead_rows_without_a_session(postgres_programs: Path, m
         await store.migrate()
 
         async def names(what: str) -> bool:
-            return any(what in f"{one.found} {one.advice}" for one in await doctor.examine(store, {}))
+            return any(what in f"{one.message} {one.advice}" for one in await doctor.diagnose(store, {}))
 
         session = await asyncpg.connect(primary.url)
         await session.execute("BEGIN; CREATE TABLE mine (id int); PREPARE TRANSACTION 'transfer'")

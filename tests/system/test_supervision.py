@@ -23,20 +23,20 @@ RECOVERY_SECONDS = 60.0
 DUTIES = {
     "claiming": "attempts.claim_due",
     "recording": "attempts.settle",
-    "heartbeat": "workers.beat",
+    "heartbeat": "workers.heartbeat",
     "control": "queues.look",
     "rescue": "attempts.lost",
     "reconcile": "attempts.running",
     "expiry": "retention.expire",
     "schedules": "schedules.due",
-    "waits": "waits.sweep",
+    "dependencies": "dependencies.sweep",
 }
 """What a worker does all the time, by the verb of the store that it needs for it."""
 
 ON_RABBITMQ = {"claiming": "attempts.claim_due", "recording": "attempts.settle"}
 
 LASTING = {"default/1", "fetcher of default", "actorjobs-watch"}
-LASTING |= {"lease guard", "reconcile", "rescue", "expiry", "waits", "retention", "control"}
+LASTING |= {"lease guard", "reconcile", "rescue", "expiry", "dependencies", "retention", "control"}
 """Tasks that live as long as their worker."""
 
 
@@ -94,9 +94,9 @@ async def fails_and_returns(
         patch.setattr(type(getattr(runtime.store, duty)), method, fail)
         await until(lambda: any("nobody foresaw this" in problem for problem in runtime.health.values()))
         part = next(part for part, problem in runtime.health.items() if "nobody foresaw this" in problem)
-        await until(lambda: measured.values("actorjobs.worker.problems", "actorjobs.worker.part").get(part) == 1)
+        await until(lambda: measured.values("actorjobs.worker.errors", "actorjobs.worker.component").get(part) == 1)
         async with asyncio.timeout(RECOVERY_SECONDS):
-            while not any(f": {part}: " in finding.found for finding in await runtime.examine()):
+            while not any(f": {part}: " in finding.message for finding in await runtime.diagnose()):
                 await asyncio.sleep(0.1)
     await until(lambda: not runtime.health)
     assert await (await runtime.dispatch(count.envelope(-1))).result(timeout=RECOVERY_SECONDS) == -1

@@ -21,7 +21,7 @@ async def loop_turns(count: int) -> None:
 def clock() -> VirtualClock:
     """A clock that lets the work of each instant come to rest before time goes on."""
     clock = VirtualClock()
-    clock.settles_by(lambda _is_after_test: loop_turns(30))
+    clock.add_settle_hook(lambda _is_after_test: loop_turns(30))
     return clock
 
 

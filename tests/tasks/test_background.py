@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from actorjobs import _tasks as background
-from actorjobs._tasks import Background, is_set_within
+from actorjobs._tasks import Background, wait_for_event
 from tests.tasks.conftest import loop_turns
 
 variable = contextvars.ContextVar("variable", default="nobody's")
@@ -74,7 +74,7 @@ async def test_what_fails_is_started_again_and_logged_once(
     for lives in (2, 3):
         work.items.put_nowait(how)
         await work.until_lives(lives)
-        assert work.background.problem is not None
+        assert work.background.last_error is not None
     assert caplog.text.count("work failed, it is started again") == 1
     await work.background.stop()
 
@@ -93,9 +93,9 @@ async def test_an_error_that_comes_back_after_a_long_time_is_logged_again(
 async def test_the_problem_is_over_once_the_work_says_so(work: Work) -> None:
     work.items.put_nowait("fail")
     await work.until_lives(2)
-    assert work.background.problem is not None
-    work.background.works()
-    assert work.background.problem is None
+    assert work.background.last_error is not None
+    work.background.mark_healthy()
+    assert work.background.last_error is None
     await work.background.stop()
 
 
@@ -217,7 +217,7 @@ async def test_in_any_order_it_does_what_was_asked_last(seed: int) -> None:
 
 async def test_a_cancellation_counts_although_the_event_came_too() -> None:
     event = asyncio.Event()
-    waiting = asyncio.create_task(is_set_within(event, 5))
+    waiting = asyncio.create_task(wait_for_event(event, 5))
     await loop_turns(3)
     event.set()
     waiting.cancel()

@@ -13,7 +13,7 @@ from actorjobs._engine.attempt import Slot
 from actorjobs._engine.fetcher import Load
 from actorjobs._engine.pool import PoolActor, logger
 from actorjobs._support.clock import VirtualClock
-from actorjobs._tasks import ProblemLog
+from actorjobs._tasks import ErrorLog
 from tests.tasks.conftest import loop_turns
 
 
@@ -33,16 +33,16 @@ class Stage:
         self.may_stop.set()
         self.claims = asyncio.Queue[Any]()
         self.load = Load(1)
-        self.problem = ProblemLog(logger, failed="cannot start")
+        self.last_error = ErrorLog(logger, failed="cannot start")
         self.clock = clock
         self.actor = PoolActor(
             name="work/1",
             claims=self.claims,
             perform=self.perform,
-            put_back=self.claims.put_nowait,
+            release=self.claims.put_nowait,
             load=self.load,
             make=lambda: Own(self),
-            start_problem=self.problem,
+            start_error=self.last_error,
             clock=clock,
         )
 
@@ -52,7 +52,7 @@ class Stage:
             await asyncio.Event().wait()
         if claim == "crash":
             raise ValueError(claim)
-        slot.is_to_renew = claim == "renew"
+        slot.needs_restart = claim == "renew"
 
     async def see(self, *claims: str) -> list[str]:
         """What has happened after these runs came."""
@@ -113,12 +113,12 @@ async def test_a_failed_start_is_tried_again_within_five_seconds(stage: Stage, c
     stage.refusals = [ConnectionError("down"), SystemExit(3), asyncio.CancelledError(), *[ConnectionError("down")] * 6]
     stage.actor.start()
     await clock.advance(1)
-    assert stage.problem.problem == "ConnectionError: down"
+    assert stage.last_error.last_error == "ConnectionError: down"
     assert stage.load.ready == 0
     await clock.advance(30)
     pauses = [after - before for before, after in zip(stage.start_times, stage.start_times[1:], strict=False)]
     assert pauses == pytest.approx([0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5, 5, 5], rel=0.15, abs=0.1)
-    assert (stage.problem.problem, stage.load.ready, stage.actor.failed_starts) == (None, 1, 0)
+    assert (stage.last_error.last_error, stage.load.ready, stage.actor.failed_starts) == (None, 1, 0)
 
 
 @pytest.mark.parametrize("stop_error", [None, ConnectionError("gone already")])

@@ -29,10 +29,10 @@ def _entered(tracing: Tracer) -> int:
 
 def test_a_dispatch_that_nobody_records_enters_few_functions() -> None:
     nowhere = Destination(system="actorjobs", name=str)
-    silent = open_tracing(None, destination=nowhere, definition_of=lambda _job: None)
+    silent = open_tracing(None, destination=nowhere, get_definition=lambda _job: None)
     assert not silent.is_on
     assert _entered(silent) < MOST_FUNCTIONS
     # And the comparison can fail: with an SDK there are many times as many.
-    loud = open_tracing(TracerProvider(), destination=nowhere, definition_of=lambda _job: None)
+    loud = open_tracing(TracerProvider(), destination=nowhere, get_definition=lambda _job: None)
     assert loud.is_on
     assert _entered(loud) > 2 * MOST_FUNCTIONS

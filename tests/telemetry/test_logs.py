@@ -160,7 +160,7 @@ def test_text_ends_with_the_attempt() -> None:
 
 
 def test_a_terminal_shows_a_traceback_as_people_read_it() -> None:
-    text = TextFormatter(is_for_terminal=True).format(_record("failed", error=_raised()))
+    text = TextFormatter(terminal=True).format(_record("failed", error=_raised()))
     assert text.splitlines()[1] == "Traceback (most recent call last):"
 
 

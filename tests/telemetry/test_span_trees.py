@@ -15,7 +15,7 @@ from actorjobs._model.claims import ClaimRequest
 from actorjobs._model.run import Envelope
 from actorjobs._store.records import WorkerInfo
 from actorjobs._support.clock import VirtualClock
-from actorjobs.telemetry._tracing.attributes import Attributes, Describing
+from actorjobs.telemetry._tracing.attributes import AttributeBuilder, Attributes
 from tests.store.databases import Stores
 from tests.support.waiting import until
 from tests.telemetry.conftest import Traces
@@ -270,14 +270,14 @@ async def test_a_batch(traces: Traces, sqlite_url: str) -> None:
 async def test_a_batch_that_cannot_be_traced_leaves_no_span_open(
     traces: Traces, sqlite_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    described = Describing.dispatch
+    described = AttributeBuilder.dispatch
 
-    def dispatch(self: Describing, envelope: Envelope, operation: str) -> Attributes:
+    def dispatch(self: AttributeBuilder, envelope: Envelope, operation: str) -> Attributes:
         if envelope.tenant == "odd":
             raise ValueError("cannot be told")
         return described(self, envelope, operation)
 
-    monkeypatch.setattr(Describing, "dispatch", dispatch)
+    monkeypatch.setattr(AttributeBuilder, "dispatch", dispatch)
     async with traces.runtime(sqlite_url, mail).client() as runtime:
         envelopes = [mail.envelope(Mail()), mail.envelope(Mail(), tenant="odd"), mail.envelope(Mail())]
         handles = await runtime.dispatch_many(envelopes)
@@ -358,10 +358,10 @@ async def test_a_lost_worker(traces: Traces, sqlite_url: str, stores: Stores) ->
         run = await mail.dispatch(Mail())
     store = await stores.opened(sqlite_url)
     dead = WorkerInfo(id="w-dead", host="gone", boot_id="b", pid=1)
-    await store.workers.join(dead)
+    await store.workers.register(dead)
     [taken] = await store.attempts.claim_due([ClaimRequest(queue="default", jobs={"mail": 1}, limit=1)], dead.id)
     [claim] = taken.claims
-    await store.workers.leave(dead.id)
+    await store.workers.unregister(dead.id)
     async with traces.runtime(sqlite_url, mail) as runtime:
         await mail.handle(run.id).result(timeout=60)
         lost, ended = await runtime.runs.attempts(run.id)
@@ -386,12 +386,12 @@ async def test_a_worker_lost_later_on(traces: Traces, sqlite_url: str, stores: S
         await client.runs.reschedule(run.id, datetime.now(UTC))
     store = await stores.opened(sqlite_url)
     dead = WorkerInfo(id="w-dead", host="gone", boot_id="b", pid=1)
-    await store.workers.join(dead)
+    await store.workers.register(dead)
     while not (await store.attempts.claim_due([ClaimRequest(queue="default", jobs={"late": 1}, limit=1)], dead.id))[
         0
     ].claims:
         await asyncio.sleep(0.05)
-    await store.workers.leave(dead.id)
+    await store.workers.unregister(dead.id)
     async with traces.runtime(sqlite_url, late):
         await late.handle(run.id).result(timeout=60)
     assert traces.tree == [

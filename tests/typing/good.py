@@ -71,7 +71,7 @@ def upcast(payload: Any, version: int) -> dict[str, Any]:
     unique=Unique(("email",), while_="queued", on_conflict="replace"),
     isolation=Process(memory=512 * 1024 * 1024),
     title="welcome mail",
-    shows=["email"],
+    display_fields=["email"],
     on_lease_loss="continue",
 )
 async def versioned(payload: Welcome, ctx: JobContext[Services]) -> None:
@@ -89,7 +89,7 @@ class Versioned(Job[Welcome, None]):
     isolation = "process"
     on_lease_loss = "continue"
     title = "welcome mail"
-    shows = ("email",)
+    display_fields = ("email",)
 
     @classmethod
     def upcast(cls, payload: Any, version: int) -> Any:
@@ -125,7 +125,7 @@ def send_in_thread(payload: Welcome, ctx: JobContext[Services]) -> str:
 
 
 @job("numbers:sum", retry=Retry(backoff=Custom(10, 30, timedelta(minutes=2))))
-def add_up(payload: Numbers) -> int:
+def upsert_counters(payload: Numbers) -> int:
     return sum(payload.root)
 
 
@@ -211,7 +211,7 @@ async def calling() -> None:
     assert_type(await send_bare(WELCOME, fake_context()), int)
     assert_type(await send_bare(WELCOME, fake_context(attempt=2, state={"a": 1})), int)
     assert_type(send_in_thread(WELCOME, fake_context(app=Services(), attempt=2)), str)
-    assert_type(add_up(Numbers([1])), int)
+    assert_type(upsert_counters(Numbers([1])), int)
     assert_type(export(fake_context(app=Services()), 7, fmt="x"), str)
     assert_type(await plain(7, fmt="x"), str)
     assert_type(fake_context(), FakeContext[None])
@@ -237,7 +237,7 @@ async def dispatching() -> None:
     assert_type(await send_bare.dispatch(WELCOME), RunHandle[int])
     assert_type(await send_quietly.dispatch(WELCOME), RunHandle[None])
     assert_type(await send_in_thread.dispatch(WELCOME), RunHandle[str])
-    assert_type(await add_up.dispatch(Numbers([1])), RunHandle[int])
+    assert_type(await upsert_counters.dispatch(Numbers([1])), RunHandle[int])
     assert_type(await export.dispatch(7), RunHandle[str])
     assert_type(await export.options(delay=5).dispatch(7, fmt="csv"), RunHandle[str])
     assert_type(await export.dispatch_to("bulk", 7, fmt="csv"), RunHandle[str])

@@ -28,7 +28,6 @@ from .good import (
     Numbers,
     Receipt,
     Session,
-    add_up,
     export,
     plain,
     reference,
@@ -36,6 +35,7 @@ from .good import (
     send_quietly,
     send_welcome,
     tick,
+    upsert_counters,
 )
 
 
@@ -43,7 +43,7 @@ async def dispatching(runtime: Runtime) -> None:
     assert_type(await runtime.dispatch(send_welcome, WELCOME, delay=1), RunHandle[Receipt])
     assert_type(await runtime.dispatch(send_welcome.options(delay=1), WELCOME), RunHandle[Receipt])
     assert_type(await runtime.dispatch(send_quietly, WELCOME, tx=Session()), RunHandle[None])
-    assert_type(await runtime.dispatch(add_up, Numbers([1])), RunHandle[int])
+    assert_type(await runtime.dispatch(upsert_counters, Numbers([1])), RunHandle[int])
     assert_type(await runtime.dispatch(BuildReport, WELCOME, idempotency_key="x"), RunHandle[Receipt])
     assert_type(await runtime.dispatch(BuildReport.build(locale="de"), WELCOME), RunHandle[Receipt])
     assert_type(await runtime.dispatch(Inherited.build(city="Ulm"), WELCOME), RunHandle[int])

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 import actorjobs as aj
 from actorjobs._codec import encode
-from actorjobs._codec.encryption import ENCRYPTED, key_id_of
+from actorjobs._codec.encryption import ENCRYPTED, parse_key_id
 
 OLD, NEW = "A" * 43 + "=", "B" * 42 + "A="
 RUN = "the id of a run"
@@ -24,7 +24,7 @@ def test_the_first_key_encrypts_and_all_decrypt(text: str) -> None:
     old, both, new = aj.Keys(OLD), aj.Keys(NEW, OLD), aj.Keys(NEW)
     assert both.decrypt(old.encrypt(text, RUN), RUN) == new.decrypt(both.encrypt(text, RUN), RUN) == text
     stored = both.encrypt(text, RUN)
-    assert (old.decrypt(stored, RUN), key_id_of(stored)) == (stored, new.ids[0])
+    assert (old.decrypt(stored, RUN), parse_key_id(stored)) == (stored, new.ids[0])
     assert stored != both.encrypt(text, RUN)
 
 

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from actorjobs._model.lifecycle import (
-    LOSSES_UNTIL_POISON,
+    POISON_THRESHOLD,
     REOPENABLE,
     TABLE,
     TERMINAL,
     WAITING,
+    AttemptCounters,
     AttemptResult,
-    Standing,
     advance,
     decide,
 )
@@ -49,7 +49,7 @@ def test_the_law() -> None:
 
 
 @pytest.mark.parametrize(
-    ("outcome", "state", "failures", "losses"),
+    ("outcome", "state", "failures", "lost_attempts"),
     [
         (Outcome.SUCCEEDED, RunState.SUCCEEDED, 1, 0),
         (Outcome.FAILED, RunState.RETRYING, 2, 0),
@@ -61,10 +61,12 @@ def test_the_law() -> None:
     ],
 )
 def test_only_failures_use_up_the_budget_and_any_outcome_ends_a_row_of_losses(
-    outcome: Outcome, state: RunState, failures: int, losses: int
+    outcome: Outcome, state: RunState, failures: int, lost_attempts: int
 ) -> None:
-    decision = decide(Standing(failures=1, max_attempts=3, losses=3), AttemptResult(outcome=outcome, delay=7))
-    assert (decision.state, decision.failures, decision.losses) == (state, failures, losses)
+    decision = decide(
+        AttemptCounters(failures=1, max_attempts=3, lost_attempts=3), AttemptResult(outcome=outcome, delay=7)
+    )
+    assert (decision.state, decision.failures, decision.lost_attempts) == (state, failures, lost_attempts)
     waits = outcome in (Outcome.FAILED, Outcome.TIMED_OUT, Outcome.SNOOZED)
     assert decision.delay == (7 if waits else 8 if outcome is Outcome.LOST else 0)
 
@@ -74,13 +76,14 @@ def test_only_failures_use_up_the_budget_and_any_outcome_ends_a_row_of_losses(
 )
 def test_a_failure_that_ends_the_run_says_why(failures: int, permanent: bool, reason: str) -> None:
     ending = AttemptResult(outcome=Outcome.FAILED, delay=9, permanent=permanent)
-    decision = decide(Standing(failures=failures, max_attempts=3), ending)
+    decision = decide(AttemptCounters(failures=failures, max_attempts=3), ending)
     assert (decision.state, decision.reason, decision.delay) == (RunState.DEAD_LETTERED, reason, 0)
 
 
 def test_losses_back_off_and_end_as_poison() -> None:
     decisions = [
-        decide(Standing(losses=before), AttemptResult(outcome=Outcome.LOST)) for before in range(LOSSES_UNTIL_POISON)
+        decide(AttemptCounters(lost_attempts=before), AttemptResult(outcome=Outcome.LOST))
+        for before in range(POISON_THRESHOLD)
     ]
     assert [decision.delay for decision in decisions] == [0, 2, 4, 8, 0]
     assert [decision.state for decision in decisions[:-1]] == [RunState.RETRYING] * 4
@@ -88,11 +91,13 @@ def test_losses_back_off_and_end_as_poison() -> None:
 
 
 def test_a_loss_that_was_a_neighbours_fault_does_not_count() -> None:
-    for losses in range(LOSSES_UNTIL_POISON + 1):
-        decision = decide(Standing(losses=losses), AttemptResult(outcome=Outcome.LOST, counts=False))
-        assert (decision.state, decision.losses, decision.delay) == (RunState.RETRYING, losses, 0)
+    for lost_attempts in range(POISON_THRESHOLD + 1):
+        decision = decide(
+            AttemptCounters(lost_attempts=lost_attempts), AttemptResult(outcome=Outcome.LOST, counts=False)
+        )
+        assert (decision.state, decision.lost_attempts, decision.delay) == (RunState.RETRYING, lost_attempts, 0)
 
 
 def test_a_running_attempt_cannot_be_decided_on() -> None:
     with pytest.raises(RunStateConflict):
-        decide(Standing(), AttemptResult(outcome=Outcome.RUNNING))
+        decide(AttemptCounters(), AttemptResult(outcome=Outcome.RUNNING))

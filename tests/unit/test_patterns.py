@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 import actorjobs
-from actorjobs._codec.fingerprint import LONGEST_MESSAGE
+from actorjobs._codec.fingerprint import MAX_MESSAGE_LENGTH
 
 PACKAGE = Path(actorjobs.__file__).parent
 CHARACTERS = 500_000
 """Where the time grows with the square of this, it takes hours."""
-LONGEST = {"_VARIABLE": LONGEST_MESSAGE}
+LONGEST = {"_VARIABLE": MAX_MESSAGE_LENGTH}
 """Patterns that read texts of limited length only."""
 REPEATED = (" ", "\n", "0", "a", "_", "a.", '"', '\\"', '" ', "token", "token ", "a:", "://a:", "https://a,")
 

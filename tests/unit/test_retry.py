@@ -19,7 +19,7 @@ from actorjobs._model.retry import (
     Retry,
     sole_error,
 )
-from actorjobs._support.clock import LONGEST_SECONDS, seconds
+from actorjobs._support.clock import MAX_DURATION, seconds
 from actorjobs.errors import InvalidOption
 
 
@@ -96,7 +96,7 @@ class Treacherous(Exception):
 
 @pytest.mark.parametrize(
     ("asked", "expected"),
-    [(120, 120), (120.5, 120.5), (timedelta(minutes=3), 180), (5, 10), (10**30, LONGEST_SECONDS)],
+    [(120, 120), (120.5, 120.5), (timedelta(minutes=3), 180), (5, 10), (10**30, MAX_DURATION)],
 )
 def test_an_exception_may_lengthen_the_delay(asked: Any, expected: float) -> None:
     assert Retry(backoff=Fixed(10)).delay(1, Busy(asked), least) == expected
@@ -154,9 +154,9 @@ def test_the_sole_error_is_found_at_any_depth() -> None:
 
 def test_max_elapsed_bounds_the_start_of_the_next_attempt() -> None:
     retry = Retry(max_elapsed=100)
-    assert not retry.is_over(elapsed=60, delay=40)
-    assert retry.is_over(elapsed=60, delay=40.1)
-    assert not Retry().is_over(elapsed=1e9, delay=1e9)
+    assert not retry.exceeds_max_elapsed(elapsed=60, delay=40)
+    assert retry.exceeds_max_elapsed(elapsed=60, delay=40.1)
+    assert not Retry().exceeds_max_elapsed(elapsed=1e9, delay=1e9)
 
 
 # --- storing ---------------------------------------------------------------------------------------------------------
@@ -232,7 +232,7 @@ BAD_DURATIONS: list[Any] = [
     timedelta.max,
     timedelta.min,
     timedelta(seconds=-1),
-    LONGEST_SECONDS + 1,
+    MAX_DURATION + 1,
 ]
 
 
@@ -276,7 +276,7 @@ def test_custom_refuses_no_delays_and_too_many(count: int) -> None:
 def test_bounds_are_inside() -> None:
     assert len(Custom(*([1] * 1_000)).delays) == 1_000
     assert (Retry(1).attempts, Retry(10_000).attempts) == (1, 10_000)
-    assert Exponential(factor=1, jitter=1, base=LONGEST_SECONDS, cap=LONGEST_SECONDS).cap == LONGEST_SECONDS
+    assert Exponential(factor=1, jitter=1, base=MAX_DURATION, cap=MAX_DURATION).cap == MAX_DURATION
 
 
 @pytest.mark.parametrize("attempts", [0, -1, 10_001, 10**9, True, "3", 2.5, 3.0, math.nan, None])

@@ -28,7 +28,7 @@ PAYLOAD = {
 """With secrets in a field that is marked, in one with a telling name, and in an address."""
 TOKENS = {
     "token-of-ann-0123": User(name="ann"),
-    "token-of-bob-0123": User(name="bob", may=frozenset({"look"})),
+    "token-of-bob-0123": User(name="bob", permissions=frozenset({"view"})),
     "token-of-cat-0123": User(name="cat", tenants=["acme"]),
 }
 

@@ -25,7 +25,7 @@ HTMX = "a0abb04f2f45a1f89d1d4844023245537e5e6014c87b144553e0607b4cc32130"
 
 async def test_without_a_token_nothing_is_seen(shop: Shop) -> None:
     del shop.browser.headers["authorization"]
-    for path in ("/", "/runs", "/live", "/acts"):
+    for path in ("/", "/runs", "/live", "/audit"):
         assert "Your token" in await shop.text(path, 401)
     assert (await shop.browser.get("/ops/jobs/api/v1/runs")).json()["status"] == 401
     assert "Your token" in (await shop.post("/signin", 401, token="token-of-eve-0123")).text
@@ -62,7 +62,7 @@ async def test_who_may_look_sees_no_contents_and_changes_nothing(shop: Shop) -> 
         assert "payloads" in await shop.text("/runs", 403, q=search)
     await shop.post(f"/runs/{run.id}/retry", 403)
     await shop.post("/queues/orders/pause", 403)
-    await shop.text("/act", 403, verb="retry", scope="all")
+    await shop.text("/runs/bulk", 403, verb="retry", scope="all")
     told = (await shop.browser.get(f"/ops/jobs/api/v1/runs/{run.id}")).json()
     [error] = told["errors"]
     assert (told["payload"], error["name"], error["message"], error["stack"]) == (None, "ValueError", "", "")
@@ -77,8 +77,8 @@ async def test_who_belongs_to_a_tenant_sees_its_runs_only(shop: Shop) -> None:
     await shop.text(f"/runs/{own.id}")
     await shop.text(f"/runs/{other.id}", 404)
     await shop.post(f"/runs/{other.id}/replay", 404)
-    await shop.post("/act", 404, verb="delete", id=other.id)
-    for path in ("/queues", "/limits", "/workers", "/jobs", "/batches", "/acts"):
+    await shop.post("/runs/bulk", 404, verb="delete", id=other.id)
+    for path in ("/queues", "/limits", "/workers", "/jobs", "/batches", "/audit"):
         await shop.text(path, 403)
     body = {"job": "shop:order", "payload": {"id": 3}}
     assert (await shop.browser.post("/ops/jobs/api/v1/runs", json=body | {"tenant": "x"})).status_code == 403
@@ -113,7 +113,7 @@ async def test_a_run_that_waits_for_one_of_another_tenant_does_not_name_it(shop:
         shop.as_user(user)
         for path in (f"/runs/{waiting.id}", f"/api/v1/runs/{waiting.id}/explain"):
             text = await shop.text(path)
-            assert ("after others" in text, other.id in text) == (True, sees_all)
+            assert ("blocked" in text, other.id in text) == (True, sees_all)
 
 
 async def test_pages_of_other_sites_change_nothing(shop: Shop) -> None:
@@ -186,8 +186,8 @@ async def test_the_application_may_decide(shop: Shop) -> None:
 
 def test_tokens_are_read_from_a_file(tmp_path: Path) -> None:
     path = tmp_path / "tokens.toml"
-    path.write_text('[ann]\ntoken = "0123456789abcdef"\nmay = ["look"]\ntenants = ["acme"]\n')
-    assert Tokens.read(path).user("0123456789abcdef") == User(name="ann", may=["look"], tenants=["acme"])
+    path.write_text('[ann]\ntoken = "0123456789abcdef"\nmay = ["view"]\ntenants = ["acme"]\n')
+    assert Tokens.read(path).user("0123456789abcdef") == User(name="ann", permissions=["view"], tenants=["acme"])
     for words, says in {
         '[ann]\ntoken = "short"\n': "at least 16",
         '[ann]\ntoken = "0123456789abcdef"\nmay = ["fly"]\n': "no right 'fly'",

@@ -34,7 +34,7 @@ async def test_a_run_from_its_dispatch_to_its_replay(shop: Shop) -> None:
     assert (run["state"], run["tags"], run["payload"]["pin"]) == ("succeeded", ["web"], "••••••")
     assert run["result"] == {"total": 7, "code": "••••••"}
     assert (await call(shop, "GET", f"/runs/{made['id']}/history"))[0]["event"] == "accepted"
-    assert (await call(shop, "GET", f"/runs/{made['id']}/explain"))["verdict"] == "succeeded"
+    assert (await call(shop, "GET", f"/runs/{made['id']}/explain"))["status"] == "succeeded"
     new = await call(shop, "POST", f"/runs/{made['id']}/replay", json={"payload": {"id": 8}, "reason": "wrong number"})
     assert (await shop.runtime.runs.wait(new["id"], 60)).result["total"] == 8
 
@@ -80,9 +80,9 @@ async def test_many_are_changed_in_the_background(shop: Shop) -> None:
     asked = {"verb": "cancel", "q": "queue:orders", "reason": "stock is empty"}
     assert await call(shop, "POST", "/bulk", json=asked | {"dry_run": True}) == {"matched": 4}
     started = await call(shop, "POST", "/bulk", json=asked)
-    while not (operation := await call(shop, "GET", f"/operations/{started['operation']}"))["is_over"]:
+    while not (operation := await call(shop, "GET", f"/operations/{started['operation']}"))["is_finished"]:
         await asyncio.sleep(0.02)
-    assert (operation["runs"], operation["total"], operation["problem"]) == (4, 4, None)
+    assert (operation["runs"], operation["total"], operation["error"]) == (4, 4, None)
 
 
 @pytest.mark.parametrize("user", ["ann", "cat"])
@@ -94,7 +94,7 @@ async def test_a_change_of_every_run_has_to_be_said(shop: Shop, user: str, q: st
     asked: dict[str, Any] = {"verb": "cancel"} | ({} if q is None else {"q": q})
     for more in ({}, {"dry_run": True}):
         assert "everything=true" in (await call(shop, "POST", "/bulk", 422, json=asked | more))["detail"]
-    assert "everything=true" in (await shop.post("/act", 422, **asked, scope="all")).text
+    assert "everything=true" in (await shop.post("/runs/bulk", 422, **asked, scope="all")).text
     assert (await shop.runtime.runs.count_by_state())[aj.RunState.CANCELED] == 0
 
 
@@ -102,9 +102,9 @@ async def test_every_run_is_changed_if_that_is_said(shop: Shop) -> None:
     await order.dispatch(Order(id=1), delay=60)
     asked = {"verb": "cancel", "everything": True}
     assert await call(shop, "POST", "/bulk", json=asked | {"dry_run": True}) == {"matched": 1}
-    page = await shop.text("/act", verb="cancel", scope="all", q="")
+    page = await shop.text("/runs/bulk", verb="cancel", scope="all", q="")
     assert 'name="everything"' in page
-    await shop.post("/act", verb="cancel", scope="all", q="", everything="true")
+    await shop.post("/runs/bulk", verb="cancel", scope="all", q="", everything="true")
     while not (await shop.runtime.runs.count_by_state())[aj.RunState.CANCELED]:
         await asyncio.sleep(0.02)
 

@@ -237,8 +237,8 @@ async def test_everybody_can_use_the_pages(browser: Browser, site: tuple[Shop, s
     [cause, *_] = await site[0].runtime.errors.list()
     run = f"/runs/{failed.id}"
     paths = ["/", "/runs", "/runs?q=order", run, f"{run}/edit", "/errors", f"/errors/{cause.id}", "/queues", "/workers"]
-    paths += ["/limits", "/jobs", "/jobs/shop:order", "/schedules", "/batches", f"/batches/{batch.id}", "/acts"]
-    paths += [f"/act?verb=retry&id={failed.id}", "/runs?q=since:never"]
+    paths += ["/limits", "/jobs", "/jobs/shop:order", "/schedules", "/batches", f"/batches/{batch.id}", "/audit"]
+    paths += [f"/runs/bulk?verb=retry&id={failed.id}", "/runs?q=since:never"]
     for width in (1280, 320):
         context = await browser.new_context(color_scheme=scheme, viewport={"width": width, "height": 700})
         page = await context.new_page()

@@ -42,19 +42,19 @@ people = [
 ]
 
 import pathlib, actorjobs as aj
-from actorjobs._cli.deploy.dashboard import make_site
+from actorjobs._cli.deploy.dashboard import create_dashboard
 tokens = pathlib.Path("tokens.toml")
 tokens.write_text('[program]\\ntoken = "0123456789abcdef"')
 
 async def main():
     async with aj.Runtime(store="sqlite:///runs.db", queues={"mails": 1}).client() as runtime:
-        site = httpx.ASGITransport(make_site(runtime, tokens=tokens, authorize="actorjobs.web.django:staff"))
+        site = httpx.ASGITransport(create_dashboard(runtime, tokens=tokens, authorize="actorjobs.web.django:staff"))
         for name, headers in people:
             async with httpx.AsyncClient(transport=site, base_url="http://test", headers=headers) as browser:
-                answers = [await browser.get(path) for path in ("/runs", "/act?verb=replay&scope=all")]
+                answers = [await browser.get(path) for path in ("/runs", "/runs/bulk?verb=replay&scope=all")]
                 answers.append(await browser.post("/queues/mails/pause"))
                 print(name, *(answer.status_code for answer in answers))
-        print(*[entry.by async for entry in runtime.audit.export()])
+        print(*[entry.principal async for entry in runtime.audit.export()])
 
 asyncio.run(main())
 """

@@ -13,31 +13,34 @@ from pydantic import BaseModel, Field, model_validator
 
 import actorjobs as aj
 from actorjobs._codec import truncate_error
-from actorjobs._codec.redaction import MASK, Mask
+from actorjobs._codec.redaction import REDACTED, Redactor
 from actorjobs.web import Dashboard, User
-from actorjobs.web._render.redaction import restored
+from actorjobs.web._render.redaction import restore_secrets
 
 
 class Transfer(BaseModel):
     iban: str = Field(repr=False)
 
 
-@aj.job("masks:pay")
+@aj.job("redactors:pay")
 async def pay(transfer: Transfer) -> None: ...
 
 
 @pytest.mark.parametrize("written", [repr, json.dumps, quote_plus, lambda text: str(text.encode())])
 def test_a_quoted_secret_is_hidden(written: Callable[[str], str]) -> None:
     secret = "first line\nzw\u00f6lf\\4711"
-    assert "4711" not in Mask(frozenset({"pem"}), {"pem": secret}).text(f"KeyError: {written(secret)}")
+    assert "4711" not in Redactor(frozenset({"pem"}), {"pem": secret}).text(f"KeyError: {written(secret)}")
 
 
 def test_a_secret_in_a_key_is_hidden_and_survives_an_edit() -> None:
     payload = {"iban": "DE4711", "done": {"DE4711": 1, "to DE4711": 2, "other": 3}}
-    shown = Mask(frozenset({"iban"}), payload).content(payload)
+    shown = Redactor(frozenset({"iban"}), payload).content(payload)
     assert "4711" not in str(shown)
     edited = {**shown, "done": {**shown["done"], "other": 4}}
-    assert restored(edited, shown, payload) == {"iban": "DE4711", "done": {"DE4711": 1, "to DE4711": 2, "other": 4}}
+    assert restore_secrets(edited, shown, payload) == {
+        "iban": "DE4711",
+        "done": {"DE4711": 1, "to DE4711": 2, "other": 4},
+    }
 
 
 @pytest.mark.parametrize("knows_job", [True, False])
@@ -68,16 +71,16 @@ async def test_without_a_worker_a_count_tells_nothing(sqlite_url: str, field: st
     ],
 )
 def test_short_secrets_are_redacted_as_whole_tokens(secret: object, text: str, expected: str) -> None:
-    mask = Mask(frozenset({"cvv"}), {"cvv": secret})
+    mask = Redactor(frozenset({"cvv"}), {"cvv": secret})
     error = truncate_error(ValueError(text))
-    for redacted in (mask.error(error), mask.recorded(error)):
-        assert redacted.message == expected.replace("#", MASK)
+    for redacted in (mask.error(error), mask.recorded_error(error)):
+        assert redacted.message == expected.replace("#", REDACTED)
         assert redacted.stack == f"ValueError: {redacted.message}\n"
 
 
 def test_short_secrets_leave_line_numbers_and_source_code_alone() -> None:
     frame = '  File "shop.py", line 12, in pay\n    charge(months=12)\n'
-    assert Mask(frozenset({"pin"}), {"pin": 12}).text(f"{frame}KeyError: 12") == f"{frame}KeyError: {MASK}"
+    assert Redactor(frozenset({"pin"}), {"pin": 12}).text(f"{frame}KeyError: 12") == f"{frame}KeyError: {REDACTED}"
 
 
 @pytest.mark.parametrize(
@@ -85,8 +88,8 @@ def test_short_secrets_leave_line_numbers_and_source_code_alone() -> None:
 )
 def test_query_credentials_are_redacted_by_one_rule(name: str) -> None:
     url = f"https://example.org/?monkey=1&{name}=hunter2&page=2"
-    expected = url.replace("hunter2", MASK)
-    mask = Mask(frozenset())
+    expected = url.replace("hunter2", REDACTED)
+    mask = Redactor(frozenset())
     assert truncate_error(ValueError(url)).message == mask.text(url) == mask.content(url) == expected
 
 
@@ -95,12 +98,12 @@ def test_query_credentials_are_redacted_by_one_rule(name: str) -> None:
 )
 def test_a_secret_that_overlaps_a_query_credential_is_fully_redacted(secret: str, text: str) -> None:
     error = truncate_error(ValueError(text.format(secret)))
-    assert "4711" not in Mask(frozenset({"hook"}), {"hook": secret}).recorded(error).message
+    assert "4711" not in Redactor(frozenset({"hook"}), {"hook": secret}).recorded_error(error).message
 
 
 @pytest.mark.parametrize("unique", [None, aj.Unique(), aj.Unique(on_conflict="raise")])
 async def test_every_guess_by_dispatch_is_audited(sqlite_url: str, unique: aj.Unique | None) -> None:
-    @aj.job("masks:guess", unique=unique)
+    @aj.job("redactors:guess", unique=unique)
     async def guess(transfer: Transfer) -> None: ...
 
     headers = {} if unique else {"idempotency-key": "known"}
@@ -109,14 +112,16 @@ async def test_every_guess_by_dispatch_is_audited(sqlite_url: str, unique: aj.Un
         site = httpx.ASGITransport(Dashboard(runtime, authorize=lambda _: User(name="ann")))
         async with httpx.AsyncClient(transport=site, base_url="http://test") as web:
             for iban in ("DE4710", "DE4711"):
-                await web.post("/api/v1/runs", json={"job": "masks:guess", "payload": {"iban": iban}}, headers=headers)
-            await web.post("/jobs/masks:guess", data={"field.text.iban": "DE4711"})
+                await web.post(
+                    "/api/v1/runs", json={"job": "redactors:guess", "payload": {"iban": iban}}, headers=headers
+                )
+            await web.post("/jobs/redactors:guess", data={"field.text.iban": "DE4711"})
         entries = (await runtime.audit.list())[::-1]
     if unique is None:
         expected = ["dispatch conflict", "dispatch duplicate", "dispatch"]
     else:
         expected = ["dispatch", *["dispatch conflict" if unique.on_conflict == "raise" else "dispatch duplicate"] * 2]
-    assert [(entry.by, entry.act) for entry in entries] == [("ann", action) for action in expected]
+    assert [(entry.principal, entry.action) for entry in entries] == [("ann", action) for action in expected]
     assert entries[1].target == f"run {run.id} of masks:guess"
     assert "DE471" not in str(entries)
 
@@ -132,7 +137,7 @@ class Refund(Transfer):
 
 
 async def test_a_rejected_edit_is_audited_and_redacted(sqlite_url: str) -> None:
-    @aj.job("masks:refund")
+    @aj.job("redactors:refund")
     async def refund(refund: Refund) -> None: ...
 
     async with aj.Runtime(store=sqlite_url, jobs=[refund]).client() as runtime:
@@ -141,10 +146,10 @@ async def test_a_rejected_edit_is_audited_and_redacted(sqlite_url: str) -> None:
         site = httpx.ASGITransport(Dashboard(runtime, authorize=lambda _: User(name="ann")))
         async with httpx.AsyncClient(transport=site, base_url="http://test") as web:
             responses = [
-                await web.post(f"/runs/{run.id}/edit", data={"field.text.iban": MASK, "field.json.cents": "-1"}),
-                await web.post(f"/api/v1/runs/{run.id}/replay", json={"payload": {"iban": MASK, "cents": -1}}),
+                await web.post(f"/runs/{run.id}/edit", data={"field.text.iban": REDACTED, "field.json.cents": "-1"}),
+                await web.post(f"/api/v1/runs/{run.id}/replay", json={"payload": {"iban": REDACTED, "cents": -1}}),
             ]
-        actions = [entry.act for entry in await runtime.audit.list(by="ann")]
+        actions = [entry.action for entry in await runtime.audit.list(principal="ann")]
     assert [response.status_code for response in responses] == [422, 422]
     assert "DE0815" not in responses[0].text + responses[1].text
     assert actions == ["replay invalid", "replay invalid"]

@@ -16,15 +16,15 @@ import pytest
 from starlette.applications import Starlette
 
 import actorjobs as aj
-from actorjobs._store.records import Serves
+from actorjobs._store.records import WorkerMetadata
 from actorjobs._worker.lease import new_worker
 from actorjobs.web import Dashboard, Tokens
 from actorjobs.web import _cache as shared
 from actorjobs.web._auth.permissions import local_user
-from actorjobs.web._live_updates import Pulse
+from actorjobs.web._live_updates import ChangeFeed
 from actorjobs.web._pages.fleet import success
 from tests.store.conformance.support import envelope
-from tests.support.waiting import PATIENCE_SECONDS, becomes, until
+from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 from tests.web.conftest import MARKUP, PAYLOAD, SECRET, TOKENS, Account, Order, Shop, approve, order, slow
 
 PAGES = (
@@ -38,7 +38,7 @@ PAGES = (
     "/jobs/shop:order",
     "/schedules",
     "/batches",
-    "/acts",
+    "/audit",
 )
 
 
@@ -52,7 +52,7 @@ async def test_what_takes_long_to_answer_is_asked_less_often(monkeypatch: pytest
         return asked
 
     monkeypatch.setattr(shared, "time", SimpleNamespace(monotonic=lambda: now[0]))
-    answers_by_name = shared.Shared()
+    answers_by_name = shared.QueryCache()
     answers: list[int] = []
     for moment in (0, 3, 29, 33, 40):
         now[0] = float(moment)
@@ -63,7 +63,7 @@ async def test_what_takes_long_to_answer_is_asked_less_often(monkeypatch: pytest
 
 async def done(shop: Shop, answer: str) -> str:
     """The page of an operation once it is over."""
-    async with asyncio.timeout(PATIENCE_SECONDS):
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         while True:
             text = await shop.text(answer.removeprefix("/ops/jobs"))
             if "Done:" in text or "has ended early" in text:
@@ -129,7 +129,7 @@ async def test_a_run_shows_what_it_waits_for(shop: Shop) -> None:
     await shop.post(f"/runs/{run.id}/messages", name="approval", value="true")
     await run.result(timeout=60)
     assert "Send approval" not in await shop.text(f"/runs/{run.id}")
-    assert "message approval to run" in await shop.text("/acts")
+    assert "message approval to run" in await shop.text("/audit")
 
 
 async def is_asleep(run: aj.RunHandle[None]) -> bool:
@@ -150,7 +150,7 @@ async def test_lists_say_why_runs_do_not_start(shop: Shop) -> None:
     await shop.runtime.queues.pause("slow")
     run = await slow.dispatch()
     assert '<span class="why queued">paused</span>' in await shop.text("/runs")
-    assert json.loads(await shop.text("/api/v1/runs"))["verdicts"] == {run.id: "paused"}
+    assert json.loads(await shop.text("/api/v1/runs"))["statuses"] == {run.id: "paused"}
 
 
 async def test_no_secret_leaves_the_server(shop: Shop) -> None:
@@ -166,7 +166,7 @@ async def test_no_secret_leaves_the_server(shop: Shop) -> None:
         assert SECRET not in await shop.text(path), path
     assert runs[0].id not in await shop.text("/runs", q=SECRET[:7])  # nobody can guess it letter by letter
     for search, says in ((SECRET[:7], "words alone"), ('payload.accounts:"[1]"', "single values")):
-        assert says in await shop.text("/act", 422, verb="replay", scope="all", q=search)
+        assert says in await shop.text("/runs/bulk", 422, verb="replay", scope="all", q=search)
 
 
 async def test_no_search_tells_whether_a_secret_matches(shop: Shop) -> None:
@@ -185,7 +185,7 @@ async def test_no_search_tells_whether_a_secret_matches(shop: Shop) -> None:
     ):
         answer = (await shop.browser.get("/ops/jobs/api/v1/runs", params={"q": guess, "limit": "1"})).json()
         del answer["notes"]
-        assert answer == {"runs": [], "verdicts": {}, "cursor": None}, guess
+        assert answer == {"runs": [], "statuses": {}, "cursor": None}, guess
     found: list[str] = []
     cursor: str | None = ""
     while cursor is not None:
@@ -293,7 +293,7 @@ async def test_a_field_chooses_the_runs_to_change_where_it_is_seen(shop: Shop) -
         "pin:1234": "payload.pin is secret",
         "id:7 ann": "words alone",
     }.items():
-        assert says in await shop.text("/act", 422, verb="cancel", scope="all", q=search), search
+        assert says in await shop.text("/runs/bulk", 422, verb="cancel", scope="all", q=search), search
 
 
 async def test_pages_of_runs_follow_each_other(shop: Shop) -> None:
@@ -324,7 +324,7 @@ async def test_one_run_can_be_changed(shop: Shop) -> None:
     assert (await shop.runtime.runs.get(replayed)).replay_of == waiting.id
     await shop.post(f"/runs/{waiting.id}/delete")
     await shop.text(f"/runs/{waiting.id}", 404)
-    log = await shop.text("/acts")
+    log = await shop.text("/audit")
     assert log.count("<td>ann</td>") == 5
     assert "a mistake" in log
 
@@ -348,21 +348,21 @@ async def test_a_dead_letter_is_replayed_with_a_corrected_payload(shop: Shop) ->
 
 async def test_selected_runs_and_all_that_match(shop: Shop) -> None:
     failed = [await shop.over(-number) for number in (1, 2, 3)]
-    asked = await shop.text("/act", verb="retry", scope="all", q="state:dead_lettered")
+    asked = await shop.text("/runs/bulk", verb="retry", scope="all", q="state:dead_lettered")
     assert "Retry 3 runs?" in asked
     form: dict[str, Any] = {"verb": "retry", "scope": "all", "q": "state:dead_lettered", "reason": "mended"}
-    assert "3 of 3 runs" in await done(shop, (await shop.post("/act", **form)).headers["location"])
+    assert "3 of 3 runs" in await done(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
     for run in failed:
         await shop.runtime.runs.wait(run.id, 60)
         assert (await shop.runtime.runs.get(run.id)).attempt == 2
     some: dict[str, Any] = {"verb": "delete", "id": [run.id for run in failed[:2]]}
-    assert "2 of 2 runs" in await done(shop, (await shop.post("/act", **some)).headers["location"])
+    assert "2 of 2 runs" in await done(shop, (await shop.post("/runs/bulk", **some)).headers["location"])
     waiting = [await order.dispatch(Order(id=n), delay=60) for n in (1, 2)]
     later: dict[str, Any] = {"verb": "reschedule", "scope": "all", "q": "queue:orders", "at": "3h"}
-    assert "2 of 2 runs" in await done(shop, (await shop.post("/act", **later)).headers["location"])
+    assert "2 of 2 runs" in await done(shop, (await shop.post("/runs/bulk", **later)).headers["location"])
     assert {(await one.run()).available_at > datetime.now(UTC) + timedelta(hours=2) for one in waiting} == {True}
-    assert "no run was selected" in await shop.text("/act", 422, verb="delete")
-    assert "there is nothing called" in await shop.text("/act", 422, verb="paint", scope="all")
+    assert "no run was selected" in await shop.text("/runs/bulk", 422, verb="delete")
+    assert "there is nothing called" in await shop.text("/runs/bulk", 422, verb="paint", scope="all")
 
 
 async def test_large_payloads_and_odd_searches_take_no_time(shop: Shop) -> None:
@@ -382,7 +382,7 @@ async def test_a_second_click_replays_nothing_twice(shop: Shop) -> None:
     assert "replayed meanwhile" in (await shop.post(f"/runs/{run.id}/replay", 409, replayed="")).text
     assert "replayed meanwhile" in (await shop.post(f"/runs/{run.id}/edit", 409, replayed="")).text
     form: dict[str, Any] = {"verb": "replay", "id": run.id}
-    assert "0 of 0 runs" in await done(shop, (await shop.post("/act", **form)).headers["location"])
+    assert "0 of 0 runs" in await done(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
     again = (await shop.runtime.runs.get(run.id)).replayed_as
     await shop.post(f"/runs/{run.id}/replay", replayed=again)  # after a look at the new page
 
@@ -391,9 +391,9 @@ async def test_an_operation_can_be_stopped_and_is_on_record_from_its_start(shop:
     for number in range(9):
         await order.dispatch(Order(id=number), delay=60)
     form: dict[str, Any] = {"verb": "cancel", "scope": "all", "q": "queue:orders", "rate": "1/s", "reason": "a strike"}
-    place = (await shop.post("/act", **form)).headers["location"].removeprefix("/ops/jobs")
+    place = (await shop.post("/runs/bulk", **form)).headers["location"].removeprefix("/ops/jobs")
     await becomes(shop.runtime.audit.list)
-    assert "a strike" in await shop.text("/acts")
+    assert "a strike" in await shop.text("/audit")
     app = Starlette()
     app.mount("/ops/jobs", Dashboard(shop.runtime, authorize=Tokens(TOKENS)))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://test") as browser:
@@ -413,7 +413,7 @@ async def test_a_group_of_errors_is_replayed(shop: Shop) -> None:
         await shop.over(number)
     [group] = await shop.runtime.errors.list()
     assert (group.dead_lettered, group.job) == (2, "shop:order")
-    assert (group.place or "").startswith("tests/web/conftest.py:")
+    assert (group.location or "").startswith("tests/web/conftest.py:")
     assert "raise ValueError(" in group.error.frames[-1].code[2]
     page = await shop.text(f"/errors/{group.id}")
     assert "2 dead letters" in page
@@ -423,7 +423,7 @@ async def test_a_group_of_errors_is_replayed(shop: Shop) -> None:
         "q": f"error:{group.id} state:dead_lettered",
         "rate": "100",
     }
-    assert "2 of 2 runs" in await done(shop, (await shop.post("/act", **form)).headers["location"])
+    assert "2 of 2 runs" in await done(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
     while len(await shop.runtime.runs.list(state="dead_lettered", replayed=False)) < 2:
         await asyncio.sleep(0.02)
     assert (await shop.runtime.errors.get(group.id)).dead_lettered == 2  # what was replayed counts no more
@@ -433,7 +433,7 @@ async def test_a_group_of_errors_is_replayed(shop: Shop) -> None:
 async def test_limits_are_set_and_set_back(shop: Shop) -> None:
     await shop.post("/limits/set", key="job=shop:order", concurrency="0", reason="the bank is closed")
     assert "the bank is closed" in await shop.text("/limits")
-    await until(lambda: shop.runtime.store.limits.lanes.settings)
+    await until(lambda: shop.runtime.store.limits.partitions.settings)
     held = await order.dispatch(Order(id=1))
     assert "job=shop:order is paused by an operator: the bank is closed" in await shop.text(f"/runs/{held.id}")
     await shop.post("/limits/set", 422, key="job=shop:order", concurrency="many")
@@ -489,15 +489,15 @@ async def test_a_dead_worker_is_none_though_nobody_is_left_to_declare_it(tmp_pat
     async with runtime.client(), httpx.AsyncClient(transport=site, base_url="http://localhost") as browser:
         lock = tmp_path / "killed.lock"
         lock.touch()  # no process holds it
-        await runtime.store.workers.join(new_worker(lock))
-        await runtime.store.workers.serve("killed", Serves(queues={"slow": 1}))
+        await runtime.store.workers.register(new_worker(lock))
+        await runtime.store.workers.update_metadata("killed", WorkerMetadata(queues={"slow": 1}))
         await slow.dispatch()
         assert "No worker is alive" in (await browser.get("/workers")).text
         assert "No worker serves queue slow" in (await browser.get("/")).text
 
 
 async def test_open_pages_are_told_of_changes(shop: Shop) -> None:
-    events = Pulse(shop.runtime, list).stream()  # a test client would wait for the end of the response
+    events = ChangeFeed(shop.runtime, list).stream()  # a test client would wait for the end of the response
     assert b"connected" in await anext(events)
     assert b"changed" not in await anext(events)
     await order.dispatch(Order(id=1))

@@ -15,7 +15,7 @@ from actorjobs.web import Dashboard, User
 from actorjobs.web import _live_updates as live
 from actorjobs.web._api import endpoints as api
 from actorjobs.web._app import PAGES
-from actorjobs.web._auth.permissions import EVERYTHING
+from actorjobs.web._auth.permissions import ALL_PERMISSIONS
 from tests.support.waiting import becomes
 from tests.web.conftest import SECRET, Order, Shop, approve, browser_on, order, slow
 from tests.web.test_pages import done
@@ -64,21 +64,21 @@ async def test_each_change_needs_its_right_and_no_other(shop: Shop, users: Users
         ("queues", "POST", "/limits/set", {"key": "tenant=a"}),
         ("queues", "PUT", "/api/v1/limits", {"key": "tenant=a"}),
         ("queues", "POST", "/schedules/daily/pause", {}),
-        ("audit", "GET", "/acts", {}),
+        ("audit", "GET", "/audit", {}),
         ("retry", "POST", f"/batches/{batch.id}/retry", {}),
         ("cancel", "POST", f"/batches/{batch.id}/cancel", {}),
     ]
     for verb in ("retry", "replay", "reschedule", "cancel", "delete"):
         right = verb if verb in ("cancel", "delete") else "retry"
         changes += [(right, "POST", f"{root}/runs/{later}/{verb}", {}) for root in ("", "/api/v1")]
-        changes += [(right, "POST", "/act", {"verb": verb, **none})]
+        changes += [(right, "POST", "/runs/bulk", {"verb": verb, **none})]
         changes += [(right, "POST", "/api/v1/bulk", {"verb": verb, "q": "tag:none", "dry_run": True})]
     changes += [("retry", "POST", "/operations/1/stop", {})]
     for rights, method, path, body in changes:
         for right in rights.split():
-            users.be(may=EVERYTHING - {right})
+            users.be(permissions=ALL_PERMISSIONS - {right})
             assert (await users.ask(method, path, body)).status_code == 403, (path, right)
-        users.be(may=["look", *rights.split()])
+        users.be(permissions=["view", *rights.split()])
         assert (await users.ask(method, path, body)).status_code != 403, path
 
 
@@ -88,7 +88,9 @@ async def test_support_replays_but_neither_pauses_nor_deletes(shop: Shop, users:
     await support.post(f"/runs/{run.id}/replay")
     await support.post("/queues/orders/pause", 403)
     await support.post(f"/runs/{run.id}/delete", 403)
-    assert [(one.by, one.via, one.act) for one in await shop.runtime.audit.list()] == [("eve", "dashboard", "replay")]
+    assert [(one.principal, one.via, one.action) for one in await shop.runtime.audit.list()] == [
+        ("eve", "dashboard", "replay")
+    ]
 
 
 async def test_buttons_are_shown_to_those_who_may_use_them(shop: Shop, users: Users) -> None:
@@ -102,7 +104,7 @@ async def test_buttons_are_shown_to_those_who_may_use_them(shop: Shop, users: Us
     paths += ["/limits", "/schedules", f"/batches/{batch.id}", "/jobs/shop:order"]
     button = re.compile(r'method="post"[^>]* action="[^"]*/(\w+)"|verb(?:" value="|=)(\w+)|/(edit|acts)"|>(Dispatch)<')
     by_right = {
-        "look": "",
+        "view": "",
         "retry": "retry replay reschedule",
         "cancel": "cancel",
         "delete": "delete",
@@ -113,7 +115,7 @@ async def test_buttons_are_shown_to_those_who_may_use_them(shop: Shop, users: Us
         "retry dispatch": "retry replay reschedule Dispatch edit",
     }
     for rights, expected in by_right.items():
-        user = users.be(may=["look", "payloads", *rights.split()])
+        user = users.be(permissions=["view", "payloads", *rights.split()])
         pages = "".join([await user.text(path) for path in paths])
         assert {"".join(found) for found in button.findall(pages)} == {*expected.split()}, rights
 
@@ -126,13 +128,13 @@ async def test_secrets_are_revealed_on_purpose_and_on_record(shop: Shop, users: 
     assert (SECRET in page, "hx-get" in page) == (True, False)
     assert (await users.ask("POST", f"/api/v1/runs/{run.id}/reveal")).json()["payload"]["pin"] == SECRET
     entries = await shop.runtime.audit.list()
-    assert [(one.by, one.via, one.act, one.reason) for one in entries] == [
+    assert [(one.principal, one.via, one.action, one.reason) for one in entries] == [
         ("eve", "api", "reveal", None),
         ("eve", "dashboard", "reveal", "ticket 7"),
     ]
     assert SECRET not in str(entries)
     async with shop.runtime.store.engine.begin() as connection:
-        await connection.execute(text("ALTER TABLE actorjobs_acts RENAME COLUMN via TO broken"))
+        await connection.execute(text("ALTER TABLE actorjobs_audit_log RENAME COLUMN via TO broken"))
     assert SECRET not in (await admin.post(f"/runs/{run.id}/reveal", 503)).text
 
 
@@ -140,10 +142,10 @@ async def test_dispatches_and_changes_by_the_api_are_on_record_once(shop: Shop) 
     body = {"job": "shop:order", "payload": {"id": 3, "email": "ada@example.org"}, "delay": 3600}
     for _ in range(2):
         await shop.browser.post("/ops/jobs/api/v1/runs", json=body, headers={"idempotency-key": "a"})
-    asked = await shop.post("/act", verb="cancel", scope="all", q="payload.email:ada@example.org", reason="asked")
+    asked = await shop.post("/runs/bulk", verb="cancel", scope="all", q="payload.email:ada@example.org", reason="asked")
     assert "ada@" not in await done(shop, asked.headers["location"])
     entries = [one async for one in shop.runtime.audit.export()]
-    assert [(one.by, one.via, one.act, one.runs) for one in entries] == [
+    assert [(one.principal, one.via, one.action, one.runs) for one in entries] == [
         ("ann", "api", "dispatch", 1),
         ("ann", "api", "dispatch duplicate", None),
         ("ann", "dashboard", "cancel", None),
@@ -177,7 +179,7 @@ async def test_nothing_outside_the_scope_is_seen_or_changed(runs_url: str, kind:
         await runtime.runs.wait(other.id, 60)
         await runtime.schedules.put(aj.Schedule("foreign", job=outside, cron="@yearly"))
         await runtime.schedules.put(aj.Schedule("own", job=order.envelope(Order(id=1), tenant="acme"), cron="@yearly"))
-        await users.ask("POST", "/act", {"verb": "cancel", "id": other.id, "reason": "foreign"})
+        await users.ask("POST", "/runs/bulk", {"verb": "cancel", "id": other.id, "reason": "foreign"})
         await done(users.shop, "/operations/1")
         groups = [group.id for group in await runtime.errors.list()]
         routes = [(method, path) for path, (_, methods) in PAGES.items() for method in methods]
@@ -196,7 +198,7 @@ async def test_nothing_outside_the_scope_is_seen_or_changed(runs_url: str, kind:
                     told = told.replace("no schedule &#39;foreign", "")
                     assert answer.status_code < 500
                     assert [word for word in ("foreign", other.id, batch.id) if word in told] == [], path
-        await user.post("/act", 404, verb="delete", id=other.id)
+        await user.post("/runs/bulk", 404, verb="delete", id=other.id)
         refused = await users.ask("POST", "/api/v1/runs", {"job": job.name, "payload": {"id": 1}, **place})
         assert refused.status_code == 403
         assert (await runtime.audit.list(), await other.run()) == before
@@ -212,7 +214,7 @@ async def test_nothing_outside_the_scope_is_seen_or_changed(runs_url: str, kind:
         await user.post("/queues/orders/pause", 303 if kind == "queues" else 403)
         by_payload = {"verb": "delete", "q": "payload.id:-1", "dry_run": True}
         assert (await users.ask("POST", "/api/v1/bulk", by_payload)).json() == {"matched": 1}
-        deleting = await user.post("/act", verb="delete", scope="all", everything="true")
+        deleting = await user.post("/runs/bulk", verb="delete", scope="all", everything="true")
         assert "1 of 1 run" in await done(user, deleting.headers["location"])
         assert [run.id for run in await runtime.runs.list()] == [other.id]
 
@@ -220,7 +222,7 @@ async def test_nothing_outside_the_scope_is_seen_or_changed(runs_url: str, kind:
 async def test_live_updates_tell_nothing_of_other_runs(
     shop: Shop, users: Users, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(live, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(live, "POLL_INTERVAL", 0.01)
     monkeypatch.setattr(live, "LONGEST_STREAM_SECONDS", 0.2)
     monkeypatch.setattr(live, "BLIND_SECONDS", 1e12)
     everybody, scoped = Users(shop).be(), users.be(tenants=["acme"])
@@ -240,8 +242,8 @@ async def test_live_updates_tell_nothing_of_other_runs(
     [
         ({"role": "boss"}, "no role 'boss'"),
         ({"role": None}, "no role None"),
-        ({"may": "look"}, "list of rights"),
-        ({"may": ["act"]}, "no right 'act'"),
+        ({"permissions": "view"}, "list of rights"),
+        ({"permissions": ["act"]}, "no right 'act'"),
         ({"tenants": "acme"}, "list of whole names"),
         ({"tenants": [None]}, "list of whole names"),
         ({"jobs": ["mail*"]}, "list of whole names"),

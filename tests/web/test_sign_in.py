@@ -39,7 +39,7 @@ async def test_a_session_is_known_to_every_process_and_ends_with_sign_out(every_
         assert (foreign.status_code, await status(here, session_id)) == (403, 200)
         await browser_on(there).post("/signout", headers=cookie)
         assert [await status(here, session_id), await status(here, second)] == [401, 200]
-        assert [(entry.by, entry.via, entry.act) async for entry in one.audit.export()] == [
+        assert [(entry.principal, entry.via, entry.action) async for entry in one.audit.export()] == [
             ("ann", "dashboard", act) for act in ("sign in", "sign in", "sign out")
         ]
 
@@ -53,7 +53,7 @@ async def test_neither_the_cookie_nor_the_store_has_what_signs_in(shop: Shop) ->
         await connection.execute(sessions.insert().values({**row._mapping, "digest": sign_in._digest("mine")}))
     assert [secret for secret in (ANN["token"], session_id) if secret in str(row)] == []
     assert ANN["token"] not in session_id
-    assert {await status(site, guess) for guess in (ANN["token"], row.digest, row.proof, "mine")} == {401}
+    assert {await status(site, guess) for guess in (ANN["token"], row.digest, row.token_mac, "mine")} == {401}
 
 
 async def test_a_session_ends_after_its_lifetime(make_runtime: MakeRuntime) -> None:
@@ -76,9 +76,9 @@ async def test_a_session_follows_its_token(shop: Shop, tmp_path: Path) -> None:
     path.write_text(ann)
     site = Dashboard(shop.runtime, authorize=Tokens.read(path))
     session_id = await signed_in(site)
-    assert await status(site, session_id, "/acts") == 200
+    assert await status(site, session_id, "/audit") == 200
     path.write_text(ann + 'role = "support"\n')
-    assert [await status(site, session_id, "/acts"), await status(site, session_id)] == [403, 200]
+    assert [await status(site, session_id, "/audit"), await status(site, session_id)] == [403, 200]
     for changed in (ann.replace("0123", "45678"), "", "nonsense"):
         path.write_text(changed)
         assert await status(site, session_id) == 401
@@ -110,7 +110,7 @@ async def test_wrong_tokens_are_slowed_and_logged(shop: Shop, caplog: pytest.Log
         assert (await browser.get(path, headers={"authorization": "Bearer a-guess"})).status_code == 401
     assert time.monotonic() - began > 0.65  # a slow machine only takes longer
     entries = [one async for one in shop.runtime.audit.export()]
-    assert [(one.act, one.via) for one in entries] == [("refused", via) for via in ("dashboard", "dashboard", "api")]
+    assert [(one.action, one.via) for one in entries] == [("refused", via) for via in ("dashboard", "dashboard", "api")]
     assert "wrong token number 3 from 203.0.113.7" in caplog.text
     assert "a-guess" not in caplog.text + str(entries)
 
@@ -130,7 +130,7 @@ async def test_a_flood_of_wrong_tokens_is_bounded_and_locks_nobody_out(
     while len(waiting) > sign_in.MOST_WAITING:
         _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
     assert (await browser_on(site, "10.0.0.1").post("/signin", data=ANN)).status_code == 303
-    assert len(await shop.runtime.audit.list(act="refused")) == caplog.text.count("wrong token") == 25
+    assert len(await shop.runtime.audit.list(action="refused")) == caplog.text.count("wrong token") == 25
     assert len(site._wrong_tokens._counts) == 21
     for task in waiting:
         task.cancel()
@@ -147,7 +147,7 @@ async def test_a_login_of_the_application_works_beside_tokens(shop: Shop) -> Non
     page = (await browser_on(site).get("/runs", headers={"authorization": "Bearer its-own"})).text
     assert ("No run matches" in page, "Sign out" in page) == (True, False)
     assert await status(site, await signed_in(site)) == 200
-    assert await shop.runtime.audit.list(act="refused") == []
+    assert await shop.runtime.audit.list(action="refused") == []
 
 
 async def test_without_the_store_no_session_gets_in(shop: Shop) -> None:

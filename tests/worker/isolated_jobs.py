@@ -290,7 +290,7 @@ def leak(payload: Work) -> int:
     return os.getpid()
 
 
-@aj.job("iso:renewed", isolation=aj.Process(renew_after=2))
+@aj.job("iso:renewed", isolation=aj.Process(recycle_after=2))
 def renewed() -> int:
     return os.getpid()
 

@@ -18,8 +18,8 @@ from actorjobs._store.backends.registry import parse_url
 from actorjobs._store.backends.sqlite.database import SqliteDatabase
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker import lease
-from actorjobs._worker.heartbeat import beat_once, begin_lease
-from actorjobs._worker.lease import ABANDON_AFTER_SECONDS, BEAT_SECONDS, CANCEL_AFTER_SECONDS, Lease
+from actorjobs._worker.heartbeat import begin_lease, send_heartbeat
+from actorjobs._worker.lease import ABANDON_AFTER_SECONDS, CANCEL_AFTER_SECONDS, HEARTBEAT_INTERVAL, Lease
 from actorjobs._worker.maintenance.rescue import RESCUE_INTERVAL, rescue
 from tests.conftest import MakeRuntime
 from tests.store.conformance.support import taken
@@ -53,7 +53,7 @@ class Member:
         self.clock = OwnClock()
         self.lease = Lease(clock=self.clock)
         self.lost: list[str] = []
-        self.is_awake = True
+        self.resumed = True
         self._store = store
         self._beat_at = self._look_at = self.clock.at
 
@@ -61,8 +61,8 @@ class Member:
         """Do what is due."""
         self.clock.at += TICK_SECONDS
         if self.clock.at >= self._beat_at:
-            await beat_once(self._store, self.lease, self.lost.append)
-            self._beat_at = self.clock.at + BEAT_SECONDS
+            await send_heartbeat(self._store, self.lease, self.lost.append)
+            self._beat_at = self.clock.at + HEARTBEAT_INTERVAL
         if self.clock.at >= self._look_at:
             await self.look()
 
@@ -90,7 +90,7 @@ class Fleet:
         for _ in range(round(seconds / TICK_SECONDS)):
             await self.clock.advance(TICK_SECONDS)
             for member in self.members:
-                if member.is_awake and member.lease.owner is not None:
+                if member.resumed and member.lease.owner is not None:
                     await member.live()
 
     async def states(self) -> list[aj.RunState]:
@@ -127,7 +127,7 @@ async def test_a_clock_that_is_set_costs_nobody_a_run(fleet: Fleet) -> None:
 async def test_who_is_really_dead_is_found_within_twenty_seconds_also_after_a_step(fleet: Fleet, step: float) -> None:
     await fleet.pass_time(20)
     fleet.clock.ahead += step
-    fleet.members[1].is_awake = False
+    fleet.members[1].resumed = False
     await fleet.pass_time(9)
     assert await fleet.states() == [RUNNING] * 3
     await fleet.pass_time(11)
@@ -138,11 +138,11 @@ async def test_who_slept_while_others_were_awake_learns_it_at_once_and_goes_on_u
     await fleet.pass_time(20)
     sleeper = fleet.members[1]
     before = sleeper.lease.owner
-    sleeper.is_awake = False
+    sleeper.resumed = False
     await fleet.pass_time(60)
-    sleeper.is_awake = True
+    sleeper.resumed = True
     assert sleeper.lease.claiming_owner == before  # its own clock stood still
-    await fleet.pass_time(BEAT_SECONDS)
+    await fleet.pass_time(HEARTBEAT_INTERVAL)
     assert sleeper.lost == [before]
     assert sleeper.lease.claiming_owner not in (None, before)
     await fleet.pass_time(30)
@@ -156,7 +156,7 @@ async def test_after_a_pause_of_all_everyone_has_time_to_beat(fleet: Fleet) -> N
         member.clock.at += 60
     for member in fleet.members:
         await member.look()
-    assert await beat_once(fleet.store, fleet.members[0].lease, fleet.members[0].lost.append)
+    assert await send_heartbeat(fleet.store, fleet.members[0].lease, fleet.members[0].lost.append)
     await fleet.members[0].look()
     assert await fleet.states() == [RUNNING] * 3
     await fleet.pass_time(30)
@@ -167,7 +167,7 @@ async def test_who_cannot_beat_declares_nobody_dead(fleet: Fleet) -> None:
     await fleet.pass_time(20)
     judge, *others = fleet.members
     for other in others:
-        other.is_awake = False
+        other.resumed = False
     for _ in range(30):
         judge.clock.at += 1
         await judge.look()
@@ -182,12 +182,12 @@ async def test_a_silent_process_of_this_host_lives_until_it_has_given_up_its_run
     for member in here:
         await begin_lease(fleet.store, member.lease)
     fleet.members += here
-    here[0].is_awake = False
+    here[0].resumed = False
     await fleet.pass_time(100)
-    assert await fleet.store.workers.beat(str(here[0].lease.owner)) is not None
-    here[0].lease.give_up()
+    assert await fleet.store.workers.heartbeat(str(here[0].lease.owner)) is not None
+    here[0].lease.surrender()
     await fleet.pass_time(20)
-    assert await fleet.store.workers.beat(str(here[0].lease.owner)) is None
+    assert await fleet.store.workers.heartbeat(str(here[0].lease.owner)) is None
 
 
 def test_a_process_that_stood_still_first_tries_another_heartbeat() -> None:
@@ -211,13 +211,13 @@ async def test_a_file_that_is_locked_for_all_costs_no_lease_of_who_is_alone(tmp_
     with closing(sqlite3.connect(tmp_path / "runs.db", isolation_level=None)) as writer:
         writer.execute("BEGIN IMMEDIATE")
         member.clock.at += age
-        assert not await beat_once(store, member.lease, member.lost.append)
+        assert not await send_heartbeat(store, member.lease, member.lost.append)
         assert member.lease.age == 0
         writer.execute("ROLLBACK")
         await begin_lease(store, second.lease)
         writer.execute("BEGIN IMMEDIATE")
         member.clock.at += age
-        assert not await beat_once(store, member.lease, member.lost.append)
+        assert not await send_heartbeat(store, member.lease, member.lost.append)
         assert member.lease.age == age  # the other one may be able to beat
     for one in (member, second):
         one.lease.end()

@@ -22,12 +22,12 @@ from actorjobs._store import Store
 from actorjobs._store.backends.postgres import dialect as postgres_dialect
 from actorjobs._store.queues import state as queue_store
 from actorjobs._store.queues.state import QueueStore
-from actorjobs._store.records import News
+from actorjobs._store.records import Notification
 from actorjobs._store.sql import pooled
 from actorjobs._support.clock import VirtualClock
 from actorjobs._worker import heartbeat
 from actorjobs._worker.worker import Worker
-from tests.support.waiting import PATIENCE_SECONDS, becomes, until
+from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
 
 @aj.job("fleet:echo", queue="far")
@@ -66,7 +66,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actorjobs._worker.maintenance.poll.POLL_INTERVAL", 0.09)
     monkeypatch.setattr(notifier, "AWAKE_SECONDS", 0.3)
     monkeypatch.setattr(notifier, "REPEAT_SECONDS", 0.15)
-    monkeypatch.setattr(queue_store, "LIVELY_SECONDS", 0.2)
+    monkeypatch.setattr(queue_store, "RECENT_CLAIM_SECONDS", 0.2)
     monkeypatch.setattr(notifier, "REST_SECONDS", math.inf)
     monkeypatch.setattr(notifier, "LOOKED_SECONDS", math.inf)
 
@@ -77,7 +77,7 @@ def quiet(monkeypatch: pytest.MonkeyPatch) -> Callable[[aj.Runtime], bool]:
     waiting, wait = set[notifier.Notifier](), notifier.Notifier.wait
 
     async def noted(told: notifier.Notifier, queue: str, slots: int, timeout: float | None) -> int:
-        if queue == "far" and timeout is None and told.tells(queue):
+        if queue == "far" and timeout is None and told.has_recent_poll(queue):
             waiting.add(told)
         try:
             return await wait(told, queue, slots, timeout)
@@ -104,10 +104,10 @@ async def test_watchers_tell_a_resting_worker_what_nobody_else_does(
         await until(lambda: quiet(far))
         async with office.store.engine.begin() as plain:
             with office.override():
-                untold = await echo.options(tx=plain).dispatch(1)
-        assert await untold.result(timeout=PATIENCE_SECONDS) == 1
+                deferred = await echo.options(tx=plain).dispatch(1)
+        assert await deferred.result(timeout=TIMEOUT_SECONDS) == 1
         await until(lambda: is_resting(far))
-        assert await (await office.dispatch(echo.options(delay=0.5).envelope(2))).result(timeout=PATIENCE_SECONDS) == 2
+        assert await (await office.dispatch(echo.options(delay=0.5).envelope(2))).result(timeout=TIMEOUT_SECONDS) == 2
         await until(lambda: is_resting(far))
         await office.queues.scale("far", 3)
         await until(lambda: far.statistics()["far"].concurrency == 3)
@@ -115,7 +115,7 @@ async def test_watchers_tell_a_resting_worker_what_nobody_else_does(
         held = await office.dispatch(echo.envelope(3))
         await until(lambda: far.statistics()["far"].is_paused and is_resting(far))
         await office.queues.resume("far")
-        assert await held.result(timeout=PATIENCE_SECONDS) == 3
+        assert await held.result(timeout=TIMEOUT_SECONDS) == 3
         await until(lambda: is_resting(far))
         running = await office.dispatch(endless)
         await until(lambda: far.statistics()["far"].busy)
@@ -130,8 +130,8 @@ async def test_a_run_with_limits_is_found_without_a_notification(
         await until(lambda: quiet(runtime))
         async with office.store.engine.begin() as plain:
             with office.override():
-                untold = await limited.options(tx=plain).dispatch()
-        await untold.result(timeout=PATIENCE_SECONDS)
+                deferred = await limited.options(tx=plain).dispatch()
+        await deferred.result(timeout=TIMEOUT_SECONDS)
 
 
 async def test_workers_rest_while_a_run_waits_for_a_paused_tenant(
@@ -139,16 +139,16 @@ async def test_workers_rest_while_a_run_waits_for_a_paused_tenant(
 ) -> None:
     async with fleet(postgres_url, "far") as [far], one(postgres_url).client() as office:
         await office.limits.pause("tenant=acme")
-        await until(lambda: far.store.limits.lanes.settings)
+        await until(lambda: far.store.limits.partitions.settings)
         held = await office.dispatch(echo.options(tenant="acme").envelope(1))
 
         async def is_in_its_lane() -> bool:
-            return any(limit.waiting for limit in await office.store.limits.use())
+            return any(limit.waiting for limit in await office.store.limits.usage())
 
         await becomes(is_in_its_lane)
         await until(lambda: is_resting(far) and quiet(far))
         await office.limits.resume("tenant=acme")
-        assert await held.result(timeout=PATIENCE_SECONDS) == 1
+        assert await held.result(timeout=TIMEOUT_SECONDS) == 1
 
 
 async def test_a_slot_that_another_queue_frees_is_found(every_url: str, quiet: Callable[[aj.Runtime], bool]) -> None:
@@ -167,7 +167,7 @@ async def test_a_slot_that_another_queue_frees_is_found(every_url: str, quiet: C
         async with far:
             await until(lambda: quiet(far))
             may_end.set()
-            await held.result(timeout=PATIENCE_SECONDS)
+            await held.result(timeout=TIMEOUT_SECONDS)
 
 
 async def test_a_watcher_names_few_workers_for_a_lone_delayed_run(
@@ -177,7 +177,7 @@ async def test_a_watcher_names_few_workers_for_a_lone_delayed_run(
     monkeypatch.setattr(notifier, "AWAKE_SECONDS", 3.0)
     async with one(postgres_url).client() as office:
         watcher = notifier.Notifier(store=office.store, clock=clock, random=Random())
-        watcher.listener = notifier.Listener(look_now=lambda: told.append(("look",)))
+        watcher.listener = notifier.Listener(poll_now=lambda: told.append(("look",)))
         monkeypatch.setattr(Store, "notify", lambda _store, *news: told.append(news))
         await watcher.listen([])
         for seconds in (1.9, 0.9):
@@ -191,14 +191,14 @@ async def test_a_watcher_names_few_workers_for_a_lone_delayed_run(
 
 async def test_a_young_worker_with_other_schedules_watches_too(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """As the first worker of a release with a new schedule does. The old ones do not make its runs."""
-    monkeypatch.setattr(heartbeat, "BEAT_SECONDS", 0.2)
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_INTERVAL", 0.2)
     new = aj.Runtime(store=every_url, jobs=[echo], schedules=[aj.Schedule("new", job=echo.envelope(1), every=1)])
     async with one(every_url, "near"), one(every_url, "near"), one(every_url, "near"), new:
         await until(lambda: new.statistics()["far"].performed)
 
 
 async def test_only_watchers_look_while_nothing_happens(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    looks, look = Counter[bool](), QueueStore.look
+    looks, look = Counter[bool](), QueueStore.poll
 
     async def counted(queues: QueueStore, owner: str, names: Sequence[str] | None) -> Any:
         looks[names is None] += 1
@@ -209,14 +209,14 @@ async def test_only_watchers_look_while_nothing_happens(postgres_url: str, monke
         await until(lambda: looks[True] >= 12)
         return not looks[False]
 
-    monkeypatch.setattr(QueueStore, "look", counted)
+    monkeypatch.setattr(QueueStore, "poll", counted)
     async with fleet(postgres_url, "far", "far"):
         await becomes(is_quiet)
 
 
 async def test_few_runs_name_few_workers_of_their_queue(postgres_url: str) -> None:
     async with fleet(postgres_url, "far", "far", "far") as workers, one(postgres_url).client() as office:
-        heard, ids = asyncio.Queue[News](), {worker_of(runtime).lease.owner for runtime in workers}
+        heard, ids = asyncio.Queue[Notification](), {worker_of(runtime).lease.owner for runtime in workers}
 
         async def named(count: float) -> set[str]:
             office.store.notify("far", count)
@@ -240,13 +240,13 @@ async def test_a_named_worker_without_a_free_slot_tells_all(postgres_url: str, m
     async with one(postgres_url) as runtime:
         listening, owner = worker_of(runtime).core.notifier, str(worker_of(runtime).lease.owner)
         monkeypatch.setattr(Store, "notify", lambda _store, *news: told.append(news))
-        listening._heard(News("far", [owner, "spare"]))
+        listening._heard(Notification("far", [owner, "spare"]))
         assert told == []
         await endless.dispatch()
         await until(lambda: runtime.statistics()["far"].busy and not listening.is_overdue("far"))
         told.clear()
         for named in (["other", "spare"], ["other", owner], [owner, "spare"]):
-            listening._heard(News("far", named))
+            listening._heard(Notification("far", named))
         assert told == [("far",)]
 
 
@@ -256,7 +256,7 @@ def connections_of(runtime: aj.Runtime) -> int:
 
 
 async def test_an_idle_worker_has_one_connection(any_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(heartbeat, "BEAT_SECONDS", 0.2)
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_INTERVAL", 0.2)
     monkeypatch.setattr(pooled, "SPARE_SECONDS", 0.1)
     async with one(any_url) as runtime, one(any_url).client() as office:
         await asyncio.gather(*(runtime.store.now() for _ in range(200)))
@@ -276,24 +276,24 @@ async def test_an_idle_worker_has_one_connection(any_url: str, monkeypatch: pyte
             return not await office.store.workers.without_connection([alive])
 
         await becomes(shows_that_it_lives)
-        assert await (await office.dispatch(echo.envelope(1))).result(timeout=PATIENCE_SECONDS) == 1
+        assert await (await office.dispatch(echo.envelope(1))).result(timeout=TIMEOUT_SECONDS) == 1
 
 
 async def test_a_blocked_loop_keeps_its_lease_by_another_connection(
     any_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(heartbeat, "BEAT_SECONDS", 0.1)
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_INTERVAL", 0.1)
     monkeypatch.setattr(heartbeat, "MAIN_LOOP_SECONDS", 0.1)
     async with one(any_url) as runtime:
         lease, renewed = worker_of(runtime).lease, threading.Semaphore(0)
         monkeypatch.setattr(lease, "renewed", lambda _sent_at: renewed.release())
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         assert all(renewed.acquire(timeout=deadline - time.monotonic()) for _ in range(3))
 
 
 async def test_transactions_take_turns_on_three_connections(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Those that wait for a lock do not keep their turns."""
-    monkeypatch.setattr(pooled, "SLOW_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr(pooled, "SLOW_SECONDS", TIMEOUT_SECONDS)
     async with one(postgres_url).client() as office:
         await asyncio.gather(*(office.store.now() for _ in range(200)))
         assert connections_of(office) == 3
@@ -301,7 +301,7 @@ async def test_transactions_take_turns_on_three_connections(postgres_url: str, m
         async with office.store.engine.begin() as holder:
             await holder.execute(text("LOCK actorjobs_workers"))
             stuck = asyncio.gather(*(office.store.workers.list() for _ in range(3)))
-            await until(lambda: office.store._database.at_work == 3)
+            await until(lambda: office.store._database.in_flight == 3)
             await office.store.now()
         await stuck
 
@@ -321,11 +321,9 @@ async def test_a_claim_in_a_crowded_queue_is_repeated_later(postgres_url: str) -
     async with one(postgres_url).client() as office:
         run = await echo.dispatch(1)
         async with office.store.engine.begin() as others:
-            await others.execute(text(crowd), {"turns": postgres_dialect.CLAIMS_AT_ONCE})
+            await others.execute(text(crowd), {"turns": postgres_dialect.MAX_CONCURRENT_CLAIMS})
             refused = [(await office.store.attempts.claim_due([request], "me"))[0] for _ in range(8)]
-        assert all(
-            not one.claims and 0 < (one.next_due or 0) <= postgres_dialect.LONGEST_PAUSE_SECONDS for one in refused
-        )
+        assert all(not one.claims and 0 < (one.next_due or 0) <= postgres_dialect.MAX_BACKOFF for one in refused)
         assert (refused[-1].next_due or 0) > (refused[0].next_due or 0)
         [batch] = await office.store.attempts.claim_due([request], "me")
         assert [claim.run_id for claim in batch.claims] == [run.id]

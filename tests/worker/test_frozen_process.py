@@ -12,7 +12,7 @@ from sqlalchemy.util import await_only
 
 import actorjobs as aj
 from actorjobs._store.backends.mysql import database as mysql
-from tests.support.waiting import PATIENCE_SECONDS, becomes, until
+from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
 may_end = list[str]()
 
@@ -44,14 +44,14 @@ async def locked(runtime: aj.Runtime, table: str, column: str, value: str) -> As
 
 async def test_runs_with_other_keys_go_on(any_url: str) -> None:
     async with shop(any_url) as runtime:
-        await (await call.dispatch("a")).result(timeout=PATIENCE_SECONDS)
+        await (await call.dispatch("a")).result(timeout=TIMEOUT_SECONDS)
         async with locked(runtime, "limit_keys", "name", "customer=a"):
             held = await call.dispatch("a")
             for other in (call.envelope("b"), plain.envelope(), call.envelope("b"), call.envelope("c")):
-                await (await runtime.dispatch(other)).result(timeout=PATIENCE_SECONDS)
+                await (await runtime.dispatch(other)).result(timeout=TIMEOUT_SECONDS)
             assert (await runtime.runs.get(held.id)).state is aj.RunState.QUEUED
             assert not runtime.health
-        await held.result(timeout=PATIENCE_SECONDS)
+        await held.result(timeout=TIMEOUT_SECONDS)
 
 
 async def test_an_attempt_ends_while_its_breaker_is_locked(any_url: str) -> None:
@@ -61,7 +61,7 @@ async def test_an_attempt_ends_while_its_breaker_is_locked(any_url: str) -> None
         await until(lambda: runtime.statistics()["default"].busy)
         async with locked(runtime, "limit_keys", "name", "fragile"):
             may_end.append("now")
-            await run.result(timeout=PATIENCE_SECONDS)
+            await run.result(timeout=TIMEOUT_SECONDS)
 
 
 async def test_a_worker_starts_and_other_schedules_tick(any_url: str) -> None:
@@ -96,11 +96,11 @@ async def test_other_runs_and_batches_are_released(any_url: str) -> None:
             locked(office, "batches", "id", held_batch.id),
             shop(any_url),
         ):
-            await free.result(timeout=PATIENCE_SECONDS)
+            await free.result(timeout=TIMEOUT_SECONDS)
             await becomes(lambda: has_ended(free_batch.id))
             assert not await has_ended(held_batch.id)
         async with shop(any_url):
-            await held.result(timeout=PATIENCE_SECONDS)
+            await held.result(timeout=TIMEOUT_SECONDS)
             await becomes(lambda: has_ended(held_batch.id))
 
 

@@ -19,19 +19,19 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._model.claims import Claim, ClaimRequest
-from actorjobs._model.lifecycle import LOSSES_UNTIL_POISON, LOSSES_UNTIL_POISON_CANDIDATE
+from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD, POISON_THRESHOLD
 from actorjobs._model.run import RunState
 from actorjobs._store import Store, open_store
 from actorjobs._store.engine.workers import Workers
 from actorjobs._store.records import WorkerInfo
 from actorjobs._worker import heartbeat
-from actorjobs._worker.heartbeat import Heartbeat, OpenStore, beat_once, begin_lease
-from actorjobs._worker.lease import Lease, LockFile, boot_id, has_died, host_name, lock_folder
+from actorjobs._worker.heartbeat import Heartbeat, OpenStore, begin_lease, send_heartbeat
+from actorjobs._worker.lease import Lease, LockFile, boot_id, has_died, host_name, lock_directory
 from actorjobs._worker.maintenance.rescue import Reconciler, rescue, rescue_settlements
 from tests.conftest import MakeRuntime
-from tests.store.conformance.support import claim_of, taken
+from tests.store.conformance.support import row_to_claim, taken
 from tests.support.services import core_on
-from tests.support.waiting import PATIENCE_SECONDS, until
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 
 class Work(BaseModel):
@@ -66,7 +66,7 @@ async def test_nothing_is_claimed_on_an_old_lease(store: Store) -> None:
     assert lease.claiming_owner is not None
     clock.at += 0.2
     assert lease.claiming_owner is None
-    assert await beat_once(store, lease, lambda _: None)
+    assert await send_heartbeat(store, lease, lambda _: None)
     assert lease.claiming_owner is not None
     lease.end()
 
@@ -78,7 +78,7 @@ async def test_who_was_declared_dead_goes_on_under_a_new_name(store: Store) -> N
     assert first is not None
     assert await store.workers.declare_dead(await store.workers.list()) == [first]
     lost: list[str] = []
-    assert await beat_once(store, lease, lost.append)
+    assert await send_heartbeat(store, lease, lost.append)
     assert lost == [first]
     assert lease.owner not in (None, first)
     assert [worker.is_dead for worker in await store.workers.list()] == [True, False]
@@ -92,8 +92,8 @@ def beating(open_store: OpenStore) -> Heartbeat:
         open_store=open_store,
         clock=clock,
         on_lost=lambda _owner: None,
-        blame=lambda _variables, _name: None,
-        exits_when_stuck=False,
+        find_blocking_run=lambda _variables, _name: None,
+        exit_when_stuck=False,
     )
 
 
@@ -105,12 +105,12 @@ async def opened(url: object) -> Store:
 
 async def test_why_it_cannot_start_is_told_also_when_the_thread_is_gone_by_then() -> None:
     async def refuse() -> Store:
-        raise aj.StoreRefused("no right")
+        raise aj.StorePermissionDenied("no right")
 
     of_a_store = beating(refuse)
     # The answer is seen only once the thread has long ended.
     asyncio.get_running_loop().call_soon(time.sleep, 0.3)
-    with pytest.raises(aj.StoreRefused, match="no right"):
+    with pytest.raises(aj.StorePermissionDenied, match="no right"):
         await of_a_store.start()
     assert not of_a_store.is_running
 
@@ -156,7 +156,7 @@ if os.fork() == 0:
     time.sleep(3600)
 os._exit(0)
 """
-    path = lock_folder() / "tests-owner-5.lock"
+    path = lock_directory() / "tests-owner-5.lock"
     worker = WorkerInfo(id=path.stem, host=host_name(), boot_id=boot_id(), pid=1, lock_path=str(path))
     process = await asyncio.create_subprocess_exec(sys.executable, "-W", "ignore", "-c", script, start_new_session=True)
     try:
@@ -168,11 +168,11 @@ os._exit(0)
 
 
 async def test_the_lock_file_of_a_dead_worker_is_deleted_and_no_other(store: Store, tmp_path: Path) -> None:
-    left, elsewhere = lock_folder() / "tests-owner-2.lock", tmp_path / "tests-owner-3.lock"
+    left, elsewhere = lock_directory() / "tests-owner-2.lock", tmp_path / "tests-owner-3.lock"
     alive = LockFile("tests-owner-4")
     for path in (left, elsewhere, alive.path):
         path.touch()
-        await store.workers.join(
+        await store.workers.register(
             WorkerInfo(id=path.stem, host=host_name(), boot_id=boot_id(), pid=1, lock_path=str(path)),
         )
     try:
@@ -190,10 +190,10 @@ async def test_the_lock_file_of_a_dead_worker_is_deleted_and_no_other(store: Sto
 
 
 async def test_a_worker_that_watches_nobody_sees_who_dies_on_its_host(store: Store) -> None:
-    lease, here = Lease(clock=aj.SystemClock()), lock_folder() / "tests-owner-6.lock"
-    lease.elders = 3
+    lease, here = Lease(clock=aj.SystemClock()), lock_directory() / "tests-owner-6.lock"
+    lease.rank = 3
     for name, lock_path in (("tests-owner-6", str(here)), ("elsewhere", "")):
-        await store.workers.join(
+        await store.workers.register(
             WorkerInfo(id=name, host=host_name(), boot_id=boot_id(), pid=1, lock_path=lock_path),
         )
     run_id = (await taken(store, "tests-owner-6")).run_id
@@ -213,15 +213,15 @@ async def test_a_worker_that_watches_nobody_sees_who_dies_on_its_host(store: Sto
         alive.release()
 
 
-def lost(owner: str, run: str, losses: int, attempt: int = 1) -> Claim:
-    return claim_of(run, owner=owner, losses=losses, attempt=attempt)
+def lost(owner: str, run: str, lost_attempts: int, attempt: int = 1) -> Claim:
+    return row_to_claim(run, owner=owner, lost_attempts=lost_attempts, attempt=attempt)
 
 
 def test_of_a_lost_worker_only_the_culprit_is_counted() -> None:
     runs = [lost("w1", "plain", 0), lost("w1", "suspect", 2), lost("w2", "alone", 1), lost("w3", "named", 0)]
-    runs += [lost("w3", "neighbour", 4), lost("w4", "poison", LOSSES_UNTIL_POISON - 1)]
+    runs += [lost("w3", "neighbour", 4), lost("w4", "poison", POISON_THRESHOLD - 1)]
     decided = {s.fence.run_id: s.decision for s in rescue_settlements(runs, {"w3": "named"})}
-    assert {run: decision.losses for run, decision in decided.items()} == {
+    assert {run: decision.lost_attempts for run, decision in decided.items()} == {
         "plain": 0,
         "suspect": 3,
         "alone": 2,
@@ -243,38 +243,38 @@ def test_of_a_lost_worker_only_the_culprit_is_counted() -> None:
 def test_lost_machines_make_no_poison_candidates_and_a_run_that_kills_them_is_found() -> None:
     runs = {str(number): (0, RunState.RUNNING) for number in range(20)}
     for attempt in range(1, 8):
-        together = [run for run, (losses, _) in runs.items() if losses < LOSSES_UNTIL_POISON_CANDIDATE]
+        together = [run for run, (lost_attempts, _) in runs.items() if lost_attempts < POISON_CANDIDATE_THRESHOLD]
         claims = [lost("w", run, runs[run][0], attempt) for run in together or ["7"]]
         for settlement in rescue_settlements(claims, {}):
-            runs[settlement.fence.run_id] = settlement.decision.losses, settlement.decision.state
+            runs[settlement.fence.run_id] = settlement.decision.lost_attempts, settlement.decision.state
         if attempt == 2:
-            assert {losses for losses, _ in runs.values()} == {0}
-    assert runs["7"] == (LOSSES_UNTIL_POISON, RunState.DEAD_LETTERED)
+            assert {lost_attempts for lost_attempts, _ in runs.values()} == {0}
+    assert runs["7"] == (POISON_THRESHOLD, RunState.DEAD_LETTERED)
 
 
-@pytest.mark.parametrize(("setting", "losses"), [("true", 1), ("false", 0)])
+@pytest.mark.parametrize(("setting", "lost_attempts"), [("true", 1), ("false", 0)])
 async def test_losses_are_counted_unless_a_setting_says_that_machines_come_and_go(
-    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting: str, losses: int
+    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting: str, lost_attempts: int
 ) -> None:
-    monkeypatch.setenv("ACTORJOBS_COUNT_LOSSES", setting)
-    await store.workers.join(WorkerInfo(id="gone", host="other", boot_id="other", pid=1, lock_path=""))
+    monkeypatch.setenv("ACTORJOBS_COUNT_LOST_ATTEMPTS", setting)
+    await store.workers.register(WorkerInfo(id="gone", host="other", boot_id="other", pid=1, lock_path=""))
     run_id = (await taken(store, "gone")).run_id
     await store.workers.declare_dead(await store.workers.list())
     runtime = aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db")
     async with runtime.client():
-        await runtime.examine(is_repairing=True)
+        await runtime.diagnose(repair=True)
     run = await store.runs.get(run_id)
-    assert (run.state, run.losses) == (RunState.RETRYING, losses)
+    assert (run.state, run.lost_attempts) == (RunState.RETRYING, lost_attempts)
 
 
 async def test_a_job_that_blocks_the_loop_is_named_and_keeps_its_lease(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(heartbeat, "WARN_AFTER_SECONDS", 0.3)
-    monkeypatch.setattr(heartbeat, "BEAT_SECONDS", 0.2)
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_INTERVAL", 0.2)
     lags: list[float] = []
 
-    send = Workers.beat
+    send = Workers.heartbeat
     is_blocking = threading.Event()
     lag_reported = threading.Event()
 
@@ -284,13 +284,13 @@ async def test_a_job_that_blocks_the_loop_is_named_and_keeps_its_lease(
             lag_reported.set()
         return await send(workers, owner, loop_lag=loop_lag)
 
-    monkeypatch.setattr(Workers, "beat", beat)
+    monkeypatch.setattr(Workers, "heartbeat", beat)
 
     @aj.job("test:block")
     async def block() -> str:
         async def deep_inside() -> None:
             is_blocking.set()
-            lag_reported.wait(PATIENCE_SECONDS)
+            lag_reported.wait(TIMEOUT_SECONDS)
 
         await asyncio.create_task(deep_inside())
         return "done"
@@ -306,7 +306,7 @@ async def test_a_job_that_blocks_the_loop_is_named_and_keeps_its_lease(
     # On a slow machine, other code may block the loop too.
     warning = next(warning for warning in warnings if handle.id in warning)
     assert "test:block" in warning
-    assert "lag_reported.wait(PATIENCE_SECONDS)" in warning
+    assert "lag_reported.wait(TIMEOUT_SECONDS)" in warning
     assert [worker.id for worker in before] == [worker.id for worker in after] == [run.claimed_by]
     assert max(lags) > 0.5
     assert run.attempt == 1

@@ -20,7 +20,7 @@ from sqlalchemy import text
 
 import actorjobs as aj
 from actorjobs._isolation import messages, protocol
-from actorjobs._isolation.messages import Garbled
+from actorjobs._isolation.messages import ProtocolError
 from actorjobs._isolation.parent import pool as process_pool
 from actorjobs._isolation.parent import process
 from tests.conftest import MakeRuntime
@@ -131,11 +131,11 @@ async def test_large_values_and_invalid_ones(make_runtime: MakeRuntime) -> None:
         run, outcomes = await ends_as(await jobs.bad_result.dispatch(Work()))
         assert (outcomes, run.reason, run.errors[-1].name) == (
             [aj.Outcome.SUCCEEDED],
-            "result refused",
+            "result rejected",
             "ResultInvalid",
         )
         run, _ = await ends_as(await jobs.self_canceled.dispatch(Work()))
-        assert run.errors[-1].name == "CanceledItself"
+        assert run.errors[-1].name == "UnexpectedCancellation"
 
 
 # what it may do
@@ -148,7 +148,7 @@ async def test_progress_and_checkpoints_reach_the_record(make_runtime: MakeRunti
         assert await handle.result(timeout=60) == {"done": 7}
         run = await handle.run()
         assert (run.progress, run.errors[0].message) == ({"fraction": 0.5, "message": None}, "{'done': 7}")
-        assert (run.errors[0].place or "").startswith("tests/worker/isolated_jobs.py:")
+        assert (run.errors[0].location or "").startswith("tests/worker/isolated_jobs.py:")
         handle = await jobs.resume_sync.dispatch(Work())
         assert await handle.result(timeout=60) == {"done": 8}
         run = await handle.run()
@@ -340,7 +340,7 @@ async def test_a_death_is_one_failed_attempt_and_nothing_else(make_runtime: Make
             run, outcomes = await ends_as(await (jobs.die_sync if index % 2 else jobs.die).dispatch(work))
             assert outcomes == [aj.Outcome.FAILED]
             assert [(error.name, error.message) for error in run.errors] == [("ProcessDied", message)]
-            assert (run.state, run.reason, run.losses) == (aj.RunState.DEAD_LETTERED, "exhausted", 0)
+            assert (run.state, run.reason, run.lost_attempts) == (aj.RunState.DEAD_LETTERED, "exhausted", 0)
         assert not children()
         assert await neighbour.result(timeout=60) == os.getpid()
         handle = await jobs.die_twice.dispatch(Work(what="SIGKILL"))
@@ -482,7 +482,7 @@ async def test_an_envelope_is_performed_here(make_runtime: MakeRuntime) -> None:
     ids=["lambda", "partial", "bound"],
 )
 async def test_a_context_that_no_child_can_import(make_runtime: MakeRuntime, factory: Any) -> None:
-    assert "at the top of a module" in make_runtime(jobs.pid, context=factory).unserved[f"job {jobs.pid.name}"]
+    assert "at the top of a module" in make_runtime(jobs.pid, context=factory).startup_errors[f"job {jobs.pid.name}"]
 
 
 async def test_a_job_under_another_name_waits_and_others_are_served(make_runtime: MakeRuntime) -> None:
@@ -606,7 +606,7 @@ async def test_children_die_with_their_worker(tmp_path: Path) -> None:
 
 def test_what_a_child_says_is_checked() -> None:
     sound = {"outcome": "failed", "delay": 1, "permanent": False, "error": None, "value": None, "awaits": []}
-    assert protocol.result_of(sound).delay == 1
+    assert protocol.decode_result_message(sound).delay == 1
     for nonsense in (
         {"outcome": "interrupted"},
         {"outcome": 7},
@@ -615,13 +615,13 @@ def test_what_a_child_says_is_checked() -> None:
         {"value": 5},
         {"error": "no json"},
     ):
-        with pytest.raises(Garbled):
-            protocol.result_of({**sound, **nonsense})
+        with pytest.raises(ProtocolError):
+            protocol.decode_result_message({**sound, **nonsense})
     for body in (b"", b"[]", b"{}", b'{"say": 1}', b"\xff"):
-        with pytest.raises(Garbled):
+        with pytest.raises(ProtocolError):
             messages.unpack(body)
-    with pytest.raises(Garbled):
-        messages.size_of(b"HTTP")
+    with pytest.raises(ProtocolError):
+        messages.read_size(b"HTTP")
 
 
 def test_errors_cross_the_line_with_type_and_facts() -> None:
@@ -630,9 +630,9 @@ def test_errors_cross_the_line_with_type_and_facts() -> None:
         aj.DuplicateRun("twin", run_id="7"),
         aj.RunFailed("bad", run_id="8", state="canceled"),
     ):
-        again = messages.error_of(messages.failure_of(error))
+        again = messages.decode_error(messages.encode_error(error))
         assert (type(again), str(again), vars(again)) == (type(error), str(error), vars(error))
-    foreign = messages.error_of(messages.failure_of(KeyError("x")))
+    foreign = messages.decode_error(messages.encode_error(KeyError("x")))
     assert (type(foreign), str(foreign)) == (aj.ActorJobsError, "KeyError: 'x'")
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from actorjobs._store import open_store
 from actorjobs._support.clock import Clock, SystemClock, VirtualClock
-from actorjobs._worker.lease import WATCHERS, Lease
+from actorjobs._worker.lease import MAX_LEADERS, Lease
 from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
 from tests.support.services import core_on
 from tests.support.waiting import until
@@ -35,13 +35,13 @@ async def new_maintenance(url: str, stack: AsyncExitStack, clock: Clock, *, olde
     store = await open_store(url, namespace="default", clock=clock)
     stack.push_async_callback(store.close)
     lease = Lease(clock=clock)
-    lease.elders = older_workers
+    lease.rank = older_workers
     return Maintenance(core_on(store, clock), lease)
 
 
 @pytest.mark.parametrize(
     ("older_workers", "expected"),
-    [(0, ["all", "leader", "on demand"]), (1, ["all", "on demand"]), (WATCHERS, ["all"])],
+    [(0, ["all", "leader", "on demand"]), (1, ["all", "on demand"]), (MAX_LEADERS, ["all"])],
 )
 async def test_the_rank_of_a_worker_selects_its_tasks(sqlite_url: str, older_workers: int, expected: list[str]) -> None:
     recorder = Recorder()

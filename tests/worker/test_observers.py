@@ -16,7 +16,7 @@ import actorjobs as aj
 from actorjobs._jobs.middleware import Observer
 from actorjobs._worker import observers as observers_module
 from actorjobs._worker.observers import Observers
-from tests.support.waiting import PATIENCE_SECONDS, until
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 
 class Told:
@@ -44,7 +44,7 @@ async def told(*observers: Observer) -> AsyncGenerator[Observers]:
     try:
         yield opened
     finally:
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             await opened.close()
 
 

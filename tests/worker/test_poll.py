@@ -11,7 +11,7 @@ import pytest
 
 import actorjobs as aj
 from actorjobs._brokers.notifier import Notifier
-from actorjobs._model.claims import Claim, ClaimRequest, released
+from actorjobs._model.claims import Claim, ClaimRequest, release_claim
 from actorjobs._store import Store
 from actorjobs._store.queues import poll as looks
 from actorjobs._store.queues import state as queues
@@ -85,15 +85,15 @@ async def hourly() -> None: ...
 @pytest.mark.core
 async def test_a_look_tells_when_limits_let_a_run_through(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queues, "scan_cursor", lambda *_, **__: ScanCursor(slow_seconds=math.inf))
-    request = ClaimRequest(queue="quick", jobs={"looks:single": 1, "looks:hourly": 1}, limit=1000, in_lanes=True)
+    request = ClaimRequest(queue="quick", jobs={"looks:single": 1, "looks:hourly": 1}, limit=1000, partitioned=True)
     async with aj.Runtime(store=every_url, jobs=[single, hourly]).client() as office:
         store, me = office.store, new_worker(Path("me.lock"))
-        await store.workers.join(me)
+        await store.workers.register(me)
         await store.queues.declare(["quick"])
 
         async def hours() -> int | None:
             """The first look finds the queue, the second its lanes, the third the states of their keys."""
-            *_, look = [await store.queues.look(me.id, ["quick"]) for _ in range(3)]
+            *_, look = [await store.queues.poll(me.id, ["quick"]) for _ in range(3)]
             assert look.limited == {"quick"}
             return round(look.due["quick"] / 3600) if "quick" in look.due else None
 
@@ -105,21 +105,21 @@ async def test_a_look_tells_when_limits_let_a_run_through(every_url: str, monkey
 
         await office.dispatch_many([single.envelope(customer) for customer in (1, 1, 2, 2, 3, 3)])
         assert await hours() == 0
-        monkeypatch.setattr(queues, "LIVELY_SECONDS", 3600)
+        monkeypatch.setattr(queues, "RECENT_CLAIM_SECONDS", 3600)
         first, *_ = await claim()
         assert await hours() == 0
-        monkeypatch.setattr(queues, "LIVELY_SECONDS", 0)
+        monkeypatch.setattr(queues, "RECENT_CLAIM_SECONDS", 0)
         assert await hours() is None
         await office.dispatch_many([hourly.envelope(), hourly.envelope()])
         assert await hours() == 0
         await claim()
         assert await hours() == 1
-        await store.attempts.settle([released(first)])
+        await store.attempts.settle([release_claim(first)])
         await office.runs.cancel(first.run_id)
         assert await hours() == 0
         await claim()
         assert await hours() == 1
-        await office.dispatch_many([single.envelope(number // 2) for number in range(2 * looks.MOST_LANES)])
+        await office.dispatch_many([single.envelope(number // 2) for number in range(2 * looks.MAX_POLLED_PARTITIONS)])
         await claim()
         assert await hours() == 0  # too many to tell
 
@@ -129,7 +129,7 @@ async def test_claims_ask_for_the_next_run_while_some_are_due_soon(sqlite_url: s
     """A look knows only the first run of a queue. One that is due just after it must not wait for the next look."""
     async with shop(sqlite_url).client() as office:
         notifier = Notifier(store=office.store, clock=SystemClock(), random=Random())
-        look = await office.store.queues.look("", ["quick"])
+        look = await office.store.queues.poll("", ["quick"])
     look.due["quick"] = due_in
-    notifier.looked(look)
-    assert notifier.tells("quick") is tells
+    notifier.record_poll(look)
+    assert notifier.has_recent_poll("quick") is tells

@@ -10,10 +10,10 @@ from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import RunFilter, RunState
 from actorjobs._store import open_store
 from actorjobs._support.clock import VirtualClock
-from actorjobs._worker.heartbeat import beat_once, begin_lease
+from actorjobs._worker.heartbeat import begin_lease, send_heartbeat
 from actorjobs._worker.lease import Lease
 from actorjobs._worker.maintenance import retention
-from actorjobs._worker.maintenance.statistics import BacklogRecord
+from actorjobs._worker.maintenance.statistics import BacklogRecorder
 from actorjobs._worker.maintenance.task import Maintenance
 from tests.store.conformance.support import accepted, envelope
 from tests.support.services import core_on
@@ -31,7 +31,7 @@ async def test_only_the_oldest_living_worker_deletes_old_runs(tmp_path: Path, mo
         leases.append(Lease(clock=clock))
         await begin_lease(store, leases[-1])
         await clock.advance(1)
-        await beat_once(store, leases[-1], lambda _: None)
+        await send_heartbeat(store, leases[-1], lambda _: None)
     for run_id in await accepted(store, *(envelope() for _ in range(5))):
         await store.runs.cancel(run_id, None, None)
     await clock.advance(61)
@@ -47,7 +47,7 @@ async def test_only_the_oldest_living_worker_deletes_old_runs(tmp_path: Path, mo
     assert await left_after(leases[1]) == 5
     await store.workers.declare_dead([(await store.workers.list())[0]])
     for lease in leases[1:]:
-        await beat_once(store, lease, lambda _: None)
+        await send_heartbeat(store, lease, lambda _: None)
     assert await left_after(leases[2]) == 5
     assert await left_after(leases[1]) == 0
     for lease in leases:
@@ -61,13 +61,13 @@ async def test_what_waits_is_counted_once_a_minute_by_one_worker(tmp_path: Path)
     await store.open()
     began, leases = await store.now(), [Lease(clock=clock) for _ in range(2)]
     core = core_on(store, clock)
-    record = BacklogRecord(core)
+    record = BacklogRecorder(core)
     follower = Maintenance(core, leases[1])
-    follower.add(BacklogRecord(core).task)
+    follower.add(BacklogRecorder(core).task)
     for lease in leases:
         await begin_lease(store, lease)
         await clock.advance(1)
-        await beat_once(store, lease, lambda _: None)
+        await send_heartbeat(store, lease, lambda _: None)
     for minute in range(3):
         await accepted(store, envelope(), envelope(delay=3600))
         await follower.catch_up(lambda: None)

@@ -8,16 +8,16 @@ from functools import cache
 from typing import Final
 
 from actorjobs._codec import encode
-from actorjobs._codec.encryption import is_encrypted, key_id_of, key_missing
+from actorjobs._codec.encryption import is_encrypted, missing_key_error, parse_key_id
 from actorjobs._jobs.registry import Registry
-from actorjobs._jobs.steps.names import has_own_value
+from actorjobs._jobs.steps.names import has_user_value
 from actorjobs._jobs.steps.types import StepTypes
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Run, RunFilter, RunState, StepRecord
 from actorjobs._store import Store
 from actorjobs.errors import PayloadInvalid
 
-PAGE_RUNS: Final = 200
+PAGE_SIZE: Final = 200
 EXAMPLES: Final = 3
 MOST_GROUPS: Final = 1000
 MOST_UNCHECKED: Final = 10
@@ -25,7 +25,7 @@ PENDING: Final = tuple(state for state in RunState if state not in TERMINAL)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Misfit:
+class IncompatibleRuns:
     """Runs of one job and version that this code could not perform, for the same reason.
 
     `reason` names the wrong field and never shows its value. `examples` are the ids of the first few runs.
@@ -40,13 +40,13 @@ class Misfit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PendingReport:
-    """How many runs were checked, and which do not fit. Without `misfits`, this code can perform all of them.
+    """How many runs were checked, and which do not fit. Without `incompatible`, this code can perform all of them.
 
     `unchecked` names by job some recorded steps and messages that were not found in the code: they were renamed or
     removed, or only the running handler knows their name or function."""
 
     checked: int
-    misfits: tuple[Misfit, ...]
+    incompatible: tuple[IncompatibleRuns, ...]
     unchecked: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
 
 
@@ -70,14 +70,14 @@ async def check_pending(
 
     async for run, steps in _pending(store):
         reason = why_not(registry, run)
-        for step in filter(has_own_value, steps if reason is None else ()):
+        for step in filter(has_user_value, steps if reason is None else ()):
             if step.result is not None and is_encrypted(step.result):
-                reason = str(key_missing(key_id_of(step.result)))
-            reason = reason or types_of(run.job).misfit(step)
+                reason = str(missing_key_error(parse_key_id(step.result)))
+            reason = reason or types_of(run.job).find_incompatibility(step)
             if not types_of(run.job).of(step):
                 unchecked[run.job] = sorted({*unchecked.get(run.job, ()), step.name.partition("#")[0]})[:MOST_UNCHECKED]
         checked += 1
-        if on_progress is not None and checked % PAGE_RUNS == 0:
+        if on_progress is not None and checked % PAGE_SIZE == 0:
             on_progress(checked)
         if reason is None:
             continue
@@ -88,20 +88,20 @@ async def check_pending(
         group.runs += 1
         if len(group.examples) < EXAMPLES:
             group.examples.append(run.id)
-    misfits = [
-        Misfit(job=job, version=version, reason=reason, runs=group.runs, examples=tuple(group.examples))
+    incompatible = [
+        IncompatibleRuns(job=job, version=version, reason=reason, runs=group.runs, examples=tuple(group.examples))
         for (job, version, reason), group in sorted(groups.items())
     ]
-    return PendingReport(checked=checked, misfits=tuple(misfits), unchecked=unchecked)
+    return PendingReport(checked=checked, incompatible=tuple(incompatible), unchecked=unchecked)
 
 
 async def _pending(store: Store) -> AsyncIterator[tuple[Run, Sequence[StepRecord]]]:
     cursor, is_first = None, True
     while is_first or cursor is not None:
-        page = await store.runs.list(RunFilter(state=PENDING), limit=PAGE_RUNS, cursor=cursor, is_oldest_first=True)
+        page = await store.runs.list(RunFilter(state=PENDING), limit=PAGE_SIZE, cursor=cursor, oldest_first=True)
         cursor, is_first = page.cursor, False
         begun = [run.id for run in page if run.attempt]
-        steps = dict(zip(begun, await store.steps.of(begun) if begun else (), strict=True))
+        steps = dict(zip(begun, await store.steps.list_for_runs(begun) if begun else (), strict=True))
         for run in page:
             yield run, [*steps.get(run.id, {}).values()]
 
@@ -114,8 +114,8 @@ def why_not(registry: Registry, run: Run) -> str | None:
     if run.version > definition.version:
         return f"newer version: this code knows it up to {definition.version}"
     if run.missing_key is not None:
-        return str(key_missing(run.missing_key))
-    if run.waits_for_others:
+        return str(missing_key_error(run.missing_key))
+    if run.is_blocked:
         return None  # its payload may be incomplete until then
     constructor_args = encode(dict(run.constructor_args)) if run.constructor_args else None
     try:

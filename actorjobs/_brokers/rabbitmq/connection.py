@@ -22,7 +22,7 @@ from aiormq.exceptions import (
     ProbableAuthenticationError,
 )
 
-from actorjobs._brokers.rabbitmq.address import Address
+from actorjobs._brokers.rabbitmq.url import BrokerUrl
 from actorjobs._support.clock import Clock
 from actorjobs._support.text import one_line
 from actorjobs._tasks import Background, start_task
@@ -34,8 +34,8 @@ T = TypeVar("T")
 
 TIMEOUT_SECONDS = 10.0
 CLOSE_SECONDS = 2.0
-FIRST_PAUSE_SECONDS = 0.2
-LONGEST_PAUSE_SECONDS = 5.0
+INITIAL_BACKOFF = 0.2
+MAX_BACKOFF = 5.0
 SETTLED_SECONDS = 10.0
 """After a connection that lasted so long, the next pause is short again."""
 
@@ -43,18 +43,18 @@ for _driver in ("aiormq", "aio_pika"):
     # They log each lost connection several times, with tracebacks. Our own log has it once.
     logging.getLogger(_driver).addHandler(logging.NullHandler())
 
-ChannelRefused = AMQPChannelError
+ChannelRejected = AMQPChannelError
 """The broker refused a request (403 to 406). The channel is closed, the connection is not."""
 
 
-class BrokerRefused(BrokerUnavailable):
+class BrokerConnectionRejected(BrokerUnavailable):
     """The broker answers and refuses the connection, or we do: wrong password, unknown virtual host, untrusted
     certificate."""
 
 
-async def guarded(work: Awaitable[T], *, timeout: float | None = TIMEOUT_SECONDS) -> T:
+async def call_driver(work: Awaitable[T], *, timeout: float | None = TIMEOUT_SECONDS) -> T:
     """Return what the driver's call returns. `BrokerUnavailable` when the connection is lost or the broker does not
-    answer, `ChannelRefused` when it refuses.
+    answer, `ChannelRejected` when it refuses.
 
     The call has its own task. A lost connection cancels every task that waits for it, which would silently end a task
     group. And a request that is canceled half-way may break its channel.
@@ -69,7 +69,7 @@ async def guarded(work: Awaitable[T], *, timeout: float | None = TIMEOUT_SECONDS
     error = task.exception()
     if error is None:
         return task.result()
-    if isinstance(error, ChannelRefused):
+    if isinstance(error, ChannelRejected):
         raise error
     raise BrokerUnavailable(f"the connection to the broker was lost: {_said(error)}") from error
 
@@ -79,7 +79,7 @@ def _retrieve(task: asyncio.Future[Any]) -> None:
         task.exception()
 
 
-class Link:
+class Connection:
     """A connection, open or closed."""
 
     def __init__(self, outer: aio_pika.abc.AbstractConnection, host: str) -> None:
@@ -90,16 +90,18 @@ class Link:
         self.lost = _observed(self._connection)
 
     @classmethod
-    async def connect(cls, address: Address, host: str, port: int, *, name: str) -> Link:
+    async def connect(cls, address: BrokerUrl, host: str, port: int, *, name: str) -> Connection:
         """Connect to one host. `BrokerUnavailable`."""
         if address.missing_files:
-            raise BrokerRefused(f"the broker's address names {' and '.join(address.missing_files)}: not there")
+            raise BrokerConnectionRejected(
+                f"the broker's address names {' and '.join(address.missing_files)}: not there"
+            )
         url = address.url(host, port)
         properties: Any = {"connection_name": name}
         outer = aio_pika.Connection(make_url(url), client_properties=properties)
         opening = asyncio.ensure_future(outer.connect(timeout=TIMEOUT_SECONDS))
         try:
-            await guarded(opening, timeout=TIMEOUT_SECONDS + 1)
+            await call_driver(opening, timeout=TIMEOUT_SECONDS + 1)
         except asyncio.CancelledError:
             await _undo(opening, outer)
             raise
@@ -109,8 +111,8 @@ class Link:
         return cls(outer, f"{host}:{port}")
 
     @classmethod
-    async def to_first(cls, address: Address, hosts: Sequence[tuple[str, int]], *, name: str) -> Link:
-        """Connect to the first host that answers. `BrokerUnavailable` names all of them, `BrokerRefused` if all
+    async def to_first(cls, address: BrokerUrl, hosts: Sequence[tuple[str, int]], *, name: str) -> Connection:
+        """Connect to the first host that answers. `BrokerUnavailable` names all of them, `BrokerConnectionRejected` if all
         refuse."""
         problems: list[BrokerUnavailable] = []
         for host, port in hosts:
@@ -118,7 +120,11 @@ class Link:
                 return await cls.connect(address, host, port, name=name)
             except BrokerUnavailable as error:
                 problems.append(error)
-        kind = BrokerRefused if all(isinstance(one, BrokerRefused) for one in problems) else BrokerUnavailable
+        kind = (
+            BrokerConnectionRejected
+            if all(isinstance(one, BrokerConnectionRejected) for one in problems)
+            else BrokerUnavailable
+        )
         raise kind("; ".join(map(str, problems)))
 
     @property
@@ -158,41 +164,43 @@ class Link:
     async def channel(self, *, confirms: bool = False) -> AbstractChannel:
         """A new channel. `BrokerUnavailable`. With `confirms`, publishing returns when the broker has the message, and
         raises `BrokerUnavailable` if it did not take it."""
-        return await guarded(self._connection.channel(publisher_confirms=confirms, on_return_raises=confirms))
+        return await call_driver(self._connection.channel(publisher_confirms=confirms, on_return_raises=confirms))
 
     async def close(self) -> None:
         """Close the connection. If this is canceled, it still waits until the connection is closed, and then raises."""
-        closing = asyncio.ensure_future(guarded(self._outer.close(), timeout=CLOSE_SECONDS))
+        closing = asyncio.ensure_future(call_driver(self._outer.close(), timeout=CLOSE_SECONDS))
         try:
-            with suppress(BrokerUnavailable, ChannelRefused):
+            with suppress(BrokerUnavailable, ChannelRejected):
                 await asyncio.shield(closing)
         except asyncio.CancelledError:
             await asyncio.wait({closing})
-            with suppress(BrokerUnavailable, ChannelRefused):
+            with suppress(BrokerUnavailable, ChannelRejected):
                 closing.result()
             raise
 
 
 @asynccontextmanager
-async def connected(address: Address, *, name: str) -> AsyncGenerator[Link]:
+async def connect_first(address: BrokerUrl, *, name: str) -> AsyncGenerator[Connection]:
     """A connection to the first host that answers, for the duration of the block. `BrokerUnavailable`."""
-    link = await Link.to_first(address, address.hosts, name=name)
+    link = await Connection.to_first(address, address.hosts, name=name)
     try:
         yield link
     finally:
         await link.close()
 
 
-def _failure(error: BrokerUnavailable, address: Address, host: str) -> BrokerUnavailable:
+def _failure(error: BrokerUnavailable, address: BrokerUrl, host: str) -> BrokerUnavailable:
     """Why there is no connection to this host, and whether a person has to solve it."""
     cause = error.__cause__
     if isinstance(cause, InvalidFrameError) and "Connection.OpenOk" in str(cause):
         # the driver has no message for a broker that closes the connection here
         why = f"virtual host {address.vhost!r} is not there, or not open to user {address.user!r}"
-        return BrokerRefused(f"{host}: {why}")
+        return BrokerConnectionRejected(f"{host}: {why}")
     if isinstance(cause, AuthenticationError | ProbableAuthenticationError):
-        return BrokerRefused(f"{host}: the broker does not let user {address.user!r} in: the password may be wrong")
-    kind = BrokerRefused if _needs_person(cause) else BrokerUnavailable
+        return BrokerConnectionRejected(
+            f"{host}: the broker does not let user {address.user!r} in: the password may be wrong"
+        )
+    kind = BrokerConnectionRejected if _needs_person(cause) else BrokerUnavailable
     return kind(f"{host}: {error if cause is None else _said(cause)}")
 
 
@@ -200,11 +208,11 @@ async def _undo(opening: asyncio.Task[None], outer: aio_pika.abc.AbstractConnect
     """Close a connection that was being made when the caller gave up. Otherwise the driver would log an error later."""
     opening.cancel()
     await asyncio.wait({opening}, timeout=CLOSE_SECONDS)
-    with suppress(BrokerUnavailable, ChannelRefused):
-        await guarded(outer.close(), timeout=CLOSE_SECONDS)
+    with suppress(BrokerUnavailable, ChannelRejected):
+        await call_driver(outer.close(), timeout=CLOSE_SECONDS)
 
 
-def on_end(channel: AbstractChannel, call: Callable[[], object]) -> asyncio.Future[Any]:
+def on_close(channel: AbstractChannel, call: Callable[[], object]) -> asyncio.Future[Any]:
     """Call `call` when the channel ends, or when the broker ends a consumer on it. Cancel the returned future to stop
     that."""
     channel.on_consumer_cancel_callbacks.add(lambda _frame: call())
@@ -213,7 +221,7 @@ def on_end(channel: AbstractChannel, call: Callable[[], object]) -> asyncio.Futu
     return ended
 
 
-def why(ended: asyncio.Future[Any]) -> str:
+def describe_close(ended: asyncio.Future[Any]) -> str:
     """Why the channel ended, from what `on_end` returned."""
     error = None if ended.cancelled() else ended.exception()
     return "it was closed" if error is None else _said(error)
@@ -227,8 +235,8 @@ def _observed(resource: Any) -> asyncio.Future[Any]:
 
 async def close_channel(channel: AbstractChannel) -> None:
     """Close a channel, even if it is already gone."""
-    with suppress(BrokerUnavailable, ChannelRefused):
-        await guarded(channel.close(), timeout=CLOSE_SECONDS)
+    with suppress(BrokerUnavailable, ChannelRejected):
+        await call_driver(channel.close(), timeout=CLOSE_SECONDS)
 
 
 def _needs_person(error: BaseException | None) -> bool:
@@ -247,13 +255,13 @@ def _said(error: BaseException) -> str:
     return f"{type(error).__name__}: {words}" if words else type(error).__name__
 
 
-Work = Callable[[Link], Coroutine[Any, Any, None]]
+Work = Callable[[Connection], Coroutine[Any, Any, None]]
 
 
 class Session:
     """One connection. `work(link)` runs on each connection and is canceled when that is lost."""
 
-    def __init__(self, *, role: str, address: Address, name: str, work: Work, clock: Clock, random: Random) -> None:
+    def __init__(self, *, role: str, address: BrokerUrl, name: str, work: Work, clock: Clock, random: Random) -> None:
         self.role = role
         self._address = address
         self._name = f"actorjobs:{role}:{name}"
@@ -261,9 +269,9 @@ class Session:
         self._clock = clock
         self._random = random
         self._background = Background(name=f"actorjobs-broker-{role}", work=self._run)
-        self.link: Link | None = None
+        self.connection: Connection | None = None
         self.connections = 0
-        self.problem: str | None = None
+        self.last_error: str | None = None
         """Why there is no connection, or why its work fails. None when all is well, and until the first attempt to
         connect has ended."""
         self._since = clock.monotonic()
@@ -273,12 +281,12 @@ class Session:
     @property
     def health(self) -> str | None:
         """What is wrong, in one line. None when all is well."""
-        if self.problem is None:
+        if self.last_error is None:
             return None
-        return f"for {self._clock.monotonic() - self._since:.0f} s: {self.problem}"
+        return f"for {self._clock.monotonic() - self._since:.0f} s: {self.last_error}"
 
     def __repr__(self) -> str:
-        state = "not connected" if self.link is None else "connected"
+        state = "not connected" if self.connection is None else "connected"
         return f"Session({self.role!r}, {self.health or state}, connections={self.connections})"
 
     def start(self) -> None:
@@ -287,8 +295,8 @@ class Session:
     async def stop(self) -> None:
         await self._background.stop()
 
-    async def tried(self) -> None:
-        """Wait for the first attempt to connect. `BrokerRefused` or `TopologyMismatch` for problems that a person has
+    async def wait_for_first_attempt(self) -> None:
+        """Wait for the first attempt to connect. `BrokerConnectionRejected` or `TopologyMismatch` for problems that a person has
         to solve. A broker that is down is no error."""
         await self._tried.wait()
         if self._refusal is not None:
@@ -301,12 +309,12 @@ class Session:
             try:
                 await self._one_connection()
             except ActorJobsError as error:
-                self._refusal = error if isinstance(error, BrokerRefused | TopologyMismatch) else None
+                self._refusal = error if isinstance(error, BrokerConnectionRejected | TopologyMismatch) else None
                 self._note(str(error))
             self._tried.set()
             if self._clock.monotonic() - began > SETTLED_SECONDS:
                 pauses = 0
-            longest = min(LONGEST_PAUSE_SECONDS, FIRST_PAUSE_SECONDS * 2**pauses)
+            longest = min(MAX_BACKOFF, INITIAL_BACKOFF * 2**pauses)
             pauses = min(pauses + 1, 10)
             # A random part of the pause, so that many processes do not reconnect at the same time.
             await self._clock.sleep(self._random.uniform(longest / 4, longest))
@@ -315,14 +323,14 @@ class Session:
         link = await self._connect()
         working: asyncio.Task[None] | None = None
         try:
-            self.link = link
+            self.connection = link
             self.connections += 1
             working = start_task(self._work(link))
             working.add_done_callback(_retrieve)
             await asyncio.wait({working, link.lost}, return_when=asyncio.FIRST_COMPLETED)
             raise self._why_over(working) if working.done() else BrokerUnavailable(link.why_lost)
         finally:
-            self.link = None
+            self.connection = None
             try:
                 if working is not None:
                     working.cancel()
@@ -330,11 +338,11 @@ class Session:
             finally:
                 await link.close()
 
-    async def _connect(self) -> Link:
+    async def _connect(self) -> Connection:
         """A connection to the first host that answers, in random order. `BrokerUnavailable` names all of them."""
         hosts = list(self._address.hosts)
         self._random.shuffle(hosts)
-        return await Link.to_first(self._address, hosts, name=self._name)
+        return await Connection.to_first(self._address, hosts, name=self._name)
 
     def _why_over(self, working: asyncio.Task[None]) -> ActorJobsError:
         """Why the work has ended. Its errors only end this connection."""
@@ -343,21 +351,21 @@ class Session:
         error = working.exception()
         if error is None or isinstance(error, ActorJobsError):
             return error or BrokerUnavailable("its work ended")
-        if isinstance(error, ChannelRefused):
+        if isinstance(error, ChannelRejected):
             return BrokerUnavailable(f"the broker refused: {error}")
         logger.error("the broker's %s connection failed, it will be made again", self.role, exc_info=error)
         return BrokerUnavailable(f"{type(error).__name__}: {error}")
 
     def ready(self) -> None:
         """The work calls this when it has begun."""
-        if self.problem is not None and self.connections > 1:
+        if self.last_error is not None and self.connections > 1:
             logger.info("broker: the %s connection is back", self.role)
-        self.problem = None
+        self.last_error = None
         self._tried.set()
 
     def _note(self, problem: str) -> None:
-        if self.problem is None or self.connections == 0:
+        if self.last_error is None or self.connections == 0:
             self._since = self._clock.monotonic()
-        if problem != self.problem:
+        if problem != self.last_error:
             logger.warning("broker: no %s connection: %s", self.role, problem)
-        self.problem = problem
+        self.last_error = problem

@@ -16,7 +16,7 @@ from aiormq.exceptions import (
     ChannelPreconditionFailed,
 )
 
-from actorjobs._brokers.rabbitmq.connection import Link, close_channel, guarded
+from actorjobs._brokers.rabbitmq.connection import Connection, call_driver, close_channel
 from actorjobs._brokers.rabbitmq.topology import Binding, BrokerQueue, Exchange, Part, Topology
 from actorjobs._support.text import one_line
 from actorjobs.errors import BrokerUnavailable, TopologyMismatch
@@ -37,48 +37,48 @@ class Difference:
     """A part that is missing or has other arguments."""
 
     part: str
-    problem: Literal["missing", "differs", "refused"]
+    kind: Literal["missing", "differs", "refused"]
     argument: str | None = None
-    wanted: str | None = None
-    found: str | None = None
+    expected: str | None = None
+    actual: str | None = None
     detail: str = ""
 
     def __str__(self) -> str:
-        if self.problem == "missing":
+        if self.kind == "missing":
             return f"{self.part} is missing"
         if self.argument is None:
             return f"{self.part}: {self.detail}"
-        return f"{self.part}: {self.argument} is {self.found} there and should be {self.wanted}"
+        return f"{self.part}: {self.argument} is {self.actual} there and should be {self.expected}"
 
 
 class Declarer:
-    """Declares parts. Without `may_declare`, for users without the right to configure, it only checks that they
+    """Declares parts. Without `declare_missing`, for users without the right to configure, it only checks that they
     exist."""
 
-    def __init__(self, topology: Topology, *, may_declare: bool = True, on_mismatch: OnMismatch = "use") -> None:
+    def __init__(self, topology: Topology, *, declare_missing: bool = True, on_mismatch: OnMismatch = "use") -> None:
         self.topology = topology
-        self.may_declare = may_declare
+        self.declare_missing = declare_missing
         self._on_mismatch = on_mismatch
         self.differing: set[str] = set()
         """Parts that exist with other arguments and are used anyway."""
 
-    async def ladder(self, link: Link) -> None:
+    async def ladder(self, link: Connection) -> None:
         """Declare the queues for delays. `TopologyMismatch`, `BrokerUnavailable`."""
         await self._declare(link, self.topology.ladder())
 
-    async def queue(self, link: Link, queue: str) -> None:
+    async def queue(self, link: Connection, queue: str) -> None:
         """Declare a work queue. `TopologyMismatch`, `BrokerUnavailable`."""
         await self._declare(link, self.topology.queue(queue))
 
-    async def _declare(self, link: Link, parts: Sequence[Part]) -> None:
+    async def _declare(self, link: Connection, parts: Sequence[Part]) -> None:
         """All parts on one channel. Each refusal ends the channel and needs a new one."""
         channel = await link.channel()
         try:
             for part in parts:
-                if not self.may_declare and isinstance(part, Binding):
+                if not self.declare_missing and isinstance(part, Binding):
                     continue  # only users who may configure can check a binding
                 try:
-                    await _declare(channel, part, is_passive=not self.may_declare)
+                    await _declare(channel, part, passive=not self.declare_missing)
                 except _REFUSALS as error:
                     self._refused(part, error)
                     channel = await link.channel()
@@ -89,54 +89,54 @@ class Declarer:
         difference = _difference(part, error)
         if isinstance(error, ChannelLockedResource) or _is_only_down(error):
             raise BrokerUnavailable(f"{part}: {error}") from error
-        if difference.problem != "differs" or self._on_mismatch == "error":
-            advice = _advice(difference, part, may_declare=self.may_declare)
+        if difference.kind != "differs" or self._on_mismatch == "error":
+            advice = _advice(difference, part, declare_missing=self.declare_missing)
             raise TopologyMismatch(f"{difference}; {advice}") from None
         if difference.part not in self.differing:
             self.differing.add(difference.part)
             logger.warning("broker: %s; it is used as it is", difference)
 
-    async def delete(self, link: Link, queues: Sequence[str]) -> None:
+    async def delete(self, link: Connection, queues: Sequence[str]) -> None:
         """Delete all parts, with the notifications in them."""
         channel = await link.channel()
         try:
             for parts in (self.topology.ladder(), *map(self.topology.queue, queues)):
                 for part in parts:
                     if isinstance(part, Exchange):
-                        await guarded(channel.exchange_delete(part.name))
+                        await call_driver(channel.exchange_delete(part.name))
                     elif isinstance(part, BrokerQueue):
-                        await guarded(channel.queue_delete(part.name))
+                        await call_driver(channel.queue_delete(part.name))
         finally:
             await close_channel(channel)
 
-    async def verify(self, link: Link, queues: Sequence[str]) -> list[Difference]:
+    async def verify(self, link: Connection, queues: Sequence[str]) -> list[Difference]:
         """The differences between the broker's topology and the expected one. Changes nothing."""
         return [difference async for difference in self._differences(link, queues)]
 
-    async def _differences(self, link: Link, queues: Sequence[str]) -> AsyncIterator[Difference]:
+    async def _differences(self, link: Connection, queues: Sequence[str]) -> AsyncIterator[Difference]:
         for parts in (self.topology.ladder(), *map(self.topology.queue, queues)):
             for part in parts:
                 if isinstance(part, Binding):
                     continue
                 # A passive declare finds missing parts. Only a real one compares arguments, and it needs the right to
                 # configure.
-                for is_passive in (True, False) if self.may_declare else (True,):
-                    error = await _refusal(link, part, is_passive=is_passive)
+                for passive in (True, False) if self.declare_missing else (True,):
+                    error = await _refusal(link, part, passive=passive)
                     if error is not None:
                         yield _difference(part, error)
                         break
 
 
-async def exists(link: Link, queue: str) -> bool:
+async def exists(link: Connection, queue: str) -> bool:
     """Whether RabbitMQ has a queue with this name. `BrokerUnavailable`."""
-    error = await _refusal(link, BrokerQueue(queue, {}), is_passive=True)
+    error = await _refusal(link, BrokerQueue(queue, {}), passive=True)
     return not isinstance(error, ChannelNotFoundEntity) or _is_only_down(error)
 
 
-async def _refusal(link: Link, part: Part, *, is_passive: bool) -> Exception | None:
+async def _refusal(link: Connection, part: Part, *, passive: bool) -> Exception | None:
     channel = await link.channel()
     try:
-        await _declare(channel, part, is_passive=is_passive)
+        await _declare(channel, part, passive=passive)
     except _REFUSALS as error:
         return error
     else:
@@ -150,48 +150,48 @@ def _is_only_down(error: Exception) -> bool:
     return "home node" in str(error)
 
 
-async def _declare(channel: AbstractChannel, part: Part, *, is_passive: bool) -> None:
+async def _declare(channel: AbstractChannel, part: Part, *, passive: bool) -> None:
     match part:
         case Exchange(name, kind, arguments):
-            await guarded(
+            await call_driver(
                 channel.exchange_declare(
-                    name, exchange_type=kind, durable=True, passive=is_passive, arguments=dict(arguments)
+                    name, exchange_type=kind, durable=True, passive=passive, arguments=dict(arguments)
                 )
             )
         case BrokerQueue(name, arguments):
-            await guarded(channel.queue_declare(name, durable=True, passive=is_passive, arguments=dict(arguments)))
-        case Binding(source, target, key, is_to_queue):
-            bind: Callable[..., Awaitable[Any]] = channel.queue_bind if is_to_queue else channel.exchange_bind
-            await guarded(bind(target, source, key))
+            await call_driver(channel.queue_declare(name, durable=True, passive=passive, arguments=dict(arguments)))
+        case Binding(source, target, key, targets_queue):
+            bind: Callable[..., Awaitable[Any]] = channel.queue_bind if targets_queue else channel.exchange_bind
+            await call_driver(bind(target, source, key))
 
 
 def _difference(part: Part, error: Exception) -> Difference:
     said = one_line(str(error))
     if isinstance(error, ChannelNotFoundEntity):
-        return Difference(part=str(part), problem="missing", detail=said)
+        return Difference(part=str(part), kind="missing", detail=said)
     if not isinstance(error, ChannelPreconditionFailed):
-        return Difference(part=str(part), problem="refused", detail=said)
+        return Difference(part=str(part), kind="refused", detail=said)
     found = _INEQUIVALENT.search(said)
     argument, wanted, other = (None, None, None) if found is None else found.group("argument", "wanted", "found")
     return Difference(
         part=str(part),
-        problem="differs",
+        kind="differs",
         argument=argument,
-        wanted=wanted and wanted.strip("'"),
-        found=other and other.strip("'"),
+        expected=wanted and wanted.strip("'"),
+        actual=other and other.strip("'"),
         detail=said,
     )
 
 
-def _advice(difference: Difference, part: Part, *, may_declare: bool) -> str:
-    if difference.problem == "missing":
+def _advice(difference: Difference, part: Part, *, declare_missing: bool) -> str:
+    if difference.kind == "missing":
         return (
             "run `actorjobs topology apply` as a user with the right to configure, with the application (--app) or the "
             "queue's name (-Q)"
         )
-    if difference.problem == "refused" and not may_declare:
+    if difference.kind == "refused" and not declare_missing:
         return "RabbitMQ from 4.2.6 on shows a part only to users with some right to it: let this user write to it"
-    if difference.problem == "refused":
+    if difference.kind == "refused":
         right = f"write {part.target} and read {part.source}" if isinstance(part, Binding) else f"configure {part.name}"
         return (
             f"this user lacks the right to {right}: grant it, or run `actorjobs topology apply` as an administrator "
@@ -200,12 +200,12 @@ def _advice(difference: Difference, part: Part, *, may_declare: bool) -> str:
     return "delete it and let it be made again, or set broker_on_mismatch=use"
 
 
-def described(part: Part) -> str:
+def describe_part(part: Part) -> str:
     """The part in one line."""
     match part:
         case Exchange(name, kind, _):
             return f"exchange {name} ({kind})"
         case BrokerQueue(name, arguments):
             return f"queue {name} {dict(arguments)}"
-        case Binding(source, target, key, is_to_queue):
-            return f"binding {source} -> {'queue' if is_to_queue else 'exchange'} {target} [{key}]"
+        case Binding(source, target, key, targets_queue):
+            return f"binding {source} -> {'queue' if targets_queue else 'exchange'} {target} [{key}]"

@@ -11,9 +11,16 @@ from collections.abc import Awaitable, Callable
 from aiormq.abc import AbstractChannel, DeliveredMessage
 from pamqp.commands import Basic
 
-from actorjobs._brokers.rabbitmq.connection import ChannelRefused, Link, close_channel, guarded, on_end, why
+from actorjobs._brokers.rabbitmq.connection import (
+    ChannelRejected,
+    Connection,
+    call_driver,
+    close_channel,
+    describe_close,
+    on_close,
+)
 from actorjobs._brokers.rabbitmq.declaration import Declarer
-from actorjobs._brokers.rabbitmq.topology import units_of
+from actorjobs._brokers.rabbitmq.topology import delay_to_units
 from actorjobs._support.clock import Clock, Timer
 from actorjobs.errors import BrokerUnavailable
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
@@ -52,7 +59,7 @@ class Publisher:
         self._refused_at = -REFUSED_SECONDS
 
     @property
-    def problem(self) -> str | None:
+    def last_error(self) -> str | None:
         """Why notifications cannot be published at present."""
         if self.is_blocked:
             return "RabbitMQ takes nothing: it has no memory or disk left (connection blocked)"
@@ -60,7 +67,7 @@ class Publisher:
 
     def put(self, queue: str, count: int, delay: float) -> None:
         """Publish soon that so many runs are due in so many seconds."""
-        key = (queue, units_of(delay))
+        key = (queue, delay_to_units(delay))
         if key not in self._pending and len(self._pending) >= MOST_PENDING:
             self.dropped += 1
             return
@@ -68,10 +75,10 @@ class Publisher:
         self._has_news.set()
         self.is_idle.clear()
 
-    async def work(self, link: Link) -> None:
-        """Publish until the connection is lost. `BrokerUnavailable`, `ChannelRefused`, `TopologyMismatch`."""
+    async def work(self, link: Connection) -> None:
+        """Publish until the connection is lost. `BrokerUnavailable`, `ChannelRejected`, `TopologyMismatch`."""
         channel, declared = await link.channel(), set[str]()
-        ended = on_end(channel, self._has_news.set)
+        ended = on_close(channel, self._has_news.set)
         while not ended.done():
             await self._has_news.wait()
             while self._pending and not ended.done():
@@ -88,10 +95,10 @@ class Publisher:
                 self.is_idle.set()
             await asyncio.sleep(GATHER_SECONDS)
         # RabbitMQ refuses a message by closing the channel
-        self._refusal, self._refused_at = f"RabbitMQ refused a notification: {why(ended)}", time.monotonic()
+        self._refusal, self._refused_at = f"RabbitMQ refused a notification: {describe_close(ended)}", time.monotonic()
         raise BrokerUnavailable(self._refusal)
 
-    async def _unblocked(self, link: Link) -> None:
+    async def _unblocked(self, link: Connection) -> None:
         while await link.is_blocked():
             self.is_blocked = True
             await asyncio.sleep(BLOCKED_SECONDS)
@@ -101,7 +108,7 @@ class Publisher:
         exchange, key = self._declarer.topology.route(queue, units)
         properties = Basic.Properties(message_type=MESSAGE_TYPE, content_type="text/plain")
         with suppress_instrumentation():
-            await guarded(
+            await call_driver(
                 channel.basic_publish(b"%d" % count, exchange=exchange, routing_key=key, properties=properties)
             )
         self.published += 1
@@ -117,7 +124,7 @@ class QueueConsumer:
         """`name` is the queue's name in RabbitMQ. `wake(queue)` wakes its pool."""
         self.queue = queue
         self.name = name
-        self.problem: str | None = None
+        self.last_error: str | None = None
         """Why no notifications arrive at present."""
         self.received = self.foreign = 0
         self._wake = wake
@@ -146,17 +153,17 @@ class QueueConsumer:
         named, self._named = self._named, 0
         return named
 
-    async def consume(self, link: Link) -> None:
-        """Consume until the pool is busy or the broker ends it. `ChannelRefused`, `BrokerUnavailable`."""
+    async def consume(self, link: Connection) -> None:
+        """Consume until the pool is busy or the broker ends it. `ChannelRejected`, `BrokerUnavailable`."""
         await self._is_waiting.wait()
         self._is_busy.clear()
         channel = self._channel = await link.channel()
-        ended = on_end(channel, self._is_busy.set)
+        ended = on_close(channel, self._is_busy.set)
         try:
-            await guarded(channel.basic_qos(prefetch_count=self._slots))
+            await call_driver(channel.basic_qos(prefetch_count=self._slots))
             with suppress_instrumentation():
-                await guarded(channel.basic_consume(self.name, lambda message: self._received(channel, message)))
-            self.problem = None
+                await call_driver(channel.basic_consume(self.name, lambda message: self._received(channel, message)))
+            self.last_error = None
             await self._is_busy.wait()
         finally:
             ended.cancel()
@@ -176,8 +183,8 @@ class QueueConsumer:
             self._named += count
             self._wake(self.queue)
         try:
-            await guarded(channel.basic_ack(message.delivery_tag or 0))
-        except (BrokerUnavailable, ChannelRefused):
+            await call_driver(channel.basic_ack(message.delivery_tag or 0))
+        except (BrokerUnavailable, ChannelRejected):
             self._is_busy.set()  # a new channel, because this message would use up the prefetch
 
 

@@ -11,16 +11,16 @@ from random import Random
 from aio_pika.abc import AbstractConnection
 from aiormq.exceptions import ChannelAccessRefused
 
-from actorjobs._brokers.notifier import BrokerFacts, BrokerFigures, Notifier
-from actorjobs._brokers.rabbitmq.address import Address
-from actorjobs._brokers.rabbitmq.connection import ChannelRefused, Link, Session, Work, connected
+from actorjobs._brokers.notifier import BrokerInfo, BrokerStats, Notifier
+from actorjobs._brokers.rabbitmq.connection import ChannelRejected, Connection, Session, Work, connect_first
 from actorjobs._brokers.rabbitmq.declaration import Declarer, OnMismatch, exists
 from actorjobs._brokers.rabbitmq.notifications import Publisher, QueueConsumer
 from actorjobs._brokers.rabbitmq.topology import Topology
+from actorjobs._brokers.rabbitmq.url import BrokerUrl
 from actorjobs._model.run import new_id
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock
-from actorjobs._tasks import together
+from actorjobs._tasks import run_concurrently
 from actorjobs.errors import BrokerUnavailable, TopologyMismatch
 
 logger = logging.getLogger("actorjobs.broker")
@@ -37,19 +37,19 @@ class RabbitNotifier(Notifier):
     def __init__(
         self,
         *,
-        address: Address,
+        address: BrokerUrl,
         namespace: str,
         store: Store,
         clock: Clock,
         random: Random,
-        may_declare: bool = True,
+        declare_missing: bool = True,
         on_mismatch: OnMismatch = "use",
     ) -> None:
-        """Set `may_declare` to False for a user without the right to configure."""
+        """Set `declare_missing` to False for a user without the right to configure."""
         super().__init__(store=store, clock=clock, random=random)
         self.address = address
         self.topology = Topology(namespace)
-        self._declarer = Declarer(self.topology, may_declare=may_declare, on_mismatch=on_mismatch)
+        self._declarer = Declarer(self.topology, declare_missing=declare_missing, on_mismatch=on_mismatch)
         self._publisher = Publisher(self._declarer)
         self._consumers: dict[str, QueueConsumer] = {}
         self._name = new_id()[-12:]
@@ -65,21 +65,23 @@ class RabbitNotifier(Notifier):
     def health(self) -> Mapping[str, str]:
         sessions = [self._publishing, *([self._consuming] if self._consumers else [])]
         found = {f"broker {one.role}": problem for one in sessions if (problem := one.health) is not None}
-        if self._publisher.problem is not None:
-            found["broker publish"] = self._publisher.problem
-        found |= {f"queue {one.queue}": one.problem for one in self._consumers.values() if one.problem is not None}
+        if self._publisher.last_error is not None:
+            found["broker publish"] = self._publisher.last_error
+        found |= {
+            f"queue {one.queue}": one.last_error for one in self._consumers.values() if one.last_error is not None
+        }
         return {**super().health, **found}
 
     @property
     def connection(self) -> AbstractConnection | None:
-        link = self._publishing.link
+        link = self._publishing.connection
         return None if link is None else link.connection
 
     @property
-    def figures(self) -> BrokerFigures:
+    def stats(self) -> BrokerStats:
         consumers = self._consumers.values()
-        return BrokerFigures(
-            is_connected=self._publishing.link is not None,
+        return BrokerStats(
+            is_connected=self._publishing.connection is not None,
             is_blocked=self._publisher.is_blocked,
             notifications={
                 "published": self._publisher.published,
@@ -97,7 +99,7 @@ class RabbitNotifier(Notifier):
         with suppress(TimeoutError, BrokerUnavailable, TopologyMismatch):
             async with asyncio.timeout(LAST_CHANCE_SECONDS):
                 if not self._publisher.is_idle.is_set():
-                    await self._publishing.tried()
+                    await self._publishing.wait_for_first_attempt()
                 if self._is_connected:
                     await self._publisher.is_idle.wait()
         await self._publishing.stop()
@@ -110,7 +112,7 @@ class RabbitNotifier(Notifier):
                 self._consumers[queue] = QueueConsumer(queue=queue, name=name, wake=self.wake, clock=self._clock)
         self._consuming.start()
         try:
-            await self._consuming.tried()
+            await self._consuming.wait_for_first_attempt()
         except BaseException:
             await self.stop_listening()
             raise
@@ -128,22 +130,22 @@ class RabbitNotifier(Notifier):
         consumer, waiting = self._consumers.get(queue), super().wait(queue, slots, timeout)
         return await (waiting if consumer is None else consumer.during(waiting, slots))
 
-    async def facts(self, queues: Sequence[str]) -> BrokerFacts:
-        async with connected(self.address, name=f"actorjobs:facts:{self._name}") as link:
+    async def facts(self, queues: Sequence[str]) -> BrokerInfo:
+        async with connect_first(self.address, name=f"actorjobs:facts:{self._name}") as link:
             known = [queue for queue in queues if await exists(link, self.topology.work_queue(queue))]
             differences = await self._declarer.verify(link, known)
-            return BrokerFacts(version=link.version, differences=[str(one) for one in differences])
+            return BrokerInfo(version=link.version, differences=[str(one) for one in differences])
 
     @property
     def _is_connected(self) -> bool:
-        return self._publishing.link is not None and not self._publisher.is_blocked
+        return self._publishing.connection is not None and not self._publisher.is_blocked
 
-    async def _publish(self, link: Link) -> None:
+    async def _publish(self, link: Connection) -> None:
         await self._declarer.ladder(link)
         self._publishing.ready()
         await self._publisher.work(link)
 
-    async def _consume(self, link: Link) -> None:
+    async def _consume(self, link: Connection) -> None:
         """One task for each queue. The first one that loses the connection ends the others."""
         await self._declarer.ladder(link)
         for queue in self._consumers:
@@ -152,27 +154,27 @@ class RabbitNotifier(Notifier):
         self._consuming.ready()
         self.wake()  # notifications may have come while this process did not listen
         keepers = (self._keep_consuming(link, one) for one in self._consumers.values())
-        await together(self._keep_delays(link), *keepers)
+        await run_concurrently(self._keep_delays(link), *keepers)
 
-    async def _keep_delays(self, link: Link) -> None:
+    async def _keep_delays(self, link: Connection) -> None:
         """Declare the queues for delays again and again, because somebody may delete them."""
         while True:
             await self._clock.sleep(DELAYS_SECONDS)
             with suppress(TopologyMismatch):
                 await self._declarer.ladder(link)
 
-    async def _keep_consuming(self, link: Link, consumer: QueueConsumer) -> None:
+    async def _keep_consuming(self, link: Connection, consumer: QueueConsumer) -> None:
         """A problem with one queue does not stop the others. Its runs are found by polling."""
         while True:
             try:
                 await consumer.consume(link)
             except ChannelAccessRefused as error:
                 await self._rest(consumer, error, MISMATCH_SECONDS)
-            except ChannelRefused as error:  # the queue may have been deleted
+            except ChannelRejected as error:  # the queue may have been deleted
                 await self._rest(consumer, error, AGAIN_SECONDS)
                 await self._declare_again(link, consumer)
 
-    async def _declare_again(self, link: Link, consumer: QueueConsumer) -> None:
+    async def _declare_again(self, link: Connection, consumer: QueueConsumer) -> None:
         try:
             await self._declarer.ladder(link)
             await self._declarer.queue(link, consumer.queue)
@@ -181,7 +183,7 @@ class RabbitNotifier(Notifier):
 
     async def _rest(self, consumer: QueueConsumer, error: Exception, seconds: float) -> None:
         problem = f"RabbitMQ does not deliver its notifications: {error}"
-        if consumer.problem != problem:
+        if consumer.last_error != problem:
             logger.warning("queue %s: %s", consumer.queue, problem)
-        consumer.problem = problem
+        consumer.last_error = problem
         await self._clock.sleep(self._random.uniform(seconds / 2, seconds))

@@ -53,7 +53,7 @@ class Binding:
     source: str
     target: str
     key: str
-    is_to_queue: bool = True
+    targets_queue: bool = True
 
     def __str__(self) -> str:
         return f"binding of {self.target} to {self.source}"
@@ -92,7 +92,10 @@ class Topology:
             *(Exchange(self.delay(level), "topic") for level in levels),
             *(BrokerQueue(self.delay(level), self._delayed(level)) for level in levels),
             *(Binding(self.delay(level), self.delay(level), waits_here(level)) for level in levels),
-            *(Binding(self.delay(level), self._below(level), passes_by(level), is_to_queue=False) for level in levels),
+            *(
+                Binding(self.delay(level), self._below(level), passes_by(level), targets_queue=False)
+                for level in levels
+            ),
         ]
 
     def queue(self, queue: str) -> Sequence[Part]:
@@ -113,7 +116,7 @@ class Topology:
         return self.delay(level - 1) if level else self.delay_out
 
 
-def units_of(seconds: float) -> int:
+def delay_to_units(seconds: float) -> int:
     """The delay in units for a run that is due in so many seconds."""
     return min(max(int(seconds / UNIT_SECONDS) - 1, 0), (1 << LEVELS) - 1)
 

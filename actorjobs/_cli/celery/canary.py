@@ -96,7 +96,7 @@ class _Output:
             self._stream.flush()
 
 
-def trial(celery_app: str, task: str = "", port: int = DEFAULT_PORT, force: bool = False) -> None:
+def run_canary(celery_app: str, task: str = "", port: int = DEFAULT_PORT, force: bool = False) -> None:
     """The second process of `try celery`. It stops when its standard input closes."""
     application, place = load_celery_app(celery_app)
     if task not in application.tasks:
@@ -104,12 +104,12 @@ def trial(celery_app: str, task: str = "", port: int = DEFAULT_PORT, force: bool
         meant = [one for one in names if task in one] or names
         raise InvalidOption(f"which task? Give --task one of these: {', '.join(meant)}")
     configure_logs(logging.WARNING, "text")
-    from actorjobs.integrations.celery._canary_state import cut_off_tasks, trial_folder
+    from actorjobs.integrations.celery._canary_state import create_canary_directory, find_interrupted_tasks
 
-    for line in asyncio.run(cut_off_tasks()):
+    for line in asyncio.run(find_interrupted_tasks()):
         print_error(line)
-    with trial_folder() as folder:
-        bridge = load_integration().TrialBridge(application, place=place, task=task, folder=folder, force=force)
+    with create_canary_directory() as folder:
+        bridge = load_integration().CanaryBridge(application, place=place, task=task, folder=folder, force=force)
         for line in bridge.notes:
             print_error(line)
         counts = asyncio.run(_try(bridge.runtime, bridge, port))

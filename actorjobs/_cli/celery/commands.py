@@ -13,7 +13,7 @@ from typing import Annotated, Any
 
 import typer
 
-from actorjobs._cli.app_loader import import_failed, load_app, look_here, service_name_of
+from actorjobs._cli.app_loader import add_cwd_to_path, get_service_name, import_failed, load_app
 from actorjobs._cli.connection import AppArgument
 from actorjobs._cli.output import print_line
 from actorjobs._cli.scaffold.files import write_new
@@ -42,7 +42,7 @@ def bridge(
             "--app", metavar="CELERY_APP", help="Take the broker and its options from here: myproj.celery:app."
         ),
     ] = None,
-    return_refused: Annotated[
+    requeue_rejected: Annotated[
         bool, typer.Option("--return-refused", help="Only move what was refused back to its queue, and exit.")
     ] = False,
 ) -> None:
@@ -57,12 +57,12 @@ def bridge(
     address = url or (runtime.settings.broker_url if app is None else None)
     if address == EMBEDDED:
         raise InvalidOption("where is Celery's broker? Give --app myproj.celery:app, or --url redis://host/0")
-    if return_refused:
-        for name, count in asyncio.run(integration.return_refused(names, url=address, app=app)).items():
+    if requeue_rejected:
+        for name, count in asyncio.run(integration.requeue_rejected(names, url=address, app=app)).items():
             print_line(f"{name}: {count} messages returned")
         return
     bridge = integration.CeleryBridge(runtime, queues=names, url=address, app=app, prefetch=prefetch)
-    asyncio.run(_serve(runtime, bridge, service_name_of(app_name)))
+    asyncio.run(_serve(runtime, bridge, get_service_name(app_name)))
 
 
 @migrate_app.command("celery")
@@ -96,7 +96,7 @@ def _module_of(file: Path) -> str:
 def load_celery_app(name: str) -> tuple[Any, str]:
     """The Celery application that `celery -A` finds by this name, and its place as module:attribute."""
     integration = load_integration()
-    look_here()
+    add_cwd_to_path()
     try:
         found: tuple[Any, str] = integration.find_application(name)
     except InvalidOption:

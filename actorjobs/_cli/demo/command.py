@@ -72,7 +72,7 @@ async def _run(*, with_dashboard: bool) -> Sequence[str]:
             print_line("")
             print_line(f"All runs are in {runtime.store.url}. To look at them:")
             for command in ("runs count", "runs list --state dead_lettered", "runs show RUN"):
-                print_line(f"  {variables} {program()} {command}")
+                print_line(f"  {variables} {executable_name()} {command}")
             if with_dashboard:
                 await serve(runtime, "127.0.0.1", DEFAULT_PORT)
     return problems
@@ -176,12 +176,12 @@ async def check(
     succeeded, arrived = webhooks[aj.RunState.SUCCEEDED], len(servers.web.accepted)
     if succeeded != arrived:
         problems.append(f"{succeeded} webhooks succeeded, {arrived} arrived")
-    if not (servers.mail.refused and servers.web.refused and webhooks[aj.RunState.DEAD_LETTERED]):
+    if not (servers.mail.rejected and servers.web.rejected and webhooks[aj.RunState.DEAD_LETTERED]):
         problems.append("the servers refused nothing, so the demo showed no retry")
     return problems
 
 
-def program() -> str:
+def executable_name() -> str:
     """How to call this `actorjobs` in the shell: by its name or, if the shell would not find it, by its path."""
     path = str(Path(sys.executable).with_name("actorjobs"))
     return "actorjobs" if shutil.which("actorjobs") == path else path

@@ -36,7 +36,7 @@ class Notice(BaseModel):
 
 
 @dataclass(frozen=True)
-class Services:
+class DemoContext:
     """What the jobs use to reach the mail server and the web server."""
 
     smtp_port: int
@@ -45,7 +45,7 @@ class Services:
 
 # A mail server with greylisting refuses mail at first: the retries go on until it accepts.
 @aj.job("signup:welcome", queue="mail", retry=aj.Retry(attempts=6, backoff=aj.Exponential(0.5, cap=4)), timeout=20)
-async def welcome(signup: Signup, ctx: aj.JobContext[Services]) -> str:
+async def welcome(signup: Signup, ctx: aj.JobContext[DemoContext]) -> str:
     mail = EmailMessage()
     mail["From"], mail["To"], mail["Subject"] = "hello@example.org", signup.email, "Welcome"
     mail.set_content(f"Welcome, {signup.name}.\n")
@@ -59,7 +59,7 @@ async def welcome(signup: Signup, ctx: aj.JobContext[Services]) -> str:
 @aj.job(
     "webhook:deliver", queue="webhooks", retry=aj.Retry(attempts=8, backoff=aj.Custom(0.1, 0.3, 1.2, 3, 9)), timeout=20
 )
-async def deliver(notice: Notice, ctx: aj.JobContext[Services]) -> int:
+async def deliver(notice: Notice, ctx: aj.JobContext[DemoContext]) -> int:
     once = {"Idempotency-Key": ctx.run_id}
     response = await ctx.app.web.post("/hooks/signup", json=notice.model_dump(), headers=once)
     if response.status_code == HTTPStatus.GONE:
@@ -73,9 +73,9 @@ def make_runtime(*, namespace: str, store: str | None, smtp_port: int, web_port:
     """The runtime of the demo. If `store` is None, it uses the store of the environment."""
 
     @asynccontextmanager
-    async def services() -> AsyncGenerator[Services]:
+    async def services() -> AsyncGenerator[DemoContext]:
         async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{web_port}", timeout=10, trust_env=False) as web:
-            yield Services(smtp_port=smtp_port, web=web)
+            yield DemoContext(smtp_port=smtp_port, web=web)
 
     return aj.Runtime(
         store=store,

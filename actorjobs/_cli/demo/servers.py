@@ -30,7 +30,7 @@ class MailServer:
 
     def __init__(self) -> None:
         self.delivered: Counter[str] = Counter()
-        self.refused = 0
+        self.rejected = 0
         self._opens_at = 0.0
 
     async def handle_RCPT(
@@ -38,7 +38,7 @@ class MailServer:
     ) -> str:
         self._opens_at = self._opens_at or time.monotonic() + GREYLISTED_SECONDS
         if time.monotonic() < self._opens_at and crc32(address.encode()) % GREYLISTED_SHARE == 0:
-            self.refused += 1
+            self.rejected += 1
             return "451 4.7.1 Greylisted, try again later"
         envelope.rcpt_tos.append(address)
         return "250 OK"
@@ -57,15 +57,15 @@ class WebServer(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _WebhookHandler)
         self.accepted: Counter[str] = Counter()
-        self.refused = 0
+        self.rejected = 0
         self._lock = threading.Lock()
         self._opens_at = 0.0
 
-    def answer(self, email: str) -> int:
+    def respond(self, email: str) -> int:
         with self._lock:
             self._opens_at = self._opens_at or time.monotonic() + DOWN_SECONDS
             if time.monotonic() < self._opens_at:
-                self.refused += 1
+                self.rejected += 1
                 return 503
             if crc32(email.encode()) % GONE_SHARE == 0:
                 return 410
@@ -79,7 +79,7 @@ class _WebhookHandler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body: dict[str, Any] = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        self.send_response(self.server.answer(body["email"]))
+        self.send_response(self.server.respond(body["email"]))
         self.send_header("Content-Length", "0")
         self.end_headers()
 

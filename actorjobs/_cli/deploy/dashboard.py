@@ -73,12 +73,12 @@ def dashboard(
     runtime = load_app_if_any(app_name) if store is None else Runtime(store=store)
     secret = None if tokens or authorize or no_token else secrets.token_urlsafe(SECRET_BYTES)
     words: dict[str, Any] = {"trace_url": trace_url, "login_url": login_url, "name": name, "environment": environment}
-    site = partial(make_site, tokens=tokens, authorize=authorize, secret=secret, **words)
+    site = partial(create_dashboard, tokens=tokens, authorize=authorize, secret=secret, **words)
     start = f"signin?token={secret}" if secret else ""
     asyncio.run(serve(runtime, host, port, site, root_path.rstrip("/"), start))
 
 
-def make_site(
+def create_dashboard(
     runtime: Runtime,
     *,
     tokens: Path | None = None,
@@ -101,7 +101,7 @@ async def serve(
     runtime: Runtime,
     host: str,
     port: int,
-    site_of: Callable[[Runtime], Any] = make_site,
+    site_of: Callable[[Runtime], Any] = create_dashboard,
     root_path: str = "",
     start: str = "",
 ) -> None:
@@ -116,7 +116,7 @@ async def serve(
 
     class Server(uvicorn.Server):
         def handle_exit(self, sig: int, frame: FrameType | None) -> None:
-            site.hang_up()
+            site.close_streams()
             super().handle_exit(sig, frame)
 
     app = _below(root_path, site) if root_path else site

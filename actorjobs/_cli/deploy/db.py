@@ -11,7 +11,7 @@ import typer
 from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._cli.connection import AppOption, JsonOption, connected_store
 from actorjobs._cli.output import print_json, print_line
-from actorjobs._store import NEEDED_VERSION, Store, masked, upgrade_sql
+from actorjobs._store import NEEDED_VERSION, Store, redact_store_url, upgrade_sql
 from actorjobs.config import Settings, load_settings
 
 app = typer.Typer(help="Upgrade and check the schema of the store.", no_args_is_help=True)
@@ -60,10 +60,10 @@ def sql(store: StoreOption = None, app_name: AppOption = None) -> None:
 
 def _print(version: str | None, settings: Settings, as_json: bool) -> None:
     if as_json:
-        print_json({"version": version, "needed": NEEDED_VERSION, "store": masked(settings.store_url)})
+        print_json({"version": version, "needed": NEEDED_VERSION, "store": redact_store_url(settings.store_url)})
     else:
         remark = "as needed" if version == NEEDED_VERSION else f"this release needs {NEEDED_VERSION}"
-        print_line(f"{masked(settings.store_url)}: schema {version or 'missing'}, {remark}")
+        print_line(f"{redact_store_url(settings.store_url)}: schema {version or 'missing'}, {remark}")
 
 
 def _settings(store: str | None, app_name: str | None) -> Settings:

@@ -7,12 +7,12 @@ from typing import Annotated
 
 import typer
 
-from actorjobs._admin.audit import MOST_PER_PAGE
+from actorjobs._admin.audit import MAX_PAGE_SIZE
 from actorjobs._admin.filters import parse_time
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_json, print_line, print_list
 from actorjobs._runtime import Runtime
-from actorjobs._store.records import Act
+from actorjobs._store.records import AuditEntry
 
 app = typer.Typer(help="List, export and purge the audit trail: who changed what.", no_args_is_help=True)
 
@@ -22,16 +22,18 @@ Since = Annotated[str | None, typer.Option(help="Only entries since then: 2h, 7d
 @app.command("list")
 def list_entries(
     since: Since = None,
-    by: Annotated[str | None, typer.Option(help="Only what this person or program did.")] = None,
-    act: Annotated[str | None, typer.Option(help="Only this kind, like delete, reveal or refused.")] = None,
-    limit: Annotated[int, typer.Option(min=1, max=MOST_PER_PAGE, help="At most so many.")] = 50,
+    principal: Annotated[str | None, typer.Option(help="Only what this person or program did.")] = None,
+    action: Annotated[str | None, typer.Option(help="Only this kind, like delete, reveal or refused.")] = None,
+    limit: Annotated[int, typer.Option(min=1, max=MAX_PAGE_SIZE, help="At most so many.")] = 50,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """List the newest entries."""
     start = None if since is None else parse_time("--since", since)
-    found = with_client(app_name, lambda runtime: runtime.audit.list(since=start, by=by, act=act, limit=limit))
-    print_list(found, ("at", "by", "via", "act", "target", "runs", "reason"), _row, as_json)
+    found = with_client(
+        app_name, lambda runtime: runtime.audit.list(since=start, principal=principal, action=action, limit=limit)
+    )
+    print_list(found, ("at", "principal", "via", "action", "target", "runs", "reason"), _row, as_json)
 
 
 @app.command()
@@ -59,5 +61,5 @@ def purge(
     print_line(f"{with_client(app_name, lambda runtime: runtime.audit.purge(until))} entries are deleted")
 
 
-def _row(one: Act) -> Sequence[object]:
-    return one.at, one.by, one.via, one.act, one.target, one.runs, one.reason
+def _row(one: AuditEntry) -> Sequence[object]:
+    return one.at, one.principal, one.via, one.action, one.target, one.runs, one.reason

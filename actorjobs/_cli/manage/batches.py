@@ -12,8 +12,8 @@ from actorjobs._cli.manage.runs import BY, Reason
 from actorjobs._cli.output import print_json, print_list, print_table
 from actorjobs._model.run import BatchInfo, Run, RunState
 from actorjobs._runtime import Runtime
-from actorjobs._runtime.redaction import shown
-from actorjobs._store.workflows.batches import callbacks_of
+from actorjobs._runtime.redaction import redact_runs
+from actorjobs._store.workflows.batches import callback_batch_id
 
 app = typer.Typer(help="List, show, cancel and retry batches.", no_args_is_help=True)
 
@@ -39,9 +39,9 @@ def show(batch_id: BatchId, app_name: AppOption = None, as_json: JsonOption = Fa
 
     async def work(runtime: Runtime) -> tuple[BatchInfo, Sequence[Run], Sequence[Run]]:
         info = await runtime.batches.get(batch_id)
-        callbacks = [run for own in callbacks_of(batch_id) for run in await runtime.runs.list(batch=own)]
+        callbacks = [run for own in callback_batch_id(batch_id) for run in await runtime.runs.list(batch=own)]
         dead = await runtime.runs.list(batch=batch_id, state=RunState.DEAD_LETTERED, limit=MOST_FAILED)
-        return info, await shown(runtime, callbacks), await shown(runtime, dead)
+        return info, await redact_runs(runtime, callbacks), await redact_runs(runtime, dead)
 
     info, callbacks, dead = with_client(app_name, work)
     if as_json:

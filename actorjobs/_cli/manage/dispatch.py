@@ -13,14 +13,14 @@ from typing import Annotated, Any, BinaryIO
 import typer
 
 from actorjobs import _codec as codec
-from actorjobs._cli.app_loader import load_app, service_name_of
+from actorjobs._cli.app_loader import get_service_name, load_app
 from actorjobs._cli.connection import AppOption, JsonOption, system_user
 from actorjobs._cli.output import print_error, print_json, print_line, progress_bar
 from actorjobs._cli.stdout import OutputFailed
 from actorjobs._model.principal import acting_as
 from actorjobs._model.run import Envelope
 from actorjobs._runtime import Runtime
-from actorjobs._runtime.audited_dispatch import dispatch_on_record
+from actorjobs._runtime.audited_dispatch import dispatch_with_audit
 from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.telemetry.setup import configure
 
@@ -49,7 +49,7 @@ def dispatch(
     options = {"queue": queue, "delay": delay, "priority": priority, "idempotency_key": key, "tenant": tenant}
     given = {option: value for option, value in options.items() if value is not None}
     runtime = load_app(app_name)
-    telemetry = configure(service_name=service_name_of(app_name))
+    telemetry = configure(service_name=get_service_name(app_name))
     try:
         with acting_as(system_user(), via="cli"):
             if file is None:
@@ -63,7 +63,7 @@ def dispatch(
 def _dispatch_one(runtime: Runtime, name: str, payload: Any, options: dict[str, Any], as_json: bool) -> None:
     with runtime.client_sync():
         [accepted] = runtime.run_sync(
-            partial(dispatch_on_record, runtime, [runtime.envelope(name, payload, **options)])
+            partial(dispatch_with_audit, runtime, [runtime.envelope(name, payload, **options)])
         )
     with _reported(f"run {accepted.id} is accepted"):
         if as_json:
@@ -96,7 +96,7 @@ def _dispatch_file(runtime: Runtime, name: str, file: Path, options: dict[str, A
                     envelopes.append(runtime.envelope(name, codec.parse(line), **options))
                 except PayloadInvalid as error:
                     refused.append((number, str(error)))
-            runtime.run_sync(partial(dispatch_on_record, runtime, envelopes))
+            runtime.run_sync(partial(dispatch_with_audit, runtime, envelopes))
             accepted += len(envelopes)
             bar.update(task, completed=accepted)
     _print(accepted, refused, as_json)

@@ -30,7 +30,7 @@ def rotate(
     found = with_client(app_name, lambda runtime: runtime.rotate_keys(dry_run=dry_run, decrypt=decrypt))
     left = {f"with the key {key}, which is missing here": count for key, count in found.missing_keys.items()}
     left |= {f"of {job}, left plain (give the --app with this job)": count for job, count in found.unknown_jobs.items()}
-    left |= {"in use (rotate again)": found.missed, "damaged": found.damaged}
+    left |= {"in use (rotate again)": found.missed, "corrupt": found.corrupt}
     if as_json:
         print_json({name: getattr(found, name) for name in found.__dataclass_fields__})
     else:

@@ -10,7 +10,7 @@ import typer
 
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_line, print_list
-from actorjobs._store.records import LimitUse
+from actorjobs._store.records import LimitUsage
 from actorjobs.errors import InvalidOption
 
 app = typer.Typer(help="List and change limits.", no_args_is_help=True)
@@ -87,18 +87,18 @@ def parse_rate(text: str | None) -> tuple[int | None, float]:
     return int(found[1]), float(found[2]) if found[2] else _UNITS[found[3]]
 
 
-def print_limits(limits: Sequence[LimitUse], as_json: bool) -> None:
+def print_limits(limits: Sequence[LimitUsage], as_json: bool) -> None:
     print_list(limits, ("key", "limit", "running", "waiting", "next start", "set", "reason"), _row, as_json)
 
 
-def _row(one: LimitUse) -> Sequence[object]:
+def _row(one: LimitUsage) -> Sequence[object]:
     is_set = "yes" if one.is_set else ""
     return one.key, one.rule, one.running, one.waiting, _next_start(one), is_set, one.reason
 
 
-def _next_start(limit: LimitUse) -> object:
+def _next_start(limit: LimitUsage) -> object:
     if not limit.is_full:
         return "now"
     if limit.rule.is_paused or limit.rule.concurrency == 0:
         return "paused"
-    return "when a run ends" if limit.opens_at is None else limit.opens_at
+    return "when a run ends" if limit.available_at is None else limit.available_at

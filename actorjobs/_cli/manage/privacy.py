@@ -64,9 +64,9 @@ def erase(
     _print(found, "erased" if found.is_erased else "partly erased" if yes else "would erase", as_json)
     if not yes:
         print_error("this was a dry run: add --yes to erase")
-    for problem in found.problems:
+    for problem in found.errors:
         print_error(problem)
-    if found.problems:
+    if found.errors:
         raise typer.Exit(1)
 
 
@@ -74,7 +74,10 @@ def _print(found: PersonalData, verb: str, as_json: bool) -> None:
     if as_json:
         print_json({"counts": found.counts, **asdict(found)})
         return
-    for title, places in (("", found.places), ("Left out, because it is only a part of a longer word", found.similar)):
+    for title, places in (
+        ("", found.locations),
+        ("Left out, because it is only a part of a longer word", found.similar),
+    ):
         if places:
             rows = [(one.kind, one.id, one.job, one.state, ", ".join(one.found_in)) for one in places[:MOST_SHOWN]]
             print_table(title, ("kind", "id", "job", "state", "found in"), rows)

@@ -18,7 +18,7 @@ from actorjobs._cli.output import console, print_json, print_line, print_table
 from actorjobs._cli.selection import Filter, Job, Queue, Selection, Tenant, selects_runs
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run
 from actorjobs._runtime import Explanation, Runs, Runtime
-from actorjobs._runtime.redaction import Masks, shown
+from actorjobs._runtime.redaction import RedactorRegistry, redact_runs
 from actorjobs.errors import InvalidOption
 
 app = typer.Typer(help="List, show and change runs.", no_args_is_help=True)
@@ -53,24 +53,24 @@ def list_runs(
 
     async def work(runtime: Runtime) -> tuple[Sequence[Run], Mapping[str, str], str | None]:
         page = await runtime.runs.list(**criteria, limit=limit, cursor=cursor)
-        return await shown(runtime, page), await runtime.runs.verdicts(page), page.cursor
+        return await redact_runs(runtime, page), await runtime.runs.statuses(page), page.cursor
 
-    runs, verdicts, after = with_client(app_name, work)
+    runs, statuses, after = with_client(app_name, work)
     if as_json:
-        print_json({"runs": runs, "verdicts": verdicts, "cursor": after})
+        print_json({"runs": runs, "statuses": statuses, "cursor": after})
         return
     columns = ["run", "job", "state", "failures", "time", "last error"]
     if console().width < WIDE:
         columns.pop()
-    print_table("", columns, [_summary(run, verdicts[run.id])[: len(columns)] for run in runs])
+    print_table("", columns, [_summary(run, statuses[run.id])[: len(columns)] for run in runs])
     if after is not None:
         print_line(f"more with --cursor {after}")
 
 
-def _summary(run: Run, verdict: str) -> Sequence[object]:
+def _summary(run: Run, status: str) -> Sequence[object]:
     failures = f"{run.failures}/{run.max_attempts}" if run.failures else ""
     since: Mapping[str, object] = {"not due": run.available_at, "running": run.claimed_at}
-    time = run.finished_at or since.get(verdict, verdict)
+    time = run.finished_at or since.get(status, status)
     return run.id, run.job, run.state, failures, time, _shown(run.errors[-1]) if run.errors else ""
 
 
@@ -82,21 +82,23 @@ def show(run_id: RunId, app_name: AppOption = None, as_json: JsonOption = False)
         runs = runtime.runs
         run = await runs.get(run_id)
         children = await runs.list(parent=run_id, since=run.inserted_at, limit=MOST_CHILDREN)
-        mask = (await Masks(runtime).ask()).of(run)
+        mask = (await RedactorRegistry(runtime).refresh()).for_run(run)
         steps = await runs.steps(run_id) if run.attempt else ()
         more = {
-            "steps": [{"name": one.name, "at": one.at, "until": None if one.is_over else one.due_at} for one in steps],
+            "steps": [
+                {"name": one.name, "at": one.at, "until": None if one.is_finished else one.due_at} for one in steps
+            ],
             "attempts": [mask.attempt(one) for one in await runs.attempts(run_id)],
             "history": [mask.entry(one) for one in await runs.history(run_id)],
         }
-        verdict = (await runs.verdicts([run]))[run.id]
-        return mask.run(run), verdict, more, await shown(runtime, children)
+        status = (await runs.statuses([run]))[run.id]
+        return mask.run(run), status, more, await redact_runs(runtime, children)
 
-    run, verdict, more, children = with_run(app_name, run_id, work)
+    run, status, more, children = with_run(app_name, run_id, work)
     if as_json:
-        print_json({"run": run, "verdict": verdict, **more, "children": children})
+        print_json({"run": run, "status": status, **more, "children": children})
         return
-    print_standing(run, verdict)
+    print_standing(run, status)
     print_run(run, **more)
     if children:
         rows = [(child.id, child.job, child.state) for child in children]
@@ -127,9 +129,9 @@ def print_run(
     )
 
 
-def print_standing(run: Run, verdict: str) -> None:
+def print_standing(run: Run, status: str) -> None:
     """Print how the run is, and what holds it up."""
-    told = run.state if run.state == verdict else f"{run.state}: {verdict}"
+    told = run.state if run.state == status else f"{run.state}: {status}"
     print_line(f"run {run.id} of {run.job} on queue {run.queue} is {told}")
 
 
@@ -161,14 +163,14 @@ def explain(run_id: RunId, app_name: AppOption = None, as_json: JsonOption = Fal
 
     async def work(runtime: Runtime, run_id: str) -> Explanation:
         found = await runtime.runs.explain(run_id)
-        mask = (await Masks(runtime).ask()).of(found.run)
+        mask = (await RedactorRegistry(runtime).refresh()).for_run(found.run)
         return replace(found, run=mask.run(found.run), reasons=tuple(map(mask.text, found.reasons)))
 
     found = with_run(app_name, run_id, work)
     if as_json:
         print_json(found)
         return
-    print_standing(found.run, found.verdict)
+    print_standing(found.run, found.status)
     for reason in found.reasons:
         print_line(f"  {reason}")
     print_traceback(found.run)
@@ -264,7 +266,7 @@ def reschedule(
     attempt."""
     if (at is None) != now:
         raise InvalidOption("say when: --now, or --at 5m")
-    run_at = parse_time("--at", "now" if at is None else at, is_ahead=True)
+    run_at = parse_time("--at", "now" if at is None else at, future=True)
     change("reschedule", selection, Runs.reschedule, Runs.reschedule_many, app_name, as_json, run_at=run_at, by=BY)
 
 

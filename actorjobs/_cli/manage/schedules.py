@@ -14,7 +14,7 @@ from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_json, print_line, print_list
 from actorjobs._model.cron import Cron, load_zone
 from actorjobs._runtime import Runtime
-from actorjobs._runtime.redaction import Masks
+from actorjobs._runtime.redaction import RedactorRegistry
 from actorjobs._store.records import ScheduleInfo
 
 app = typer.Typer(help="List, run, pause and resume schedules.", no_args_is_help=True)
@@ -84,8 +84,8 @@ def _print(app_name: str | None, as_json: bool, ask: Callable[[Runtime], Awaitab
     """Print what `ask` returns, without the secrets in payloads."""
 
     async def work(runtime: Runtime) -> Sequence[ScheduleInfo]:
-        found, masks = await ask(runtime), await Masks(runtime).ask()
-        return [replace(one, payload=masks.of_job(one.job, one.payload).content(one.payload)) for one in found]
+        found, redactors = await ask(runtime), await RedactorRegistry(runtime).refresh()
+        return [replace(one, payload=redactors.for_job(one.job, one.payload).content(one.payload)) for one in found]
 
     columns = ("schedule", "job", "times", "next", "last", "missed", "remarks")
     print_list(with_client(app_name, work), columns, _row, as_json)
@@ -104,4 +104,4 @@ def _times(schedule: ScheduleInfo) -> str:
 def _remarks(schedule: ScheduleInfo) -> str:
     if schedule.is_paused:
         return f"paused: {schedule.reason}" if schedule.reason else "paused"
-    return schedule.problem or ("" if schedule.is_served else "not declared by any living worker")
+    return schedule.last_error or ("" if schedule.has_worker else "not declared by any living worker")

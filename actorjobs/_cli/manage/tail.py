@@ -42,7 +42,7 @@ def tail(
 
     async def work(runtime: Runtime) -> None:
         changes: Any = runtime.runs.tail(
-            state=state or None, job=job, queue=queue, tenant=tenant, since=start, on_left_out=_warn_of_missing
+            state=state or None, job=job, queue=queue, tenant=tenant, since=start, on_skipped=_warn_of_missing
         )
         lines = 0
         async with aclosing(changes):

@@ -14,12 +14,12 @@ from actorjobs._cli.manage.limits import Concurrency, Rate, Reason, parse_rate, 
 from actorjobs._cli.manage.runs import BY
 from actorjobs._cli.output import print_error, print_json, print_line
 from actorjobs._cli.selection import Selection
-from actorjobs._jobs import key_of
+from actorjobs._jobs import limit_key
 from actorjobs._jobs.options.spec import check_tenant
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import RunState
 from actorjobs._runtime import Runs, Runtime
-from actorjobs._store.records import LimitUse
+from actorjobs._store.records import LimitUsage
 from actorjobs.errors import InvalidOption
 
 app = typer.Typer(help="Pause, limit, cancel, export and purge the runs of one tenant.", no_args_is_help=True)
@@ -52,7 +52,7 @@ def limit(
     if concurrency is None and count is None:
         raise InvalidOption("give --concurrency or --rate; `actorjobs limits clear tenant=NAME` ends both")
 
-    def work(limits: Limits, key: str) -> Awaitable[LimitUse]:
+    def work(limits: Limits, key: str) -> Awaitable[LimitUsage]:
         return limits.set(key, concurrency=concurrency, rate=count, per=per, reason=reason)
 
     _change(name, app_name, dry_run, as_json, work)
@@ -120,8 +120,8 @@ def purge(
                 typer.confirm(f"delete {what}?", err=True, abort=True)
             for schedule in schedules:
                 await runtime.schedules.delete(schedule)
-            await runtime.store.batches.forget(name)
-            await runtime.audit.done("delete", f"{batches} batches of tenant {name}", tenant=name)
+            await runtime.store.batches.delete_for_tenant(name)
+            await runtime.audit.record_done("delete", f"{batches} batches of tenant {name}", tenant=name)
         return what if schedules or batches or shared else None
 
     if what := with_client(app_name, end_others):
@@ -136,12 +136,12 @@ def _change(
     app_name: str | None,
     dry_run: bool,
     as_json: bool,
-    work: Callable[[Limits, str], Awaitable[LimitUse]],
+    work: Callable[[Limits, str], Awaitable[LimitUsage]],
 ) -> None:
     if dry_run:
         _count(name, app_name, as_json)
         return
-    key = key_of("tenant", check_tenant(name))
+    key = limit_key("tenant", check_tenant(name))
     print_limits([with_client(app_name, lambda runtime: work(runtime.limits, key))], as_json)
 
 

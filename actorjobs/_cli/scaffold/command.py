@@ -11,7 +11,7 @@ from actorjobs._cli.connection import JsonOption
 from actorjobs._cli.output import print_json
 from actorjobs._cli.scaffold.files import write_new
 from actorjobs._cli.scaffold.names import JobNames, read_names
-from actorjobs._cli.scaffold.paths import Places, find_places
+from actorjobs._cli.scaffold.paths import ScaffoldPaths, resolve_paths
 from actorjobs._cli.scaffold.templates import module_text, schedule_text, test_text
 from actorjobs._jobs.options.spec import DEFAULT_QUEUE, check_queue_name
 from actorjobs._model.cron import Cron
@@ -54,7 +54,7 @@ def schedule(
 def _make(names: JobNames, queue: str, folder: str | None, cron: Cron | None, as_json: bool) -> None:
     check_queue_name(queue)
     try:
-        places = find_places(Path.cwd(), folder, names.function)
+        places = resolve_paths(Path.cwd(), folder, names.function)
         files = {
             places.module: module_text(names.job, names.function, queue)
             + ("" if cron is None else schedule_text(names.function, cron)),
@@ -66,7 +66,9 @@ def _make(names: JobNames, queue: str, folder: str | None, cron: Cron | None, as
     _print(written, names, places, queue, cron is not None, as_json)
 
 
-def _print(written: list[Path], names: JobNames, places: Places, queue: str, has_schedule: bool, as_json: bool) -> None:
+def _print(
+    written: list[Path], names: JobNames, places: ScaffoldPaths, queue: str, has_schedule: bool, as_json: bool
+) -> None:
     schedule = f"{names.function}_schedule"
     statement = f"from {places.import_name} import {names.function}{f', {schedule}' * has_schedule}"
     if as_json:

@@ -14,7 +14,7 @@ TESTS = "tests"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Places:
+class ScaffoldPaths:
     """Paths relative to the project, and the name to import the module by."""
 
     module: Path
@@ -24,7 +24,7 @@ class Places:
     """Folders that need an `__init__.py` if they are new."""
 
 
-def default_folder(project: Path) -> Path:
+def default_directory(project: Path) -> Path:
     """`<package>/jobs` if the project (or else its `src`) has one package besides its tests; otherwise `jobs`."""
     here = _packages(project)
     root, found = (Path(), here) if here else (Path("src"), _packages(project / "src"))
@@ -37,9 +37,9 @@ def _packages(folder: Path) -> list[str]:
     return [init.parent.name for init in folder.glob("*/__init__.py") if init.parent.name not in (TESTS, "test")]
 
 
-def find_places(project: Path, folder: str | None, function: str) -> Places:
+def resolve_paths(project: Path, folder: str | None, function: str) -> ScaffoldPaths:
     """The places of the job `function`; `InvalidOption` if they are outside the project or cannot be imported."""
-    inside = default_folder(project) if folder is None else _inside(project, folder)
+    inside = default_directory(project) if folder is None else _inside(project, folder)
     root = Path("src") if inside.parts[:1] == ("src",) and not (project / "src/__init__.py").exists() else Path()
     package = inside.relative_to(root)
     _check_importable(project / root, package)
@@ -50,7 +50,7 @@ def find_places(project: Path, folder: str | None, function: str) -> Places:
     test = Path(TESTS, *(package.parts[1:] or package.parts), f"test_{function}.py")
     if not (project / test.parent).resolve().is_relative_to(project):
         raise InvalidOption(f"{test.parent} leads out of {project}")
-    return Places(
+    return ScaffoldPaths(
         module=module,
         test=test,
         import_name=".".join((*package.parts, function)),

@@ -19,7 +19,7 @@ from typing import Any, Final
 from anyio import CapacityLimiter
 
 from actorjobs._cli.worker.process import CHILD_VARIABLE, run_on_uvloop
-from actorjobs._runtime.broker import destination_of
+from actorjobs._runtime.broker import get_destination
 from actorjobs._store import open_store
 from actorjobs._support.clock import SystemClock
 from actorjobs.config import Settings
@@ -34,13 +34,13 @@ def import_drivers(settings: Settings) -> None:
 
     async def make() -> None:
         CapacityLimiter(1)
-        destination_of(settings)
+        get_destination(settings)
         await open_store(settings.store_url, namespace=settings.namespace, clock=SystemClock())
 
     run_on_uvloop(make())
 
 
-def why_not_to_fork() -> str | None:
+def find_fork_hazard() -> str | None:
     """What makes a fork of this process unsafe; None if nothing does. A thread would be missing in the child, with what
     it has locked. Connections and event loops would be used by all processes at once."""
     if sys.platform != "linux":

@@ -19,9 +19,9 @@ from typing import Any, NoReturn, TypeVar
 from actorjobs._cli.worker.health import health_server
 from actorjobs._cli.worker.systemd import SystemdNotifier
 from actorjobs._runtime import PoolsFailing, Runtime
-from actorjobs._store import masked
-from actorjobs._tasks import is_set_within
-from actorjobs._worker.subprocesses import end_programs
+from actorjobs._store import redact_store_url
+from actorjobs._tasks import wait_for_event
+from actorjobs._worker.subprocesses import stop_subprocesses
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry._metrics.prometheus import MetricsServer
 from actorjobs.telemetry.setup import Telemetry, configure, is_disabled
@@ -48,7 +48,7 @@ class WorkerOptions:
     """The options of `actorjobs worker` that concern one process."""
 
     queues: Mapping[str, int | None] | None = None
-    is_burst: bool = False
+    burst: bool = False
     health_port: int | None = None
     metrics_port: int | None = None
     service_name: str = "actorjobs"
@@ -84,10 +84,10 @@ def run_worker(runtime: Runtime, options: WorkerOptions) -> int:
     finally:
         if server is not None:
             server.stop()
-    end_programs()
+    stop_subprocesses()
     if not _threads_end():  # a handler ignores its cancellation; its run has been handed back
         _exit_now(status)
-    write_buffers()
+    flush_open_files()
     return status
 
 
@@ -100,7 +100,7 @@ async def _exit_if_stuck(status: int) -> None:
         _exit_now(status)
 
 
-def write_buffers() -> None:
+def flush_open_files() -> None:
     """Write what is left in the buffers of files that the application has kept open. At its exit Python does so only
     for files that are freed then: not after `gc.freeze()`, nor if a function refers to their module."""
     gc.unfreeze()
@@ -122,13 +122,13 @@ def _threads_end() -> bool:
 
 
 def _exit_now(status: int) -> NoReturn:
-    end_programs()
+    stop_subprocesses()
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(status)
 
 
-def spare_the_collector() -> None:
+def freeze_gc() -> None:
     """Exclude the objects that exist by now from garbage collection, and collect new ones less often.
 
     Modules are never freed. Looking at all of them again and again takes a fifth of the time of a short run.
@@ -164,12 +164,12 @@ class _Process:
         async with self._notifier, health_server(self._options.health_port, self._is_ready):
             await self._runtime.open(only=self._options.queues, is_worker_process=True)
             self._is_performing = True
-            spare_the_collector()
+            freeze_gc()
             status_line = f"performing runs of {', '.join(self._runtime.statistics())}, stored at {self._store}"
             logger.info("%s", status_line)
             self._notifier.ready(status_line)
             await self._until_done()
-            if self._options.is_burst:
+            if self._options.burst:
                 self._count_what_was_done()
                 await self._name_what_is_left()
             async with self._telemetry:
@@ -200,7 +200,7 @@ class _Process:
         if self._signals == 1:
             logger.info("stopping: running work has %g s to end; a second signal exits at once", self._grace)
             return
-        self._runtime.hurry()
+        self._runtime.force_stop()
         # Handing runs back takes milliseconds. If even that hangs, another worker takes them when their lease ends.
         timer = threading.Timer(HURRY_SECONDS, _exit_now, (EXIT_HURRIED,))
         timer.daemon = True
@@ -208,7 +208,7 @@ class _Process:
 
     @property
     def _store(self) -> str:
-        return masked(self._runtime.settings.store_url)
+        return redact_store_url(self._runtime.settings.store_url)
 
     @property
     def _grace(self) -> float:
@@ -220,8 +220,8 @@ class _Process:
         # An actor that cannot start is given the time to fail for good, for the exit status.
         while not self._stop.is_set() and calm < (FAILING_CHECKS if self._runtime.health else 3):
             try:
-                if not await is_set_within(self._stop, CHECK_SECONDS if self._options.is_burst else None):
-                    calm = calm + 1 if self._runtime.is_at_rest else 0
+                if not await wait_for_event(self._stop, CHECK_SECONDS if self._options.burst else None):
+                    calm = calm + 1 if self._runtime.is_idle else 0
             except asyncio.CancelledError:
                 # A handler has canceled all tasks. Only signals end this process.
                 logger.error("the main task was canceled, as by a handler that cancels all tasks: the worker goes on")

@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from actorjobs._cli.worker.forking import Parent, import_drivers, why_not_to_fork
-from actorjobs._cli.worker.process import exit_status, spare_the_collector, write_buffers
+from actorjobs._cli.worker.forking import Parent, find_fork_hazard, import_drivers
+from actorjobs._cli.worker.process import exit_status, flush_open_files, freeze_gc
 from actorjobs._cli.worker.systemd import SystemdNotifier
 from actorjobs._isolation.child.resource_limits import resident_memory
 from actorjobs.config import Settings
@@ -31,16 +31,16 @@ EXIT_REFUSED = 2
 _KILLED_BY_SIGTERM = 128 + signal.SIGTERM
 
 
-def run_fleet(
+def run_supervisor(
     settings: Settings,
     processes: int,
     perform: Callable[[int], int],
     command: Callable[[int], list[str]],
     *,
-    is_burst: bool = False,
+    burst: bool = False,
     max_memory: int | None = None,
 ) -> int:
-    """Keep so many worker processes until a signal arrives, and return the worst exit status. With `is_burst`, one that
+    """Keep so many worker processes until a signal arrives, and return the worst exit status. With `burst`, one that
     has nothing left to do is not replaced.
 
     `perform` does the work of the process with that index and returns its exit status. `command` has the arguments of
@@ -53,11 +53,11 @@ def run_fleet(
         raise InvalidOption(
             f"--max-memory {max_memory} is too little: the application takes {megabytes} MB when imported"
         )
-    obstacle = why_not_to_fork()
+    obstacle = find_fork_hazard()
     parent = Parent()
     if obstacle is None:
-        write_buffers()  # else each child would write its copy
-        spare_the_collector()
+        flush_open_files()  # else each child would write its copy
+        freeze_gc()
     else:
         logger.warning(
             "%s: each worker process imports the application for itself and shares no memory with the others. What "
@@ -69,7 +69,7 @@ def run_fleet(
         return parent.fork(lambda: perform(index)) if obstacle is None else parent.spawn(command(index))
 
     places = [_Place(index) for index in range(processes)]
-    return _Fleet(places, parent, start, is_burst=is_burst, max_memory=max_memory).run()
+    return _Fleet(places, parent, start, burst=burst, max_memory=max_memory).run()
 
 
 @dataclass(slots=True)
@@ -110,13 +110,13 @@ class _Fleet:
         parent: Parent,
         start: Callable[[int], int],
         *,
-        is_burst: bool,
+        burst: bool,
         max_memory: int | None,
     ) -> None:
         self._places = places
         self._parent = parent
         self._start = start
-        self._is_burst = is_burst
+        self._is_burst = burst
         self._max_memory = max_memory
         self._notifier = SystemdNotifier()
 
@@ -127,8 +127,8 @@ class _Fleet:
             for place in self._places:
                 self._look_after(place)
             self._replace_grown()
-            self._notifier.beat()
-            self._parent.wait(min(TICK_SECONDS, self._notifier.beat_seconds or TICK_SECONDS))
+            self._notifier.heartbeat()
+            self._parent.wait(min(TICK_SECONDS, self._notifier.heartbeat_interval or TICK_SECONDS))
         return max(place.status for place in self._places)
 
     def _is_over(self) -> bool:

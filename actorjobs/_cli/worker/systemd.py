@@ -23,11 +23,11 @@ class SystemdNotifier:
         self._address = os.environ.pop("NOTIFY_SOCKET", "")
         microseconds, process = os.environ.pop("WATCHDOG_USEC", ""), os.environ.pop("WATCHDOG_PID", "")
         is_watched = microseconds.isdigit() and process in ("", str(os.getpid()))
-        self.beat_seconds = int(microseconds) / 2_000_000 if self._address and is_watched else 0.0
+        self.heartbeat_interval = int(microseconds) / 2_000_000 if self._address and is_watched else 0.0
         self._next_beat: asyncio.TimerHandle | None = None
 
     async def __aenter__(self) -> Self:
-        if self.beat_seconds > 0:
+        if self.heartbeat_interval > 0:
             self._beat()
         return self
 
@@ -45,14 +45,14 @@ class SystemdNotifier:
         """The service is about to end."""
         self._send("STOPPING=1", f"STATUS={status}")
 
-    def beat(self) -> None:
-        """One heartbeat, if any are wanted. A process without an event loop has to call this every `beat_seconds`."""
-        if self.beat_seconds > 0:
+    def heartbeat(self) -> None:
+        """One heartbeat, if any are wanted. A process without an event loop has to call this every `heartbeat_interval`."""
+        if self.heartbeat_interval > 0:
             self._send("WATCHDOG=1")
 
     def _beat(self) -> None:
-        self.beat()
-        self._next_beat = asyncio.get_running_loop().call_later(self.beat_seconds, self._beat)
+        self.heartbeat()
+        self._next_beat = asyncio.get_running_loop().call_later(self.heartbeat_interval, self._beat)
 
     def _send(self, *lines: str) -> None:
         if not self._address:

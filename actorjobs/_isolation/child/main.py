@@ -24,14 +24,14 @@ from actorjobs._engine.invoke import handle
 from actorjobs._engine.outcome import CallResult, RetryBudget, classify, failed
 from actorjobs._isolation import child_guard as inside
 from actorjobs._isolation.child.main_thread import MainThread
-from actorjobs._isolation.child.pipe import Pipe, PipeDispatcher, PipeLink, Requests, end_at_once
-from actorjobs._isolation.child.resource_limits import ResourceLimits, has_met_limit
+from actorjobs._isolation.child.pipe import Pipe, PipeBackend, PipeDispatcher, Requests, terminate
+from actorjobs._isolation.child.resource_limits import ResourceLimits, is_resource_error
 from actorjobs._isolation.import_names import find, load_main
-from actorjobs._isolation.logs import Forwarding, set_levels
+from actorjobs._isolation.logs import ForwardingHandler, set_levels
 from actorjobs._isolation.messages import Message
-from actorjobs._isolation.protocol import context_of, message_of, retry_of
+from actorjobs._isolation.protocol import build_context, decode_retry, encode_result_message
 from actorjobs._isolation.steps import PipeSteps
-from actorjobs._jobs import Definition, JobContext, definition_of
+from actorjobs._jobs import Definition, JobContext, get_definition
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._tasks import start_task
@@ -132,24 +132,24 @@ class Child:
             result = await self._attempt(message)
         except Exception as error:
             logger.exception("run %s cannot be performed", message["context"]["run_id"])
-            self._is_worn |= has_met_limit(error)
+            self._is_worn |= is_resource_error(error)
             result = failed(error)
-        self._is_worn |= self._limits.are_near()
-        self._pipe.send({**message_of(result), "run": message["run"], "is_worn": self._is_worn})
+        self._is_worn |= self._limits.is_near_limit()
+        self._pipe.send({**encode_result_message(result), "run": message["run"], "should_recycle": self._is_worn})
 
     async def _attempt(self, message: Message) -> AttemptResult:
         requests = Requests(self._pipe, message["run"])
-        definition = definition_of(find(message["script"]))
+        definition = get_definition(find(message["script"]))
         variables, tracer = self._variables.copy(), self._tracer_for(message)
         dispatcher = PipeDispatcher(requests, self._jobs, tracer)
         claimed_at = datetime.fromisoformat(message["claimed_at"])
         steps = PipeSteps(requests, claimed_at, is_cancelable=definition.is_async, is_replay=message["is_replay"])
-        ctx = context_of(
-            message, definition, app=self._app, link=PipeLink(requests, lambda: steps), dispatcher=dispatcher
+        ctx = build_context(
+            message, definition, app=self._app, link=PipeBackend(requests, lambda: steps), dispatcher=dispatcher
         )
         steps.ctx = ctx
         if tracer is not None:
-            variables.run(tracer.carry_on, message["trace"])
+            variables.run(tracer.attach_context, message["trace"])
         work = self._handle(definition, message, ctx, dispatcher)
         steps.task = task = start_task(work, name=ctx.run_id, context=variables)
         await asyncio.wait({task})
@@ -158,7 +158,7 @@ class Child:
         ended = asyncio.CancelledError() if task.cancelled() else task.result()
         if isinstance(ended, AttemptResult):
             return ended
-        self._is_worn |= has_met_limit(ended)
+        self._is_worn |= is_resource_error(ended)
 
         def own_delay(failures: int, error: BaseException) -> float | None:
             return definition.backoff_override(failures, error, message["constructor_args"])
@@ -166,7 +166,7 @@ class Child:
         internals = ContextInternals(ctx)
         since = internals.last_progress_at or datetime.fromisoformat(message["inserted_at"])
         budget = RetryBudget(
-            retry=retry_of(message, definition),
+            retry=decode_retry(message, definition),
             own_delay=own_delay,
             random=lambda: float(message["dice"]),
             failures=ctx.failures,
@@ -207,7 +207,7 @@ def _die_with(parent: int) -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGHUP, signal.SIGALRM))
         libc.prctl(PR_SET_PDEATHSIG, signal.SIGHUP, 0, 0, 0)
     if os.getppid() != parent:
-        end_at_once()  # the worker died before the kernel was asked to tell
+        terminate()  # the worker died before the kernel was asked to tell
 
 
 def _volunteer() -> None:
@@ -218,7 +218,7 @@ def _volunteer() -> None:
 
 
 def _forward_logs(pipe: Pipe, levels: dict[str, int]) -> None:
-    logging.root.handlers[:] = [Forwarding(lambda record: pipe.send({"say": "log", "record": record}))]
+    logging.root.handlers[:] = [ForwardingHandler(lambda record: pipe.send({"say": "log", "record": record}))]
     set_levels(levels)
 
 

@@ -15,22 +15,22 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Final
 
 from actorjobs._isolation import request_handler
-from actorjobs._isolation.messages import HEADER, Message, error_of, pack, size_of, unpack
+from actorjobs._isolation.messages import HEADER, Message, decode_error, pack, read_size, unpack
 from actorjobs._jobs import Batch
-from actorjobs._jobs.dispatch.batch import BatchKeeper, Callbacks
+from actorjobs._jobs.dispatch.batch import BatchClient, Callbacks
 from actorjobs._jobs.dispatch.routing import AcceptMany, RunReader, accept_once
-from actorjobs._jobs.steps.runner import StepLink
+from actorjobs._jobs.steps.runner import StepBackend
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, HistoryEntry, Run, RunState
 from actorjobs._model.transaction import Transaction
-from actorjobs._tasks import answering_loop, run_on_loop
+from actorjobs._tasks import portal_loop, run_on_loop
 from actorjobs.errors import ContextMissing, InvalidOption
 from actorjobs.telemetry._tracing.tracer import Tracer
 
-LOOK_SECONDS: Final = 1.0
+POLL_INTERVAL: Final = 1.0
 """How often a child checks that its descriptors are still open."""
 MOST_IN_MESSAGE: Final = 20
 """Runs with payload and result. More might make a message too large."""
-CUT_OFF: Final = 74
+DISCONNECTED: Final = 74
 """The exit status of a child whose handler has closed the pipe: `EX_IOERR`."""
 
 
@@ -60,23 +60,23 @@ class Pipe:
         if self._socket is None:
             return False
         data = pack(message)
-        size_of(data[: HEADER.size])  # the worker would kill this process for a message that is too large
+        read_size(data[: HEADER.size])  # the worker would kill this process for a message that is too large
         with self._sending:
             self._check_descriptors()
             try:
                 self._socket.sendall(data)
             except OSError:
-                end_at_once()
+                terminate()
         return True
 
     def _check_descriptors(self) -> None:
         """End this process if a handler has closed the pipe or what the event loop needs. Another file may have got the
         same number, and must not be written to."""
         if any(_kind(fd) != kind for fd, kind in self._needed.items()):
-            os._exit(CUT_OFF)  # the worker ends what this process has started
+            os._exit(DISCONNECTED)  # the worker ends what this process has started
 
     def receive(self) -> Message:
-        return unpack(self._exactly(size_of(self._exactly(HEADER.size))))
+        return unpack(self._exactly(read_size(self._exactly(HEADER.size))))
 
     def _exactly(self, size: int) -> bytes:
         data = bytearray()
@@ -97,13 +97,13 @@ class Pipe:
                 self._await_message()
                 self._heard(self.receive())
         finally:
-            end_at_once()
+            terminate()
 
     def _await_message(self) -> None:
         poll = select.poll()
         poll.register(next(iter(self._pipe_needs)), select.POLLIN)
         while True:
-            is_there = poll.poll(LOOK_SECONDS * 1000)
+            is_there = poll.poll(POLL_INTERVAL * 1000)
             self._check_descriptors()
             if is_there:
                 return
@@ -114,7 +114,7 @@ class Pipe:
             self._loop.call_soon_threadsafe(self._messages.put_nowait, message)
         elif (future := self._asked.pop(message["number"], None)) is not None:
             if "failure" in message:
-                future.set_exception(error_of(message["failure"]))
+                future.set_exception(decode_error(message["failure"]))
             else:
                 future.set_result(message["value"])
 
@@ -130,7 +130,7 @@ class Pipe:
     async def next_message(self) -> Message:
         return await self._messages.get()
 
-    def ask(self, run: int, what: str, **facts: Any) -> Future[Any]:
+    def request(self, run: int, what: str, **facts: Any) -> Future[Any]:
         """Ask the worker to do something for this run, from any thread. The future holds the answer or the error."""
         self.check()
         future: Future[Any] = Future()
@@ -160,11 +160,11 @@ class Requests:
         self.pipe = pipe
         self._run = run
 
-    def ask(self, what: str, **facts: Any) -> Future[Any]:
-        return self.pipe.ask(self._run, what, **facts)
+    def send(self, what: str, **facts: Any) -> Future[Any]:
+        return self.pipe.request(self._run, what, **facts)
 
-    async def answer(self, what: str, **facts: Any) -> Any:
-        return await asyncio.wrap_future(self.ask(what, **facts))
+    async def request(self, what: str, **facts: Any) -> Any:
+        return await asyncio.wrap_future(self.send(what, **facts))
 
 
 def _kind(fd: int) -> tuple[int, int] | None:
@@ -182,26 +182,26 @@ def _descriptors_of(loop: asyncio.AbstractEventLoop) -> list[int]:
     return [part.fileno() for part in parts if hasattr(part, "fileno")]
 
 
-def end_at_once() -> None:
+def terminate() -> None:
     """End this process and all that it has started."""
     if os.getpgrp() == os.getpid():
         os.killpg(0, signal.SIGKILL)
     os._exit(1)
 
 
-class PipeLink:
+class PipeBackend:
     """Writes progress and checkpoints through the worker."""
 
-    def __init__(self, requests: Requests, steps: Callable[[], StepLink]) -> None:
+    def __init__(self, requests: Requests, steps: Callable[[], StepBackend]) -> None:
         self.steps = steps
         self._requests = requests
-        self._loop = answering_loop()
+        self._loop = portal_loop()
 
     async def save_progress(self, fraction: float, message: str | None) -> None:
-        await self._requests.answer("progress", fraction=fraction, message=message)
+        await self._requests.request("progress", fraction=fraction, message=message)
 
     async def save_checkpoint(self, state: Mapping[str, Any]) -> None:
-        await self._requests.answer("checkpoint", state=dict(state))
+        await self._requests.request("checkpoint", state=dict(state))
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
         raise InvalidOption("complete_in() does not work in a child process: leave out isolation=")
@@ -219,9 +219,9 @@ class PipeDispatcher:
         self._jobs = jobs
         self._tracer = tracer
         self.runs: RunReader = PipeReader(requests)
-        self.batches: BatchKeeper = PipeBatches(requests)
+        self.batches: BatchClient = PipeBatches(requests)
 
-    def knows(self, job: str) -> bool:
+    def has_job(self, job: str) -> bool:
         return job in self._jobs
 
     async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
@@ -230,7 +230,7 @@ class PipeDispatcher:
     async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
         async def accept(some: Sequence[Envelope]) -> Sequence[Accepted]:
             written = [_written(envelope, tx) for envelope in some]
-            answers = await self._requests.answer("accept", envelopes=written, trace=self._trace)
+            answers = await self._requests.request("accept", envelopes=written, trace=self._trace)
             return [Accepted(**answer) for answer in answers]
 
         return await accept_once(envelopes, accept)
@@ -239,7 +239,7 @@ class PipeDispatcher:
         written = _written(envelope, tx)
         if self._requests.pipe.is_loops_thread:
             raise InvalidOption("this would block the event loop: use await here")
-        return Accepted(**self._requests.ask("accept", envelopes=[written], trace=self._trace).result()[0])
+        return Accepted(**self._requests.send("accept", envelopes=[written], trace=self._trace).result()[0])
 
     @property
     def _trace(self) -> Mapping[str, str] | None:
@@ -264,16 +264,16 @@ class PipeReader:
         self._requests = requests
 
     async def get(self, run_id: str) -> Run:
-        return request_handler.read(await self._requests.answer("get", run_id=run_id))
+        return request_handler.decode_run(await self._requests.request("get", run_id=run_id))
 
     async def wait(self, run_id: str, timeout: float | None) -> Run:
-        return request_handler.read(await self._requests.answer("wait", run_id=run_id, timeout=timeout))
+        return request_handler.decode_run(await self._requests.request("wait", run_id=run_id, timeout=timeout))
 
     async def cancel(self, run_id: str, *, reason: str | None = None) -> Run:
-        return request_handler.read(await self._requests.answer("cancel", run_id=run_id, reason=reason))
+        return request_handler.decode_run(await self._requests.request("cancel", run_id=run_id, reason=reason))
 
     async def replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
-        return str(await self._requests.answer("replay", run_id=run_id, delay=delay, reason=reason))
+        return str(await self._requests.request("replay", run_id=run_id, delay=delay, reason=reason))
 
     def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
         raise InvalidOption("events() does not work in a child process: use run() or result()")
@@ -286,14 +286,14 @@ class PipeBatches:
         self._requests = requests
 
     async def get(self, batch_id: str) -> BatchInfo:
-        return request_handler.read_batch(await self._requests.answer("batch", batch_id=batch_id))
+        return request_handler.decode_batch(await self._requests.request("batch", batch_id=batch_id))
 
     async def page(
         self, batch_id: str, state: RunState, *, limit: int, cursor: str | None
     ) -> tuple[Sequence[Run], str | None]:
         few = min(limit, MOST_IN_MESSAGE)
-        page = await self._requests.answer("page", batch_id=batch_id, state=state, limit=few, cursor=cursor)
-        return [request_handler.read(run) for run in page["runs"]], page["cursor"]
+        page = await self._requests.request("page", batch_id=batch_id, state=state, limit=few, cursor=cursor)
+        return [request_handler.decode_run(run) for run in page["runs"]], page["cursor"]
 
     def fill(
         self,
@@ -308,5 +308,5 @@ class PipeBatches:
     ) -> AbstractAsyncContextManager[Batch]:
         raise InvalidOption("a child process makes no batches: dispatch a job that does, and runs in the worker")
 
-    def going_past(self, batch: Batch) -> AcceptMany:
+    def skip_to(self, batch: Batch) -> AcceptMany:
         raise InvalidOption("a child process does not know what an earlier attempt has dispatched")

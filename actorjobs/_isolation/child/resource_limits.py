@@ -44,18 +44,18 @@ class ResourceLimits:
             hard = resource.getrlimit(resource.RLIMIT_CPU)[1]
             resource.setrlimit(resource.RLIMIT_CPU, (soft if hard == resource.RLIM_INFINITY else min(soft, hard), hard))
 
-    def are_near(self) -> bool:
+    def is_near_limit(self) -> bool:
         """Whether earlier runs have kept more than half of the memory or of the files that there were for runs."""
         return (self._memory is not None and 2 * _address_space() > self._memory_before + self._memory) or (
             self._files is not None and 2 * _open_files() > self._files_before + self._files
         )
 
 
-def has_met_limit(error: BaseException) -> bool:
+def is_resource_error(error: BaseException) -> bool:
     """Whether there was no memory or no descriptor left: the next run might meet the same."""
     return any(
         isinstance(one, MemoryError) or (isinstance(one, OSError) and one.errno in _NOTHING_LEFT)
-        for one in codec.linked(error)
+        for one in codec.walk_exceptions(error)
     )
 
 

@@ -11,11 +11,11 @@ from functools import partial
 from typing import Any, Final
 
 from actorjobs._engine.outcome import CallResult
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._isolation.bootstrap import ChildSetup
 from actorjobs._isolation.messages import Message
 from actorjobs._isolation.parent.process import ChildKind, ChildProcess
-from actorjobs._isolation.protocol import message_for
+from actorjobs._isolation.protocol import encode_attempt_message
 from actorjobs._isolation.request_handler import RequestHandler
 from actorjobs._jobs import Definition, JobContext, Process
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
@@ -33,10 +33,10 @@ class ProcessPool:
     A child is reused only for jobs of its kind. Its times are real ones, also under a virtual clock.
     """
 
-    def __init__(self, core: Core, *, setup: ChildSetup, dispatcher: BatchDispatcher) -> None:
+    def __init__(self, core: Services, *, setup: ChildSetup, dispatcher: BatchDispatcher) -> None:
         self._dispatcher = dispatcher
         self._setup = setup
-        self._core = core
+        self._context = core
         self._tracer = core.tracer if core.tracer.is_on else None
         self._loop = asyncio.get_running_loop()
         self._spawning: set[asyncio.Task[ChildProcess]] = set()
@@ -53,7 +53,7 @@ class ProcessPool:
         child has begun. Raises only `CancelledError`, after the child was killed."""
         try:
             trace = None if self._tracer is None else self._tracer.carried()
-            message = message_for(definition, claim, ctx, dice=self._core.random.random(), trace=trace)
+            message = encode_attempt_message(definition, claim, ctx, dice=self._context.random.random(), trace=trace)
             handler = RequestHandler(ctx, self._dispatcher, on_start, self._tracer)
             kind = ChildKind(definition.isolation or Process(), definition.is_async)
             return await self._perform(kind, message, handler)
@@ -84,7 +84,7 @@ class ProcessPool:
     def _next_idle(self, kind: ChildKind) -> ChildProcess | None:
         """The child that worked last, so that the others can become idle and end."""
         for child in reversed(self._idle):
-            if child.kind == kind and child.is_fit:
+            if child.kind == kind and child.is_reusable:
                 self._idle.pop(child).cancel()
                 return child
         return None
@@ -123,7 +123,7 @@ class ProcessPool:
         if not _failed(spawning):
             child = spawning.result()
             self._children.add(child)
-            child.gone.add_done_callback(lambda _task: self._forget(child))
+            child.exited.add_done_callback(lambda _task: self._forget(child))
 
     def _orphan(self, child: ChildProcess) -> None:
         self._orphans.add(child)
@@ -136,10 +136,10 @@ class ProcessPool:
 
     def _keep(self, child: ChildProcess) -> None:
         """Keep the child for another run, or end it if it should not perform one."""
-        if not child.is_fit or self._is_closed:
-            if not child.gone.done():
+        if not child.is_reusable or self._is_closed:
+            if not child.exited.done():
                 child.kill()
-        elif child.is_worn:
+        elif child.should_recycle:
             self._retire(child)
         else:
             self._idle[child] = self._loop.call_later(IDLE_SECONDS, self._retire, child)
@@ -148,9 +148,9 @@ class ProcessPool:
         timer = self._idle.pop(child, None)
         if timer is not None:
             timer.cancel()
-        child.leave()
+        child.shut_down()
         last = self._loop.call_later(LEAVE_SECONDS, child.kill)
-        child.gone.add_done_callback(lambda _task: last.cancel())
+        child.exited.add_done_callback(lambda _task: last.cancel())
 
     def _forget(self, child: ChildProcess) -> None:
         self._children.discard(child)
@@ -169,7 +169,7 @@ class ProcessPool:
             else:
                 child.kill()
         while self._children:
-            await asyncio.wait({child.gone for child in self._children})
+            await asyncio.wait({child.exited for child in self._children})
 
     def __repr__(self) -> str:
         return f"<process_pool of {len(self._children)} child processes, {len(self._idle)} idle>"

@@ -14,10 +14,10 @@ from contextvars import Context
 from typing import Any, Final, NamedTuple
 
 from actorjobs._isolation import messages
-from actorjobs._isolation.child.pipe import CUT_OFF
-from actorjobs._isolation.logs import write_again
-from actorjobs._isolation.messages import Garbled, Message, failure_of
-from actorjobs._isolation.protocol import result_of
+from actorjobs._isolation.child.pipe import DISCONNECTED
+from actorjobs._isolation.logs import replay_record
+from actorjobs._isolation.messages import Message, ProtocolError, encode_error
+from actorjobs._isolation.protocol import decode_result_message
 from actorjobs._isolation.request_handler import RequestHandler
 from actorjobs._jobs import Process
 from actorjobs._model.lifecycle import AttemptResult
@@ -72,7 +72,7 @@ class ChildProcess:
         self._says_worn = False
         self._is_over = False
         # Context(): messages of the child belong to no run
-        self.gone = start_task(self._attend(), name=f"child {self.pid}", context=Context())
+        self.exited = start_task(self._attend(), name=f"child {self.pid}", context=Context())
 
     @classmethod
     async def spawn(cls, setup: Message, kind: ChildKind) -> ChildProcess:
@@ -97,15 +97,15 @@ class ChildProcess:
         return cls(process, reader, writer, kind)
 
     @property
-    def is_fit(self) -> bool:
+    def is_reusable(self) -> bool:
         """Whether it can perform another run."""
         started = self._started.done() and self._started.result() is None
-        return started and self._handler is None and not self._is_killed and not self.gone.done()
+        return started and self._handler is None and not self._is_killed and not self.exited.done()
 
     @property
-    def is_worn(self) -> bool:
+    def should_recycle(self) -> bool:
         """Whether another child should take its place: after so many runs, or near its limits."""
-        most = self.kind.limits.renew_after
+        most = self.kind.limits.recycle_after
         return self._says_worn or (most is not None and self._runs >= most)
 
     async def started(self) -> None:
@@ -139,12 +139,12 @@ class ChildProcess:
                 ask.cancel()
 
     async def _await_result(self) -> AttemptResult | None:
-        ends: tuple[asyncio.Future[Any], ...] = (self._result, self.gone)
+        ends: tuple[asyncio.Future[Any], ...] = (self._result, self.exited)
         try:
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             self.kill()
-            await asyncio.shield(self.gone)
+            await asyncio.shield(self.exited)
             if not self._result.done():
                 raise
         if self._result.done():
@@ -153,7 +153,7 @@ class ChildProcess:
             return None
         raise ProcessDied(self._how_it_ended())
 
-    def leave(self) -> None:
+    def shut_down(self) -> None:
         """Ask an idle child to leave the application's context and exit."""
         self._send({"say": "leave"})
 
@@ -165,7 +165,7 @@ class ChildProcess:
                 os.killpg(self.pid, signal.SIGKILL)
 
     def _send(self, message: Message) -> None:
-        if not self.gone.done() and not self._writer.is_closing():
+        if not self.exited.done() and not self._writer.is_closing():
             self._writer.write(messages.pack(message))
 
     # the life of the process
@@ -198,7 +198,7 @@ class ChildProcess:
                 self._hear(await messages.read(self._reader))
         except (asyncio.IncompleteReadError, OSError):
             pass
-        except Garbled as garbled:
+        except ProtocolError as garbled:
             self._fault = str(garbled)
 
     def _hear(self, message: Message) -> None:
@@ -212,17 +212,19 @@ class ChildProcess:
                     self._was_taken = True
                     self._handler.on_start()
                 case "ended" if message["run"] == self._runs and not self._result.done():
-                    self._says_worn = message["is_worn"] is True
-                    self._result.set_result(result_of(message))
+                    self._says_worn = message["should_recycle"] is True
+                    self._result.set_result(decode_result_message(message))
                 case "ask":
                     self._begin(message, self._handler if message["run"] == self._runs else None)
                 case "log":
                     variables = Context() if self._handler is None else self._handler.variables.copy()
-                    variables.run(write_again, message["record"])  # so that filters see which run the record belongs to
+                    variables.run(
+                        replay_record, message["record"]
+                    )  # so that filters see which run the record belongs to
                 case _:
-                    raise Garbled("it sent an invalid message")
+                    raise ProtocolError("it sent an invalid message")
         except Exception:  # invalid messages may raise anything
-            raise Garbled("it sent an invalid message") from None
+            raise ProtocolError("it sent an invalid message") from None
 
     def _start(self, failure: ProcessDied | None) -> None:
         if not self._started.done():
@@ -239,11 +241,11 @@ class ChildProcess:
         try:
             if handler is None:
                 raise _over()
-            answer["value"] = await handler.answer(ask)
+            answer["value"] = await handler.handle(ask)
         except asyncio.CancelledError:
-            answer["failure"] = failure_of(_over())
+            answer["failure"] = encode_error(_over())
         except Exception as error:
-            answer["failure"] = failure_of(error)
+            answer["failure"] = encode_error(error)
         self._send(answer)
 
     def _how_it_ended(self) -> str:
@@ -251,7 +253,7 @@ class ChildProcess:
             return f"the child process was killed: {self._fault}"
         status = self._process.returncode or 0
         if status >= 0:
-            hint = ": probably it closed descriptors that were not its own" if status == CUT_OFF else ""
+            hint = ": probably it closed descriptors that were not its own" if status == DISCONNECTED else ""
             return f"the child process ended with exit status {status} in the middle of its run{hint}"
         try:
             number = signal.Signals(-status)
@@ -260,7 +262,7 @@ class ChildProcess:
         return f"the child process was killed by {number.name}{_HINTS.get(number, '')}"
 
     def __repr__(self) -> str:
-        state = "gone" if self.gone.done() else "at work" if self._handler else "idle"
+        state = "gone" if self.exited.done() else "at work" if self._handler else "idle"
         return f"<child process {self.pid}, {state}, {self._runs} runs>"
 
 

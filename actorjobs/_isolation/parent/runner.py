@@ -7,10 +7,10 @@ from typing import Any
 
 from actorjobs import _codec as codec
 from actorjobs._engine.attempt import RunningAttempt
-from actorjobs._engine.framework_hooks import surrounded
-from actorjobs._engine.invoke import result_for, with_middleware
+from actorjobs._engine.framework_hooks import call_with_hooks
+from actorjobs._engine.invoke import build_result, with_middleware
 from actorjobs._engine.outcome import CallResult
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._isolation.parent.pool import ProcessPool
 from actorjobs._jobs import Definition
 from actorjobs._jobs.context import ContextInternals
@@ -34,7 +34,7 @@ class ChildProcessRunner:
 
     is_isolated = True
 
-    def __init__(self, core: Core, pool: ProcessPool) -> None:
+    def __init__(self, core: Services, pool: ProcessPool) -> None:
         self._dispatcher = core.dispatcher
         self._middleware = core.hooks.middleware
         self._pool = pool
@@ -56,10 +56,10 @@ class ChildProcessRunner:
             return None if result.value is None else definition.decode_result(codec.decode(result.value))
 
         try:
-            return result_for(definition, await surrounded(with_middleware(call, ctx, self._middleware)))
+            return build_result(definition, await call_with_hooks(with_middleware(call, ctx, self._middleware)))
         except BaseException as error:
             cause = sole_error(error)
             if not isinstance(cause, AttemptFailed):
                 return error
-            codec.forget_frames(error)
+            codec.clear_frames(error)
             return cause.result

@@ -18,9 +18,16 @@ from typing_extensions import TypeVar, Unpack
 
 from actorjobs._codec import LIMITS
 from actorjobs._jobs.context import JobContext, call_directly
-from actorjobs._jobs.declare.signature import arguments_of, is_payload, resolve, unknown_type
-from actorjobs._jobs.definition import Definition, define, errors_of
-from actorjobs._jobs.dispatch.request import Dispatchable, DispatchRequest, RunHandle, Step, request_for, with_queue
+from actorjobs._jobs.declare.signature import get_type_arguments, is_payload, resolve, unknown_type
+from actorjobs._jobs.definition import Definition, define, prefix_errors
+from actorjobs._jobs.dispatch.request import (
+    ChainLink,
+    Dispatchable,
+    DispatchRequest,
+    RunHandle,
+    build_request,
+    with_queue,
+)
 from actorjobs._jobs.dispatch.routing import running_handler
 from actorjobs._jobs.options.isolation import Isolation
 from actorjobs._jobs.options.limits import Limit
@@ -37,7 +44,7 @@ from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import Envelope
 from actorjobs._model.tracestate import Relation
-from actorjobs._support.annotations import annotations_of, signature_of
+from actorjobs._support.annotations import get_annotations, get_signature
 from actorjobs._support.clock import Duration, seconds
 from actorjobs.errors import InvalidOption
 
@@ -56,7 +63,7 @@ class _DefinitionAttribute:
 
     def __get__(self, instance: object, owner: type[Job[Any, Any, Any]]) -> Definition:
         try:
-            return definition_of_class(owner)
+            return get_class_definition(owner)
         except InvalidOption as abstract:
             raise AttributeError(str(abstract)) from None
 
@@ -85,9 +92,9 @@ class Job(Generic[P, R, C]):
     trace: ClassVar[Relation | None] = None
     aliases: ClassVar[Sequence[str]] = ()
     title: ClassVar[str | None] = None
-    shows: ClassVar[Sequence[str]] = ()
+    display_fields: ClassVar[Sequence[str]] = ()
     encrypt: ClassVar[bool] = True
-    readable: ClassVar[Sequence[str]] = ()
+    plaintext_fields: ClassVar[Sequence[str]] = ()
     version: ClassVar[int] = 1
     messages: ClassVar[Mapping[str, Any] | None] = None
     isolation: ClassVar[Isolation | None] = None
@@ -100,7 +107,7 @@ class Job(Generic[P, R, C]):
         super().__init_subclass__(**kwargs)
         caller = inspect.currentframe()
         names = caller.f_back.f_locals if caller and caller.f_back else {}
-        with errors_of(cls.__name__):
+        with prefix_errors(cls.__name__):
             _make_constructor(cls)
             if "name" in cls.__dict__:
                 _define_class(cls, names)
@@ -129,7 +136,7 @@ class Job(Generic[P, R, C]):
 
     @classmethod
     def _request(cls, payload: P, **options: Unpack[Options]) -> DispatchRequest[R]:
-        return request_for(_target(cls), payload, **options)
+        return build_request(_target(cls), payload, **options)
 
     @classmethod
     def envelope(cls, payload: P, **options: Unpack[EnvelopeOptions]) -> Envelope:
@@ -162,7 +169,7 @@ class Job(Generic[P, R, C]):
         return _target(cls).dispatch_sync(payload, **options)
 
     @classmethod
-    def step(cls, payload: P | None = None, /, **fields: Any) -> Step[R]:
+    def step(cls, payload: P | None = None, /, **fields: Any) -> ChainLink[R]:
         """This job as a step of a chain: see `chain`."""
         return _target(cls).step(payload, **fields)
 
@@ -174,14 +181,14 @@ class Job(Generic[P, R, C]):
     @classmethod
     def handle(cls, run_id: str) -> RunHandle[R]:
         """The typed handle of an earlier run. Does not check whether the run exists."""
-        definition = definition_of_class(cls)
+        definition = get_class_definition(cls)
         return RunHandle(run_id, job=definition.name, decode=definition.decode_result)
 
 
 _RESERVED: Final = frozenset(name for name in dir(Job) if not name.startswith("__")) | {"name", *JOB_CHECKS}
 
 
-def definition_of_class(cls: type[Job[Any, Any, Any]]) -> Definition:
+def get_class_definition(cls: type[Job[Any, Any, Any]]) -> Definition:
     """The definition of a concrete job class; `InvalidOption` for an abstract one."""
     definition: Definition | None = cls.__dict__.get("_own_definition")
     if definition is None:
@@ -230,7 +237,7 @@ class _Perform:
 def _target(
     cls: type[Job[P, R, Any]], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
 ) -> Dispatchable[P, R]:
-    definition = definition_of_class(cls)
+    definition = get_class_definition(cls)
     if definition.constructor is None and not args and not kwargs:
         return Dispatchable(definition)
     constructor = definition.constructor or ParametersPayload((), what="constructor_args")  # which refuses any
@@ -255,7 +262,7 @@ def _make_constructor(cls: type[Job[Any, Any, Any]]) -> None:
 
 
 def _define_class(cls: type[Job[Any, Any, Any]], names: Mapping[str, Any]) -> None:
-    payload, result, *_ = (*arguments_of(cls, Job), None, None)
+    payload, result, *_ = (*get_type_arguments(cls, Job), None, None)
     if not is_payload(payload):
         raise InvalidOption(
             "declare payload and result, as in class X(Job[Payload, Result]); Payload is a pydantic model"
@@ -301,7 +308,7 @@ def _check_perform(cls: type[Job[Any, Any, Any]]) -> None:
     if inspect.isasyncgenfunction(perform) or inspect.isgeneratorfunction(perform):
         raise InvalidOption("perform returns one result: it cannot be a generator (no yield)")
     try:
-        signature_of(perform).bind("self", "payload", "ctx")
+        get_signature(perform).bind("self", "payload", "ctx")
     except TypeError:
         raise InvalidOption("perform must take exactly two arguments: (payload, ctx)") from None
 
@@ -311,7 +318,7 @@ def _fields_of(cls: type[Any]) -> tuple[dataclasses.Field[Any], ...]:
 
 
 def _parameter(cls: type[Any], field: dataclasses.Field[Any], names: Mapping[str, Any]) -> Parameter:
-    owner = next(base for base in cls.__mro__ if field.name in annotations_of(base))
+    owner = next(base for base in cls.__mro__ if field.name in get_annotations(base))
     try:
         annotation = resolve(field.type, vars(sys.modules[owner.__module__]), names)
     except NameError as unknown:

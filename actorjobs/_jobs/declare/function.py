@@ -11,7 +11,7 @@ from typing_extensions import TypeVar, Unpack
 
 from actorjobs._jobs.context import JobContext, call_directly
 from actorjobs._jobs.declare.signature import read_signature
-from actorjobs._jobs.definition import Definition, FunctionDefinition, define, errors_of
+from actorjobs._jobs.definition import Definition, FunctionDefinition, define, prefix_errors
 from actorjobs._jobs.dispatch.request import A, ArgsDispatchable, BaseDispatchable, Dispatchable, P, R
 from actorjobs._jobs.options.spec import JobOptions, check_job_name
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
@@ -96,7 +96,7 @@ class JobDecorator:
         """`InvalidOption` if this function cannot be a job."""
         caller = inspect.currentframe()
         names = caller.f_back.f_locals if caller and caller.f_back else {}
-        with errors_of(self._name):
+        with prefix_errors(self._name):
             signature = read_signature(function, names)
             takes_model = signature.payload is not None
             definition = define(

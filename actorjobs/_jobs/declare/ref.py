@@ -9,7 +9,7 @@ from pydantic import BaseModel
 from typing_extensions import TypeVar
 
 from actorjobs._jobs.declare.signature import is_payload
-from actorjobs._jobs.definition import errors_of
+from actorjobs._jobs.definition import prefix_errors
 from actorjobs._jobs.dispatch.request import Dispatchable
 from actorjobs._jobs.dispatch.signature import JobSignature, result_codec
 from actorjobs._jobs.options.spec import DEFAULT_QUEUE, check_job_name, check_options
@@ -35,7 +35,7 @@ class JobRef(Dispatchable[P, R], Generic[P, R]):
 
     def __init__(self, name: str, payload: Any, result: Any, *, queue: str = DEFAULT_QUEUE) -> None:
         """`result` is a class, or None if the job returns nothing. Use a `RootModel` for types like `list[int]`."""
-        with errors_of(check_job_name(name)):
+        with prefix_errors(check_job_name(name)):
             if not is_payload(payload):
                 raise InvalidOption("the payload of a JobRef is a pydantic model: use a RootModel for other types")
             signature = JobSignature(

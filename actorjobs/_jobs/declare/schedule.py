@@ -121,7 +121,7 @@ def _envelope(job: Any, payload: Any) -> Envelope:
     raise InvalidOption(f"job= takes a job or an envelope, not {describe(cast('object', job))}")
 
 
-def run_for(tick: datetime, name: str, timing: Timing, envelope: Envelope) -> Envelope:
+def envelope_for_tick(tick: datetime, name: str, timing: Timing, envelope: Envelope) -> Envelope:
     """The run that a schedule makes for its tick at this nominal time, with a trace of its own. Its key is the same on
     every host, so that no tick makes two runs."""
     key = f"{name}@{tick.isoformat()}"
@@ -133,7 +133,7 @@ def run_for(tick: datetime, name: str, timing: Timing, envelope: Envelope) -> En
         "traceparent": new_traceparent(),
         "idempotency_key": key,
         "on_failed_key": "return",
-        "meta": {**envelope.meta, **meta_of(name, tick)},
+        "meta": {**envelope.meta, **schedule_meta(name, tick)},
         "delay": None,
         "run_at": tick + timedelta(seconds=delay) if delay else None,
     }
@@ -144,6 +144,6 @@ def run_for(tick: datetime, name: str, timing: Timing, envelope: Envelope) -> En
     return envelope.model_copy(update=changes)
 
 
-def meta_of(name: str, tick: datetime) -> dict[str, str]:
+def schedule_meta(name: str, tick: datetime) -> dict[str, str]:
     """What `ctx.meta` says of the schedule that made a run: its name and the nominal time."""
     return {"schedule": name, "tick": tick.isoformat()}

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, Never, NoReturn, Union, get_args, get_
 from pydantic import BaseModel
 
 from actorjobs._jobs.context import JobContext
-from actorjobs._support.annotations import signature_of, unaliased
+from actorjobs._support.annotations import get_signature, unaliased
 from actorjobs.errors import InvalidOption
 
 _CONTEXT_IN_TEXT: Final = re.compile(r"""["']?(\w+\.)*JobContext(\[.*)?["']?""")
@@ -38,7 +38,7 @@ def read_signature(function: Any, names: Mapping[str, Any]) -> FunctionSignature
     `names` are the local names where it is defined, to find the types in its annotations.
     """
     _check_function(function)
-    signature = signature_of(function)
+    signature = get_signature(function)
     parameters = [_resolved(parameter, function, names) for parameter in signature.parameters.values()]
     models = [parameter for parameter in parameters if is_payload(parameter.annotation)]
     if models:
@@ -141,7 +141,7 @@ def _read_parameters(parameters: list[Parameter], result: Any) -> FunctionSignat
     return FunctionSignature(payload=None, parameters=tuple(plain), takes_context=takes_context, result=result)
 
 
-def arguments_of(cls: type, base: type) -> tuple[Any, ...]:
+def get_type_arguments(cls: type, base: type) -> tuple[Any, ...]:
     """The type arguments of `base` in `cls`, such as (Order, None) for `class Ship(Job[Order, None])`.
 
     Type variables without a value are returned as they are. Empty if `cls` does not subscript `base`.
@@ -152,7 +152,7 @@ def arguments_of(cls: type, base: type) -> tuple[Any, ...]:
             return get_args(parent)
         if isinstance(origin, type) and issubclass(origin, base):
             own = dict(zip(getattr(origin, "__parameters__", ()), get_args(parent), strict=False))
-            return tuple(_filled(argument, own) for argument in arguments_of(origin, base))
+            return tuple(_filled(argument, own) for argument in get_type_arguments(origin, base))
     return ()
 
 

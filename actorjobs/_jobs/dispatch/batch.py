@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeAlias, Ty
 
 from typing_extensions import Unpack
 
-from actorjobs._jobs.dispatch.envelopes import changed, outline
+from actorjobs._jobs.dispatch.envelopes import map_envelopes, outline
 from actorjobs._jobs.dispatch.request import (
     ArgsDispatchable,
     Dispatchable,
     DispatchRequest,
     JobClass,
     RunHandle,
+    build_request,
     check_result_stored,
-    request_for,
 )
 from actorjobs._jobs.dispatch.routing import AcceptMany, Dispatcher, accept_once, current_tenant, running_handler
 from actorjobs._jobs.options.spec import EnvelopeOptions
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from actorjobs._jobs.dispatch.chain import Chain
 
-PAGE_RUNS: Final = 500
+PAGE_SIZE: Final = 500
 
 P = TypeVar("P", bound="BaseModel")
 R = TypeVar("R")
@@ -41,7 +41,7 @@ Callback: TypeAlias = "Envelope | ArgsDispatchable[..., Any]"
 Callbacks: TypeAlias = "Callback | Sequence[Callback] | None"
 
 
-class BatchKeeper(Protocol):
+class BatchClient(Protocol):
     """The methods of a runtime that a `Batch` uses."""
 
     async def get(self, batch_id: str) -> BatchInfo: ...
@@ -64,7 +64,7 @@ class BatchKeeper(Protocol):
         finally_: Callbacks,
     ) -> AbstractAsyncContextManager[Batch]: ...
 
-    def going_past(self, batch: Batch) -> AcceptMany:
+    def skip_to(self, batch: Batch) -> AcceptMany:
         """Dispatches to the batch what an earlier attempt of the running handler has not."""
         ...
 
@@ -73,10 +73,10 @@ class BatchDispatcher(Dispatcher, Protocol):
     """A dispatcher that also manages batches."""
 
     @property
-    def batches(self) -> BatchKeeper: ...
+    def batches(self) -> BatchClient: ...
 
 
-def tenants_of(batch_tenant: str | None) -> Mapping[str | None, str | None]:
+def resolve_batch_tenants(batch_tenant: str | None) -> Mapping[str | None, str | None]:
     """What is dispatched to a batch belongs to the batch's tenant, and not to that of the caller, unless it names a
     third one."""
     return dict.fromkeys((None, current_tenant()), batch_tenant)
@@ -86,7 +86,7 @@ class Batch:
     """A batch to which runs can be added until it is over. In a handler, `ctx.batch` is the one that its run is in, or
     whose callback it is."""
 
-    __slots__ = ("_dispatcher", "_tenants", "accept_rest", "enter_next", "first_id", "id", "is_again")
+    __slots__ = ("_dispatcher", "_tenants", "accept_rest", "enter_next", "first_id", "id", "is_resumed")
 
     def __init__(
         self,
@@ -94,14 +94,14 @@ class Batch:
         dispatcher: BatchDispatcher,
         tenants: Mapping[str | None, str | None] | None = None,
         *,
-        is_again: bool = False,
+        resumed: bool = False,
     ) -> None:
-        """`tenants` has, by the tenant of an envelope, the one that takes its place: see `tenants_of`. `is_again`: an
+        """`tenants` has, by the tenant of an envelope, the one that takes its place: see `resolve_batch_tenants`. `is_again`: an
         earlier attempt of the running handler may have dispatched to the batch."""
         self.id = id
         self.first_id = id
         """The same in each attempt of a handler. `id` changes if `enter_next` does something."""
-        self.is_again = is_again
+        self.is_resumed = resumed
         self.accept_rest: AcceptMany | None = None
         """Goes past what an earlier attempt has dispatched."""
         self.enter_next: Callable[[], Awaitable[bool]] | None = None
@@ -132,19 +132,19 @@ class Batch:
             handle: RunHandle[Any] = await dispatch_chain(self._inside, self._dispatcher, self.accept_many)
             return handle
         request = self._request(job, *args, **kwargs)
-        if not self.is_again:
+        if not self.is_resumed:
             return await request.send(self._dispatcher)
         [answer] = await self.accept_many([request.envelope])
-        return request.answered(answer, self._dispatcher)
+        return request.build_handle(answer, self._dispatcher)
 
     def dispatch_sync(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
         """`dispatch` from a `def` handler, or another thread without the event loop."""
-        if self.is_again and (handler := running_handler.get()) is not None:
+        if self.is_resumed and (handler := running_handler.get()) is not None:
             return handler.on_loop(lambda: self.dispatch(job, *args, **kwargs))
         return self._request(job, *args, **kwargs).send_sync()
 
     def _request(self, job: Any, /, *args: Any, **kwargs: Any) -> DispatchRequest[Any]:
-        request = request_for(job, *args, **kwargs)
+        request = build_request(job, *args, **kwargs)
         if request.tx is not None:
             raise InvalidOption("a batch cannot wait for a transaction: with tx= dispatch a job that fills the batch")
         return replace(request, envelope=self._inside(request.envelope))
@@ -155,19 +155,19 @@ class Batch:
 
     async def dispatch_many(self, envelopes: Sequence[Envelope]) -> list[RunHandle[Any]]:
         """Add all of these runs or none, in one transaction."""
-        inside = changed(envelopes, lambda envelope: self._request(envelope).envelope)
+        inside = map_envelopes(envelopes, lambda envelope: self._request(envelope).envelope)
         accepted = await self.accept_many(inside)
         return [
-            request_for(envelope).answered(answer, self._dispatcher)
+            build_request(envelope).build_handle(answer, self._dispatcher)
             for envelope, answer in zip(outline(inside), accepted, strict=True)
         ]
 
     async def accept_many(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
         """Dispatch envelopes that are made for this batch, unless an earlier attempt has done it."""
-        if not self.is_again:
+        if not self.is_resumed:
             return await self._dispatcher.accept_many(envelopes)
         if self.accept_rest is None:
-            self.accept_rest = self._dispatcher.batches.going_past(self)
+            self.accept_rest = self._dispatcher.batches.skip_to(self)
         return await accept_once(envelopes, self.accept_rest)
 
     def batch(
@@ -198,7 +198,7 @@ class Batch:
         for one in RunState if state is None else (RunState(state),):
             cursor, is_first = None, True
             while is_first or cursor is not None:
-                page, cursor = await self._dispatcher.batches.page(self.id, one, limit=PAGE_RUNS, cursor=cursor)
+                page, cursor = await self._dispatcher.batches.page(self.id, one, limit=PAGE_SIZE, cursor=cursor)
                 is_first = False
                 for run in page:
                     check_result_stored(run)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from actorjobs._codec import encode
 from actorjobs._codec.lookalikes import field_types, find_misreading
-from actorjobs._jobs.dispatch.request import RunHandle, Step
+from actorjobs._jobs.dispatch.request import ChainLink, RunHandle
 from actorjobs._jobs.dispatch.routing import Dispatcher, find_dispatcher
 from actorjobs._jobs.options.spec import check_options
 from actorjobs._model.run import After, Envelope, new_id
@@ -25,11 +25,11 @@ R_co = TypeVar("R_co", covariant=True)
 class Chain(Generic[R_co]):
     """Steps that were not dispatched yet."""
 
-    def __init__(self, steps: Sequence[Step[Any]]) -> None:
-        if not steps or not all(isinstance(step, Step) for step in steps):  # pyright: ignore[reportUnnecessaryIsInstance]
+    def __init__(self, steps: Sequence[ChainLink[Any]]) -> None:
+        if not steps or not all(isinstance(step, ChainLink) for step in steps):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise InvalidOption("a chain has steps, as in chain(fetch.step(url), resize.step(width=800))")
         first, self._last = steps[0], steps[-1]
-        if first.takes is not None:  # then no step before gives the rest
+        if first.input_fields is not None:  # then no step before gives the rest
             first.signature.payload.codec.decode(encode(first.request.envelope.payload))
         self._envelopes = [first.request.envelope]
         ids = {self._envelopes[0].id}
@@ -38,7 +38,7 @@ class Chain(Generic[R_co]):
             envelope = step.request.envelope
             if envelope.delay is not None or envelope.run_at is not None:
                 raise InvalidOption("a step starts when the one before has succeeded: leave out delay= and run_at=")
-            after = (*envelope.after, After(id=self._envelopes[-1].id, takes=step.takes))
+            after = (*envelope.after, After(id=self._envelopes[-1].id, input_fields=step.input_fields))
             key = self._envelopes[0].idempotency_key
             if key is not None and envelope.idempotency_key is None and envelope.unique is None:
                 # The chain as a whole is dispatched once.
@@ -54,17 +54,17 @@ class Chain(Generic[R_co]):
         transaction = check_options({"tx": tx}).get("tx")
         dispatcher = find_dispatcher(self._envelopes[0].job)
         answers = await dispatcher.accept_many(self._envelopes, tx=transaction)
-        return self._last.request.answered(answers[-1], dispatcher)
+        return self._last.request.build_handle(answers[-1], dispatcher)
 
     async def dispatch_in(
         self, inside: Callable[[Envelope], Envelope], dispatcher: Dispatcher, accept_many: AcceptMany
     ) -> RunHandle[R_co]:
         """`dispatch` to a batch, which accepts the runs. `inside` makes them a part of it."""
         answers = await accept_many([inside(one) for one in self._envelopes])
-        return self._last.request.answered(answers[-1], dispatcher)
+        return self._last.request.build_handle(answers[-1], dispatcher)
 
 
-def _check_input(previous: Step[Any], step: Step[Any]) -> None:
+def _check_input(previous: ChainLink[Any], step: ChainLink[Any]) -> None:
     """Reject a step that would read a record in the previous result as another class."""
     for written, read in _input_types(previous.signature.result.annotation, step):
         if misreading := find_misreading(written, read):
@@ -74,20 +74,20 @@ def _check_input(previous: Step[Any], step: Step[Any]) -> None:
             )
 
 
-def _input_types(result: Any, step: Step[Any]) -> Iterator[tuple[Any, Any]]:
+def _input_types(result: Any, step: ChainLink[Any]) -> Iterator[tuple[Any, Any]]:
     """Yield the written and the read type of each value that the step takes from the result."""
     payload = step.signature.payload
-    if step.takes == ():
+    if step.input_fields == ():
         yield result, payload.codec.annotation
-    elif isinstance(step.takes, tuple):
-        for position, marked_name in enumerate(step.takes):
+    elif isinstance(step.input_fields, tuple):
+        for position, marked_name in enumerate(step.input_fields):
             if name := marked_name.removeprefix("*"):
                 whole = [result] if position == 0 else []
                 for written in field_types(result, name) or whole:
                     yield written, payload.partial.annotation(name)
 
 
-def chain(*steps: *tuple[*tuple[Step[Any], ...], Step[R]]) -> Chain[R]:
+def chain(*steps: *tuple[*tuple[ChainLink[Any], ...], ChainLink[R]]) -> Chain[R]:
     """Runs that follow each other: `await chain(fetch.step(url), resize.step(width=800)).dispatch()`.
 
     Each starts when the one before has succeeded. What you do not give to a step, it takes from the result of the step

@@ -38,7 +38,7 @@ class Envelopes(Sequence[Envelope]):
         return in_trace(self.shared.model_copy(update=own), traceparent)
 
 
-def changed(envelopes: Sequence[Envelope], change: Callable[[Envelope], Envelope]) -> Sequence[Envelope]:
+def map_envelopes(envelopes: Sequence[Envelope], change: Callable[[Envelope], Envelope]) -> Sequence[Envelope]:
     """All envelopes with a change that does not depend on what each run has for itself."""
     if isinstance(envelopes, Envelopes):
         return Envelopes(change(envelopes.shared), envelopes.own)

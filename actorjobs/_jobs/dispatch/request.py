@@ -11,15 +11,15 @@ from pydantic import BaseModel
 from typing_extensions import TypeVar, Unpack
 
 from actorjobs._codec import decode
-from actorjobs._codec.encryption import key_missing
+from actorjobs._codec.encryption import missing_key_error
 from actorjobs._jobs.dispatch.envelopes import Envelopes
-from actorjobs._jobs.dispatch.routing import Dispatcher, RunReader, find_dispatcher, inherited
+from actorjobs._jobs.dispatch.routing import Dispatcher, RunReader, find_dispatcher, inherited_fields
 from actorjobs._jobs.dispatch.signature import JobSignature
 from actorjobs._jobs.options.spec import EnvelopeOptions, Options, check_options, check_tenant, envelope_fields
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model import tracestate
-from actorjobs._model.lifecycle import RESULT_REFUSED
+from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import Accepted, Envelope, HistoryEntry, Run, RunState, new_id, new_traceparent
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Duration, seconds
@@ -66,7 +66,7 @@ class RunHandle(Generic[R_co]):
         """The names of the secret fields of its job, as far as this handle knows the job."""
         return getattr(getattr(self._decode, "__self__", None), "hidden_fields", frozenset[str]())
 
-    def typed(self, result: Any) -> R_co:
+    def decode_result(self, result: Any) -> R_co:
         """The result from its JSON value."""
         return self._decode(result)
 
@@ -87,10 +87,10 @@ class RunHandle(Generic[R_co]):
             left = None if limit is None else max(0.0, limit - (time.monotonic() - began))
             run = await self._reader.wait(run.replayed_as, left)
         if run.state is not RunState.SUCCEEDED:
-            raise failure_of(run)
+            raise run_failed_error(run)
         check_result_stored(run)
         if run.missing_key is not None:
-            raise key_missing(run.missing_key)
+            raise missing_key_error(run.missing_key)
         return self._decode(run.result)
 
     async def cancel(self, reason: str | None = None) -> Run:
@@ -131,12 +131,12 @@ def _restored(id: str, job: str, decode: Callable[[Any], Any], existing: bool) -
 
 def check_result_stored(run: Run) -> None:
     """Raise `ResultInvalid` if the run succeeded with a result that could not be stored."""
-    if run.state is RunState.SUCCEEDED and run.reason == RESULT_REFUSED:
+    if run.state is RunState.SUCCEEDED and run.reason == RESULT_REJECTED:
         cause = f": {run.errors[-1].message}" if run.errors else ""
         raise ResultInvalid(f"run {run.id} has succeeded, but its result was not kept{cause}")
 
 
-def failure_of(run: Run) -> RunFailed:
+def run_failed_error(run: Run) -> RunFailed:
     """The error for a run that has ended without a result."""
     error = run.errors[-1] if run.errors else None
     why = f": {error.name}: {error.message}" if error else f": {run.reason}" if run.reason else ""
@@ -155,30 +155,30 @@ class DispatchRequest(Generic[R]):
     async def send(self, dispatcher: Dispatcher | None = None) -> RunHandle[R]:
         """Send it to `dispatcher`; None means the runtime that is open here."""
         dispatcher = dispatcher or find_dispatcher(self.envelope.job)
-        return self.answered(await dispatcher.accept(self.envelope, tx=self.tx), dispatcher)
+        return self.build_handle(await dispatcher.accept(self.envelope, tx=self.tx), dispatcher)
 
     def send_sync(self) -> RunHandle[R]:
         """`send` from a thread without the event loop."""
         dispatcher = find_dispatcher(self.envelope.job)
-        return self.answered(dispatcher.accept_sync(self.envelope, tx=self.tx), dispatcher)
+        return self.build_handle(dispatcher.accept_sync(self.envelope, tx=self.tx), dispatcher)
 
-    def answered(self, answer: Accepted, dispatcher: Dispatcher) -> RunHandle[R]:
+    def build_handle(self, answer: Accepted, dispatcher: Dispatcher) -> RunHandle[R]:
         """The handle of the run that was accepted."""
         job = self.envelope.job
         return RunHandle(answer.run_id, job=job, decode=self.decode, dispatcher=dispatcher, existing=answer.existing)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Step(Generic[R_co]):
-    """A step of a chain. `takes` names the fields of its payload that come from the result of the step before: see
+class ChainLink(Generic[R_co]):
+    """A step of a chain. `input_fields` names the fields of its payload that come from the result of the step before: see
     `After`."""
 
     request: DispatchRequest[Any]
-    takes: tuple[str, ...] | str | None
+    input_fields: tuple[str, ...] | str | None
     signature: JobSignature
 
 
-def request_for(job: Any, /, *args: Any, **kwargs: Any) -> DispatchRequest[Any]:
+def build_request(job: Any, /, *args: Any, **kwargs: Any) -> DispatchRequest[Any]:
     """What `job.dispatch(*args, **kwargs)` sends. `job` may be an `Envelope`, which takes only `tx=`."""
     if isinstance(job, Envelope):
         return _request_for_envelope(job, *args, **kwargs)
@@ -232,7 +232,7 @@ class BaseDispatchable(Generic[R]):
     def _build(self, payload: Any, options: Mapping[str, Any], *, is_whole: bool = True) -> DispatchRequest[R]:
         """A run with the job's options, replaced by `options`, in the current tenant and trace. `is_whole`: it takes
         nothing of its payload from another run."""
-        job, here = self._signature, inherited()
+        job, here = self._signature, inherited_fields()
         if "traceparent" not in here:
             here["traceparent"] = new_traceparent()
         values: dict[str, Any] = {**here, **job.template, "payload": payload}
@@ -266,22 +266,22 @@ class BaseDispatchable(Generic[R]):
         first = self._envelope(self._build(decode(payloads[0]), options))
         if first.unique is not None or first.idempotency_key is not None:  # these go with the payload
             return [first, *(self._envelope(self._build(decode(text), options)) for text in payloads[1:])]
-        trace = inherited().get("traceparent")
+        trace = inherited_fields().get("traceparent")
         return Envelopes(first, [(new_id(), text, trace or new_traceparent()) for text in payloads])
 
-    def _step(self, some: tuple[Any, tuple[str, ...]]) -> Step[R]:
+    def _step(self, some: tuple[Any, tuple[str, ...]]) -> ChainLink[R]:
         """A step with a part of its payload, and the names of the other fields."""
         payload, missing = some
-        takes = None if payload is not None and not missing else missing
-        request = self._build(payload, {}, is_whole=takes is None)
-        if takes and (unique := request.envelope.unique) is not None:
-            rule = {**unique, "defaults": self._signature.payload.partial.defaults(takes)}
+        input_fields = None if payload is not None and not missing else missing
+        request = self._build(payload, {}, is_whole=input_fields is None)
+        if input_fields and (unique := request.envelope.unique) is not None:
+            rule = {**unique, "defaults": self._signature.payload.partial.defaults(input_fields)}
             request = replace(request, envelope=request.envelope.model_copy(update={"unique": rule}))
         fields = self._signature.payload
-        only = takes[0][1:] if takes and takes[0].startswith("*") else None
+        only = input_fields[0][1:] if input_fields and input_fields[0].startswith("*") else None
         if only and isinstance(fields, ParametersPayload) and fields.is_dict(only):
-            return Step(request=request, takes=only, signature=self._signature)
-        return Step(request=request, takes=takes, signature=self._signature)
+            return ChainLink(request=request, input_fields=only, signature=self._signature)
+        return ChainLink(request=request, input_fields=input_fields, signature=self._signature)
 
     def __repr__(self) -> str:
         return f"<job {self._signature.name!r}>"
@@ -320,14 +320,14 @@ class Dispatchable(BaseDispatchable[R], Generic[P, R]):
         """`dispatch` from a thread without the event loop. On the loop's own thread it raises an error."""
         return self._request(payload, **options).send_sync()
 
-    def step(self, payload: P | None = None, /, **fields: Any) -> Step[R]:
+    def step(self, payload: P | None = None, /, **fields: Any) -> ChainLink[R]:
         """This job as a step of a chain, with a whole payload or some of its fields. What you do not give, it takes
         from the result of the step before."""
         if payload is None:
-            return self._step(self._signature.payload.encode_some(**fields))
+            return self._step(self._signature.payload.encode_partial(**fields))
         if fields:
             raise InvalidOption("give a step a whole payload or single fields, not both")
-        return Step(request=self._request(payload), takes=None, signature=self._signature)
+        return ChainLink(request=self._request(payload), input_fields=None, signature=self._signature)
 
     def options(self, **options: Unpack[Options]) -> Dispatchable[P, R]:
         """This job with preset options. Options of a later call replace them."""
@@ -365,11 +365,11 @@ class ArgsDispatchable(BaseDispatchable[R], Generic[A, R]):
         """`dispatch` from a thread without the event loop. On the loop's own thread it raises an error."""
         return self._request(*args, **kwargs).send_sync()
 
-    def step(self, /, *args: Any, **kwargs: Any) -> Step[R]:
+    def step(self, /, *args: Any, **kwargs: Any) -> ChainLink[R]:
         """This job as a step of a chain, with all of its arguments or some. What you do not give, it takes from the
         result of the step before."""
         parameters = cast("ParametersPayload", self._signature.payload)
-        return self._step(parameters.encode_some(*args, **kwargs))
+        return self._step(parameters.encode_partial(*args, **kwargs))
 
     def options(self, **options: Unpack[Options]) -> ArgsDispatchable[A, R]:
         """This job with preset options. Options of a later call replace them."""

@@ -63,7 +63,7 @@ class Dispatcher(Protocol):
     @property
     def runs(self) -> RunReader: ...
 
-    def knows(self, job: str) -> bool:
+    def has_job(self, job: str) -> bool:
         """Whether a job with this name is registered here."""
         ...
 
@@ -83,7 +83,7 @@ running_handler: ContextVar[RunningHandler | None] = ContextVar("actorjobs_conte
 _dispatching: ContextVar[RunningHandler | None] = ContextVar("actorjobs_dispatching", default=None)
 _trace: ContextVar[Mapping[str, str] | None] = ContextVar("actorjobs_trace", default=None)
 _override: ContextVar[Dispatcher | None] = ContextVar("actorjobs_dispatcher", default=None)
-step_at_work: ContextVar[str] = ContextVar("actorjobs_step", default="")
+current_step: ContextVar[str] = ContextVar("actorjobs_step", default="")
 """The name of the step that is at work here."""
 _open: dict[Dispatcher, AbstractEventLoop] = {}
 """With the event loop that each was opened on."""
@@ -149,7 +149,7 @@ def dispatching_in(trace: Mapping[str, str]) -> Generator[None]:
         _trace.reset(token)
 
 
-def inherited() -> dict[str, str]:
+def inherited_fields() -> dict[str, str]:
     """The envelope fields that a dispatch takes from here: the tenant, the running handler as its parent, and the trace
     of the handler or of the request. Outside of both, there is no `traceparent`."""
     handler = running_handler.get()
@@ -228,7 +228,7 @@ def find_dispatcher(job: str) -> Dispatcher:
         raise NoRuntime(
             f"no runtime is open to accept {job!r}: enter `async with runtime:` or `async with runtime.client():` first"
         )
-    knowing = [candidate for candidate in _open if candidate.knows(job)]
+    knowing = [candidate for candidate in _open if candidate.has_job(job)]
     if len(knowing) == 1:
         return knowing[0]
     raise AmbiguousRuntime(

@@ -16,7 +16,7 @@ from actorjobs._jobs.options.spec import (
     DEFAULT_QUEUE,
     envelope_fields,
 )
-from actorjobs._jobs.payloads import ModelPayload, ParametersPayload, unprinted_fields
+from actorjobs._jobs.payloads import ModelPayload, ParametersPayload, no_repr_fields
 from actorjobs._model.run import Envelope
 from actorjobs._support.validation import set_fields
 from actorjobs.errors import ResultInvalid
@@ -92,7 +92,7 @@ class JobSignature:
     @property
     def hidden_fields(self) -> frozenset[str]:
         """The names of fields that nobody may be shown: secrets, and those marked with `Field(repr=False)`."""
-        unprinted = unprinted_fields(self.payload.codec.annotation) | unprinted_fields(self.result.annotation)
+        unprinted = no_repr_fields(self.payload.codec.annotation) | no_repr_fields(self.result.annotation)
         return self.payload.codec.secret_names | self.result.secret_names | unprinted
 
     def decode_result(self, json_value: Any) -> Any:

@@ -29,14 +29,14 @@ class JobDefaults:
     def __post_init__(self) -> None:
         set_fields(self, **check_options({field.name: getattr(self, field.name) for field in fields(self)}))
 
-    def given(self) -> dict[str, Any]:
+    def explicit_options(self) -> dict[str, Any]:
         """The options that are set."""
         values = {field.name: getattr(self, field.name) for field in fields(self)}
         return {name: value for name, value in values.items() if value}
 
     def complete(self, envelope: Envelope) -> Envelope:
         """The envelope with these defaults for what neither its job nor its dispatch set."""
-        given = envelope_fields(self.given())
+        given = envelope_fields(self.explicit_options())
         missing = {name: value for name, value in given.items() if name not in envelope.model_fields_set}
         if self.trace is not None and (member := tracestate.read_member(envelope.tracestate)).relation is None:
             missing["tracestate"] = tracestate.with_member(envelope.tracestate, replace(member, relation=self.trace))

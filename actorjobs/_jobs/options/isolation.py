@@ -21,14 +21,14 @@ class Process:
     """A child process that performs one run after another. Limits are set with `setrlimit`.
 
     `memory` limits its address space in bytes, `cpu` the processor time of an attempt in seconds, `files` the number of
-    open files. After `renew_after` runs another process takes its place, and also when earlier runs have kept more than
+    open files. After `recycle_after` runs another process takes its place, and also when earlier runs have kept more than
     half of the memory or of the files.
     """
 
     memory: int | None
     cpu: float | None
     files: int | None
-    renew_after: int | None
+    recycle_after: int | None
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class Process:
         memory: int | None = None,
         cpu: Duration | None = None,
         files: int | None = None,
-        renew_after: int | None = None,
+        recycle_after: int | None = None,
     ) -> None:
         hint = "; a child process takes about 160 MB before its first run"
         set_fields(
@@ -44,7 +44,7 @@ class Process:
             memory=_checked(memory, "memory", low=LEAST_MEMORY, hint=hint),
             cpu=None if cpu is None else seconds(cpu, "cpu", positive=True),
             files=_checked(files, "files", low=32),
-            renew_after=_checked(renew_after, "renew_after", low=1),
+            recycle_after=_checked(recycle_after, "recycle_after", low=1),
         )
 
 

@@ -18,11 +18,11 @@ from actorjobs.errors import InvalidOption, describe
 By: TypeAlias = str | tuple[str, ...] | Callable[[Any], object]
 """A field of the payload, "tenant", several of these, or a function of the payload."""
 
-MOST: Final = 1_000_000
+MAX_LIMIT: Final = 1_000_000
 MOST_PER_JOB: Final = 5
-LONGEST_VALUE: Final = 40
+MAX_VALUE_LENGTH: Final = 40
 """Longer values of `by=` are kept as a digest."""
-LONGEST_PERIOD: Final = 31 * 86400.0
+MAX_PERIOD: Final = 31 * 86400.0
 
 _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:/-]{0,39}")
 
@@ -44,18 +44,18 @@ class Limit:
     @property
     def fields(self) -> frozenset[str]:
         """The fields that it counts by."""
-        return frozenset(names_in(self.by))
+        return frozenset(field_names(self.by))
 
     def _set_key(self, key: str | None, by: By | None) -> None:
         by = None if by is None else check_by(by)
-        own = "/".join(names_in(by)) or getattr(by, "__name__", "")
+        own = "/".join(field_names(by)) or getattr(by, "__name__", "")
         named = own if key is None else key
         if by is not None or key is not None:
             check_key(named, hint=" (a lambda has no name of its own)" if named == "<lambda>" else "")
         set_fields(self, key=named or None, by=by)
 
 
-def names_in(by: By | None) -> tuple[str, ...]:
+def field_names(by: By | None) -> tuple[str, ...]:
     """The fields that `by` names."""
     if by is None or callable(by):
         return ()
@@ -97,7 +97,7 @@ class Concurrency(Limit):
     limit: int
 
     def __init__(self, limit: int, *, by: By | None = None, key: str | None = None) -> None:
-        set_fields(self, limit=check_integer(limit, "limit", low=1, high=MOST))
+        set_fields(self, limit=check_integer(limit, "limit", low=1, high=MAX_LIMIT))
         self._set_key(key, by)
 
 
@@ -112,8 +112,8 @@ class Rate(Limit):
     def __init__(self, limit: int, *, per: Duration = 1.0, by: By | None = None, key: str | None = None) -> None:
         set_fields(
             self,
-            limit=check_integer(limit, "limit", low=1, high=MOST),
-            per=seconds(per, "per", low=0.01, high=LONGEST_PERIOD),
+            limit=check_integer(limit, "limit", low=1, high=MAX_LIMIT),
+            per=seconds(per, "per", low=0.01, high=MAX_PERIOD),
         )
         self._set_key(key, by)
 
@@ -134,7 +134,7 @@ class Breaker(Limit):
             self,
             of=check_integer(of, "of", low=1, high=1000),
             after=check_integer(after, "after", low=1, high=1000),
-            pause=seconds(pause, "pause", low=0.01, high=LONGEST_PERIOD),
+            pause=seconds(pause, "pause", low=0.01, high=MAX_PERIOD),
         )
         if after > of:
             raise InvalidOption(f"after={after} of the last {of} attempts can never fail: make `of` at least as large")
@@ -163,16 +163,16 @@ class Rule:
             paused, at_once, rate, breaker = (data.get(one.name) for one in fields(cls))
             return cls(
                 is_paused=None if paused is None else bool(paused),
-                concurrency=None if at_once is None else check_integer(at_once, "concurrency", low=0, high=MOST),
-                rate=None if rate is None else rule_of(Rate(rate[0], per=rate[1])).rate,
+                concurrency=None if at_once is None else check_integer(at_once, "concurrency", low=0, high=MAX_LIMIT),
+                rate=None if rate is None else limit_to_rule(Rate(rate[0], per=rate[1])).rate,
                 breaker=None
                 if breaker is None
-                else rule_of(Breaker(after=breaker[0], of=breaker[1], pause=breaker[2])).breaker,
+                else limit_to_rule(Breaker(after=breaker[0], of=breaker[1], pause=breaker[2])).breaker,
             )
         except (AttributeError, LookupError, TypeError):
             raise InvalidOption("this is not a limit as Rule.to_json() writes it") from None
 
-    def under(self, other: Rule | None) -> Rule:
+    def overridden_by(self, other: Rule | None) -> Rule:
         """This rule, where `other` does not replace it."""
         return self if other is None else replace(self, **other.to_json())
 
@@ -187,7 +187,7 @@ class Rule:
         return ", ".join(parts) or "no limit"
 
 
-def rule_of(limit: Limit) -> Rule:
+def limit_to_rule(limit: Limit) -> Rule:
     """A single limit as the rule of its key."""
     match limit:
         case Concurrency():

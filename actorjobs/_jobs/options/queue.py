@@ -11,7 +11,7 @@ from actorjobs._support.validation import check_integer, check_number, set_field
 from actorjobs.errors import InvalidOption
 
 DEFAULT_CONCURRENCY: Final = 10
-MOST_CONCURRENT: Final = 10_000
+MAX_CONCURRENCY: Final = 10_000
 
 
 class Actor:
@@ -92,4 +92,4 @@ def _check_actor(value: object) -> None:
 
 def check_concurrency(value: object) -> int:
     """A whole number from 1 to 10,000; `InvalidOption` otherwise."""
-    return check_integer(value, "concurrency", low=1, high=MOST_CONCURRENT)
+    return check_integer(value, "concurrency", low=1, high=MAX_CONCURRENCY)

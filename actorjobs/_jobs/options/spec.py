@@ -55,7 +55,7 @@ Upcast: TypeAlias = Callable[[Any, int], Any]
 def check_job_name(value: object) -> str:
     """`value` if it can be the name of a job; `InvalidOption` otherwise."""
     if isfunction(value):  # `@job` without parentheses
-        raise InvalidOption(f"@job takes a name: write @job('category:action') above {value.__name__}()")
+        raise InvalidOption(f"@job input_fields a name: write @job('category:action') above {value.__name__}()")
     return _check_name(value, "a job name", _JOB_NAME, "a-z, 0-9 and . _ : - (at most 128 characters)", "mail:welcome")
 
 
@@ -233,12 +233,12 @@ class JobOptions(_SharedOptions, total=False):
     """Older names of the job. Runs with these names are still performed."""
     title: Annotated[str | None, partial(check_text, longest=100)]
     """What people call one of its runs, as in "order confirmation": the dashboard says "38 order confirmations"."""
-    shows: Annotated[Sequence[str], _check_paths]
+    display_fields: Annotated[Sequence[str], _check_paths]
     """The fields of the payload by which people know a run, as in ["order_id", "customer.email"]. Lists show them in
     this order."""
     encrypt: Annotated[bool, _check_flag]
     """False stores its runs as plain text, although the runtime has keys for encryption."""
-    readable: Annotated[Sequence[str], _check_paths]
+    plaintext_fields: Annotated[Sequence[str], _check_paths]
     """The fields of the payload that stay readable in the store if it is encrypted, as in ["order_id"]. Only these can
     be searched, and limits can count only by these."""
     version: Annotated[int, check_version]

@@ -8,8 +8,8 @@ from itertools import count, dropwhile, pairwise
 from actorjobs._model.run import StepRecord
 from actorjobs.errors import InvalidOption
 
-LONGEST_NAME = 100
-TIMED_OUT, GIVEN_UP = "null", '"given up"'
+MAX_NAME_LENGTH = 100
+TIMED_OUT, ABANDONED = "null", '"given up"'
 """Errors of a wait, whose time was over, and of a wait or a step that the handler has canceled."""
 
 SLEEP, WAIT, DISPATCH = "sleep(", "wait_for(", "dispatch("
@@ -17,7 +17,7 @@ RUN_WAIT = f"{WAIT}run/"
 """No message of the application has a name like this."""
 
 
-def numbered(name: str) -> Iterator[str]:
+def numbered_names(name: str) -> Iterator[str]:
     """The names of the first step with this name, the second, and so on."""
     yield name
     yield from (f"{name}#{number}" for number in count(2))
@@ -30,17 +30,17 @@ def wait_key(name: str) -> str:
 
 def check_step_name(name: str) -> str:
     """`name` if a step or a message can have it; `InvalidOption` otherwise."""
-    if not 0 < len(name) <= LONGEST_NAME or "(" in name or "/" in name or "#" in name:
-        raise InvalidOption(f"the name of a step or a message has 1 to {LONGEST_NAME} characters, and none of ( / #")
+    if not 0 < len(name) <= MAX_NAME_LENGTH or "(" in name or "/" in name or "#" in name:
+        raise InvalidOption(f"the name of a step or a message has 1 to {MAX_NAME_LENGTH} characters, and none of ( / #")
     return name
 
 
-def raised_in(key: str) -> str:
+def step_error_note(key: str) -> str:
     """The note on an error that a step has raised. A step that makes its attempt fail has no other record."""
     return f"raised in step {key!r}"
 
 
-def has_own_value(step: StepRecord) -> bool:
+def has_user_value(step: StepRecord) -> bool:
     """Whether this is the result of a step, or a message of the application."""
     return step.result is not None and DISPATCH not in step.name and not step.name.startswith(RUN_WAIT)
 
@@ -50,7 +50,7 @@ def run_message(run_id: str) -> str:
     return f"run/{run_id}"
 
 
-def run_waited_for(key: str) -> str:
+def awaited_run_id(key: str) -> str:
     """The run whose end this wait is for."""
     return key.removeprefix(RUN_WAIT).partition(")")[0]
 
@@ -70,20 +70,20 @@ def awaited_messages(steps: Iterable[StepRecord]) -> list[str]:
     return [
         message_name(one.name)
         for one in steps
-        if is_wait(one.name) and not one.name.startswith(RUN_WAIT) and not one.is_over
+        if is_wait(one.name) and not one.name.startswith(RUN_WAIT) and not one.is_finished
     ]
 
 
-def caught(key: str) -> str:
+def caught_key(key: str) -> str:
     """The name of the record that the handler has caught the failure of the run that it waited for, and went on."""
     return key.replace(WAIT, "caught(", 1)
 
 
-def moved_on(known: Mapping[str, StepRecord], canceled: str) -> list[tuple[str, str]]:
+def shift_messages(known: Mapping[str, StepRecord], canceled: str) -> list[tuple[str, str]]:
     """The old and the new name of each message that moves to the next wait because this one was canceled, the last
     one first."""
     names = list[str]()
-    for name in dropwhile(lambda name: name != canceled, numbered(canceled.partition("#")[0])):
+    for name in dropwhile(lambda name: name != canceled, numbered_names(canceled.partition("#")[0])):
         step = known.get(name, StepRecord(name=name))
         if name == canceled or step.error is None:
             names.append(name)

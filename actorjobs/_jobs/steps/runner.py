@@ -17,37 +17,37 @@ from logging import Logger, LoggerAdapter
 from typing import Any, NoReturn, Protocol, TypeAlias, TypeVar, cast
 
 from actorjobs import _codec as codec
-from actorjobs._codec.encryption import WAITS_FOR_KEY_SECONDS, check_decrypted
+from actorjobs._codec.encryption import MISSING_KEY_DELAY, check_decrypted
 from actorjobs._codec.lookalikes import find_ambiguity
-from actorjobs._codec.redaction import Mask
+from actorjobs._codec.redaction import Redactor
 from actorjobs._jobs.dispatch.envelopes import Envelopes, outline
 from actorjobs._jobs.dispatch.request import RunHandle
-from actorjobs._jobs.dispatch.routing import AcceptMany, step_at_work
-from actorjobs._jobs.payloads import unprinted_fields
+from actorjobs._jobs.dispatch.routing import AcceptMany, current_step
+from actorjobs._jobs.payloads import no_repr_fields
 from actorjobs._jobs.steps.names import (
+    ABANDONED,
     DISPATCH,
-    GIVEN_UP,
     SLEEP,
     TIMED_OUT,
-    caught,
+    caught_key,
     check_step_name,
     is_wait,
-    numbered,
-    raised_in,
+    numbered_names,
     run_message,
+    step_error_note,
     wait_key,
 )
 from actorjobs._jobs.steps.values import (
-    decoded,
-    error_of,
+    decode_step,
+    decode_step_error,
+    dispatched_ids,
     error_text,
     is_async,
     is_dispatch,
-    made_by,
-    returned_by,
+    return_codec,
     type_codec,
 )
-from actorjobs._model.lifecycle import RESULT_REFUSED
+from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import Accepted, CancelReason, Envelope, ErrorInfo, RunState, StepRecord
 from actorjobs._model.transaction import Transaction
 from actorjobs.errors import (
@@ -96,7 +96,7 @@ class StepOwner(Protocol):
     def log(self) -> LoggerAdapter[Logger]: ...
 
 
-class StepLink(Protocol):
+class StepBackend(Protocol):
     """What the steps need of their attempt."""
 
     @property
@@ -132,7 +132,7 @@ class StepLink(Protocol):
 
     async def pause(self, seconds: float) -> None: ...
 
-    def fall_asleep(self, delay: float | None, awaits: tuple[str, ...]) -> None:
+    def suspend(self, delay: float | None, awaits: tuple[str, ...]) -> None:
         """End the attempt. The run goes on after `delay` seconds, or when one of these messages comes."""
         ...
 
@@ -144,7 +144,7 @@ class StepLink(Protocol):
 class AttemptSteps:
     """The steps of one attempt."""
 
-    def __init__(self, ctx: StepOwner, link: StepLink) -> None:
+    def __init__(self, ctx: StepOwner, link: StepBackend) -> None:
         self._ctx, self._link = ctx, link
         # A replay may begin with the records of the old run.
         self._known: Mapping[str, StepRecord] | None = {} if ctx.attempt == 1 and not link.is_replay else None
@@ -176,7 +176,7 @@ class AttemptSteps:
         """Until when the handler waits for what is not there."""
         self._is_idle = asyncio.Event()
         self._active_at = link.now()
-        self.moved_at: datetime | None = None
+        self.last_progress_at: datetime | None = None
         """When the run got on for the last time: `max_elapsed` counts from there."""
 
     # --- steps -------------------------------------------------------------------------------------------------------
@@ -194,9 +194,9 @@ class AttemptSteps:
         if is_dispatch(work):
             return await self._named_dispatch(name, call)
         step = await self.begin(name, work)
-        if step.is_known:
-            return step.answer()
-        with step.at_work():
+        if step.is_recorded:
+            return step.recorded_result()
+        with step.running():
             try:
                 value = await (call() if is_async(work) else self._in_thread(call))
                 if isawaitable(value):  # such as of a lambda that calls a coroutine function
@@ -208,11 +208,11 @@ class AttemptSteps:
 
     async def _named_dispatch(self, name: StepName, dispatch: Callable[[], Awaitable[R]]) -> R:
         """A dispatch has a record of its own, from which each attempt gets the handle. It only needs the name."""
-        self._has_steps, token = True, step_at_work.set(self._step_key(name))
+        self._has_steps, token = True, current_step.set(self._step_key(name))
         try:
             return await dispatch()
         finally:
-            step_at_work.reset(token)
+            current_step.reset(token)
 
     async def _in_thread(self, call: Callable[[], Any]) -> Any:
         self.in_threads += 1
@@ -226,32 +226,32 @@ class AttemptSteps:
             self.in_threads -= 1
             del error  # its traceback has this frame
 
-    async def begin(self, name: StepName, work: Callable[..., Any]) -> BegunStep:
+    async def begin(self, name: StepName, work: Callable[..., Any]) -> StartedStep:
         """The next step of this name."""
         try:
-            returns = returned_by(work)
+            returns = return_codec(work)
         except InvalidOption as error:
             raise InvalidOption(f"step {name!r}: {error}") from None
         key = self._step_key(name)
         known = await self._record(key)
-        if known is None or not known.is_over:
+        if known is None or not known.is_finished:
             await self._catch_up()
             self._check_goes_on()
             self._working[key] = returns
             known = None
-        elif known.error == GIVEN_UP:
+        elif known.error == ABANDONED:
             await self._until_canceled()
         elif known.result is not None:
             self._values.append((returns, known.result))
-        return BegunStep(key, known, returns, self._link)
+        return StartedStep(key, known, returns, self._link)
 
-    async def failed(self, step: BegunStep, error: BaseException) -> None:
+    async def failed(self, step: StartedStep, error: BaseException) -> None:
         """The work of a step has raised this."""
         is_given_up = isinstance(error, asyncio.CancelledError) and self._is_given_up()
         if is_given_up or (isinstance(error, Exception) and not isinstance(error, Snooze)):
             self._failed[step.key] = _Failure(step.key, error)
             with suppress(Exception):  # some errors are frozen
-                error.add_note(raised_in(step.key))
+                error.add_note(step_error_note(step.key))
         self._ended(step.key)
 
     def _is_given_up(self) -> bool:
@@ -270,7 +270,7 @@ class AttemptSteps:
         self._active_at = self._link.now()
         self._is_idle.set()
 
-    async def end(self, step: BegunStep, value: Any) -> Any:
+    async def end(self, step: StartedStep, value: Any) -> Any:
         """Record what a step has returned, and return it as later attempts will get it."""
         try:
             try:
@@ -299,7 +299,7 @@ class AttemptSteps:
             return await accept(envelopes)
         records, digest = await self._load(), _digest(envelopes)
         key = self._dispatch_key(outline(envelopes)[0], digest, records)
-        before = made_by(records[key].result) if key in records else []
+        before = dispatched_ids(records[key].result) if key in records else []
         known = [Accepted(run_id=run_id, existing=True) for run_id in before[: len(envelopes)]]
         if len(known) == len(envelopes):
             return known
@@ -324,7 +324,7 @@ class AttemptSteps:
             for one in records.values():
                 if DISPATCH in one.name:
                     self._unused[one.name.partition("#")[0]][one.name] = one.result or ""
-        step = step_at_work.get()
+        step = current_step.get()
         may_differ = step in self._working or (not step and bool(self._ctx.state or first.idempotency_key))
         for wanted in (digest,) if may_differ else (digest, ""):
             for unused in map(self._unused.__getitem__, names):
@@ -332,7 +332,7 @@ class AttemptSteps:
                     if wanted in text:
                         del unused[key]
                         return key
-        return next(key for key in self._names.setdefault(names[0], numbered(names[0])) if key not in records)
+        return next(key for key in self._names.setdefault(names[0], numbered_names(names[0])) if key not in records)
 
     def _with_key(self, envelope: Envelope, name: str) -> Envelope:
         """The run is made once. Its `ctx.idempotency_key` is the same in a replay of this one."""
@@ -347,7 +347,7 @@ class AttemptSteps:
         recorded."""
         key = self._key(f"{DISPATCH}batch {kind})")
         record = await self._record(key)
-        known = None if record is None else made_by(record.result)[0]
+        known = None if record is None else dispatched_ids(record.result)[0]
         batch_id = await make(known)
         if known is None:
             await self._made(key, [batch_id], None)
@@ -364,7 +364,7 @@ class AttemptSteps:
 
     async def record_in(self, tx: Transaction, value: Any) -> None:
         """Record the result of the step at work in the caller's transaction."""
-        key = step_at_work.get()
+        key = current_step.get()
         if key not in self._working:
             raise InvalidOption("record_step_in() works inside a step")
         returns = self._working[key]
@@ -387,15 +387,15 @@ class AttemptSteps:
                 text = "run %s has recorded steps that its handler no longer asks for: %s. A renamed step is done again"
                 self._ctx.log.warning(text, self._ctx.run_id, ", ".join(left[:10]))
 
-    def without_secrets(self, error: ErrorInfo) -> ErrorInfo:
+    def redact(self, error: ErrorInfo) -> ErrorInfo:
         """The error without the secrets of results and messages."""
         for kind in {kind for kind, _ in self._values}:
             values = list[Any]()
             for text in (text for its, text in self._values if its == kind):
                 with suppress(ValueError):  # a damaged record, which the handler could not read either
                     values.append(codec.decode(text))
-            names = kind if isinstance(kind, frozenset) else kind.secret_names | unprinted_fields(kind.annotation)
-            error = Mask(names, *values).recorded(error)
+            names = kind if isinstance(kind, frozenset) else kind.secret_names | no_repr_fields(kind.annotation)
+            error = Redactor(names, *values).recorded_error(error)
         return error
 
     # --- waiting -----------------------------------------------------------------------------------------------------
@@ -415,7 +415,7 @@ class AttemptSteps:
         if known is None:
             return None
         self._values.append((returns, known.result or "null"))
-        value = decoded(returns, known)
+        value = decode_step(returns, known)
         # The sender has checked a declared message against this type.
         if not declared and (ambiguity := find_ambiguity(codec.decode(known.result or "null"), value, kind)):
             raise ResultInvalid(
@@ -461,10 +461,10 @@ class AttemptSteps:
                 return None
             end = _end_in(known)
             if end["state"] == RunState.SUCCEEDED:
-                if end["reason"] == RESULT_REFUSED:
+                if end["reason"] == RESULT_REJECTED:
                     raise ResultInvalid(f"run {run_id} succeeded, but its result could not be stored. See its error.")
                 self._values.append((run.hidden_fields, known.result or "null"))
-                return run.typed(end["result"])
+                return run.decode_result(end["result"])
             if end["replayed_as"] is None:
                 break
             run_id = end["replayed_as"]
@@ -472,15 +472,15 @@ class AttemptSteps:
                 seconds = max(0.0, (known.due_at - self._link.now()).total_seconds())
         why = f": {end['reason']}" if end["reason"] else ""
         error = RunFailed(f"run {run_id} is {end['state']}{why}", run_id=run_id, state=end["state"])
-        if caught(key) not in await self._load():
-            self._failed[caught(key)] = _Failure(caught(key), error)
+        if caught_key(key) not in await self._load():
+            self._failed[caught_key(key)] = _Failure(caught_key(key), error)
         raise error
 
     async def _ask_again(self, key: str, seconds: float | None) -> None:
         """If an earlier attempt has failed because another run had, that one may have been retried or replayed."""
         records = await self._load()
         known = records.get(key)
-        if known is None or known.result is None or caught(key) in records:
+        if known is None or known.result is None or caught_key(key) in records:
             return
         end = _end_in(known)
         if end["state"] != RunState.SUCCEEDED and end["replayed_as"] is None:
@@ -490,7 +490,7 @@ class AttemptSteps:
 
     async def _begin_wait(self, key: str, seconds: float | None) -> datetime | None:
         """Record that the run waits, unless it did before. Until when."""
-        if step_at_work.get():
+        if current_step.get():
             raise InvalidOption("a step cannot sleep or wait: do that between steps")
         with self._beginning():
             await self._catch_up()
@@ -572,7 +572,7 @@ class AttemptSteps:
         """Leave the actor until the first thing that the run waits for is due."""
         due = min((due for due in self._waits.values() if due is not None), default=None)
         delay = None if due is None else max((due - self._link.now()).total_seconds(), 0.0)
-        self._link.fall_asleep(delay, tuple(filter(is_wait, self._waits)))
+        self._link.suspend(delay, tuple(filter(is_wait, self._waits)))
         if not self._link.is_cancelable:
             raise AttemptCanceled(CancelReason.SLEEPING)
 
@@ -592,7 +592,7 @@ class AttemptSteps:
         name = (names := self._names_of(own, *before))[0]
         if self._working and any(key.partition("#")[0] == name for key in self._working):
             raise InvalidOption(f"two steps {name!r} at once: give each a name of its own, like f'{name}:{{order.id}}'")
-        key = next(self._names.setdefault(name, numbered(name)))
+        key = next(self._names.setdefault(name, numbered_names(name)))
         self._keys[key] = names if key == name else [one + key.removeprefix(name) for one in names]
         return key
 
@@ -601,7 +601,7 @@ class AttemptSteps:
         if self._ctx.cancel_reason is CancelReason.SLEEPING:  # the handler has caught that, and goes on
             raise self._asleep()
         self._check_goes_on()
-        outer = step_at_work.get()
+        outer = current_step.get()
         return [f"{one}/{name}" for one in self._keys.get(outer, (outer,)) for name in names] if outer else names
 
     async def _record(self, key: str) -> StepRecord | None:
@@ -611,7 +611,7 @@ class AttemptSteps:
     def _check_goes_on(self) -> None:
         """End a task that the handler has left behind: the next attempt does its work."""
         has_ended = self._has_failed or (self._is_over and self._ctx.cancel_reason is not None)
-        if has_ended and (self._is_over or step_at_work.get() not in self._working):
+        if has_ended and (self._is_over or current_step.get() not in self._working):
             raise asyncio.CancelledError
 
     async def _load(self, *, again: bool = False) -> Mapping[str, StepRecord]:
@@ -621,7 +621,7 @@ class AttemptSteps:
                     self._known = self._decrypted(await self._link.load_steps())
                     now = self._link.now()
                     times = [time for one in self._known.values() for time in (one.at, one.due_at) if time is not None]
-                    self.moved_at = max((time for time in times if time <= now), default=self.moved_at)
+                    self.last_progress_at = max((time for time in times if time <= now), default=self.last_progress_at)
                     if len(self._known) >= MANY_STEPS:
                         self._ctx.log.warning(
                             "run %s has %d steps, and reads them all when it goes on: use Snooze and ctx.checkpoint()",
@@ -636,7 +636,7 @@ class AttemptSteps:
             check_decrypted(*(text for one in records.values() for text in (one.result, one.error)))
         except EncryptionKeyMissing as error:
             self._ctx.log.error("run %s is put off because of a step: %s", self._ctx.run_id, error)
-            self._link.fall_asleep(WAITS_FOR_KEY_SECONDS, ())
+            self._link.suspend(MISSING_KEY_DELAY, ())
             raise self._asleep() from None
         return records
 
@@ -646,7 +646,7 @@ class AttemptSteps:
 
     async def _save(self, step: StepRecord) -> bool:
         self._ctx.failures = 0
-        self.moved_at = self._link.now()
+        self.last_progress_at = self._link.now()
         return await self._link.save_step(step)
 
     async def _catch_up(self) -> None:
@@ -667,7 +667,7 @@ class AttemptSteps:
         if self._given_up:
             async with self._saving:  # messages move to later waits: no branch may go on with what it knew before
                 while self._given_up:
-                    await self._save(StepRecord(name=self._given_up[0], error=GIVEN_UP))
+                    await self._save(StepRecord(name=self._given_up[0], error=ABANDONED))
                     await self._load(again=True)
                     del self._given_up[0]
         await self._save_caught()
@@ -727,35 +727,35 @@ def _digest(envelopes: Sequence[Envelope]) -> str:
     return sha256(repr(work).encode()).hexdigest()[:32]
 
 
-class BegunStep:
+class StartedStep:
     """A step that an earlier attempt has done, or that this one has to do."""
 
-    def __init__(self, key: str, known: StepRecord | None, returns: codec.TypeCodec, link: StepLink) -> None:
+    def __init__(self, key: str, known: StepRecord | None, returns: codec.TypeCodec, link: StepBackend) -> None:
         self.key, self._known, self.returns, self._link = key, known, returns, link
 
     @property
-    def is_known(self) -> bool:
+    def is_recorded(self) -> bool:
         return self._known is not None
 
-    def answer(self) -> Any:
+    def recorded_result(self) -> Any:
         """What it has returned. Raises what it has raised, if the handler has caught that."""
         assert self._known is not None
         if self._known.error is not None:
-            raise error_of(self._known)
-        return decoded(self.returns, self._known)
+            raise decode_step_error(self._known)
+        return decode_step(self.returns, self._known)
 
     @contextmanager
-    def at_work(self) -> Generator[None]:
-        token = step_at_work.set(self.key)
+    def running(self) -> Generator[None]:
+        token = current_step.set(self.key)
         try:
             with self._link.span(self.key):
                 yield
         finally:
-            step_at_work.reset(token)
+            current_step.reset(token)
 
 
 def _end_in(known: StepRecord) -> dict[str, Any]:
-    """How another run has ended: see `tell_ends`."""
+    """How another run has ended: see `notify_parents`."""
     return cast("dict[str, Any]", codec.decode(known.result or "null"))
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from actorjobs._codec import TypeCodec
 from actorjobs._jobs.steps.names import wait_key
-from actorjobs._jobs.steps.values import returned_by, type_codec
+from actorjobs._jobs.steps.values import return_codec, type_codec
 from actorjobs._model.run import StepRecord
 from actorjobs.errors import ResultInvalid
 
@@ -37,7 +37,7 @@ class StepTypes:
         alike = (one for pattern, types in self._types.items() if fnmatchcase(name, pattern) for one in types)
         return self._types.get(escape(name)) or [*alike]
 
-    def misfit(self, step: StepRecord) -> str | None:
+    def find_incompatibility(self, step: StepRecord) -> str | None:
         """Why the handler could not read a record of an earlier attempt, without any value of it. None if it could."""
         why = None
         for one in self.of(step):
@@ -62,7 +62,7 @@ class StepTypes:
                 match node:
                     case ast.Call(func=ast.Attribute(attr="step" | "step_sync"), args=[name, work, *_]):
                         for pattern in _patterns(name):
-                            self._types[pattern].append(returned_by(_value(work, function)))
+                            self._types[pattern].append(return_codec(_value(work, function)))
                     case ast.Call(func=ast.Attribute(attr="wait_for" | "wait_for_sync"), args=[name, kind, *_]):
                         for pattern in _patterns(name):
                             self._types[wait_key(pattern)].append(type_codec(_value(kind, function)))

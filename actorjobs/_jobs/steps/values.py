@@ -15,7 +15,7 @@ from pydantic_core import InitErrorDetails, PydanticCustomError
 
 from actorjobs import _codec as codec
 from actorjobs._jobs.dispatch.signature import result_codec
-from actorjobs._jobs.steps.names import GIVEN_UP
+from actorjobs._jobs.steps.names import ABANDONED
 from actorjobs._model.run import StepRecord
 from actorjobs.errors import ActorJobsError, ResultInvalid, StepFailed
 
@@ -32,12 +32,12 @@ def _message_codec(kind: Any) -> codec.TypeCodec:
     return result_codec(kind, allow_untyped=True)
 
 
-def made_by(result: str | None) -> list[str]:
+def dispatched_ids(result: str | None) -> list[str]:
     """The ids of the runs or of the batch in the record of a dispatch."""
     return [*codec.decode(result)["ids"]] if result else []
 
 
-def decoded(returns: codec.TypeCodec, known: StepRecord) -> Any:
+def decode_step(returns: codec.TypeCodec, known: StepRecord) -> Any:
     """What is recorded. `ResultInvalid` if it does not fit the type."""
     try:
         return returns.decode(known.result or "null")
@@ -48,7 +48,7 @@ def decoded(returns: codec.TypeCodec, known: StepRecord) -> Any:
 def error_text(error: BaseException) -> str:
     """The class by its name, the arguments, and the plain attributes."""
     if isinstance(error, CancelledError):
-        return GIVEN_UP
+        return ABANDONED
     return codec.encode(_told(error))
 
 
@@ -70,7 +70,7 @@ def _told(error: Any) -> Mapping[str, Any]:
     return told | ({"attributes": plain} if plain else {})
 
 
-def error_of(known: StepRecord) -> Exception:
+def decode_step_error(known: StepRecord) -> Exception:
     """The error that a step has raised, or `StepFailed` if its class is not here."""
     return _error_of(known.name, codec.decode(known.error or ""))
 
@@ -124,7 +124,7 @@ def is_dispatch(work: Callable[..., Any]) -> bool:
     return getattr(work, "__name__", "") == "dispatch" and work.__module__.startswith("actorjobs.")
 
 
-def returned_by(work: Callable[..., Any]) -> codec.TypeCodec:
+def return_codec(work: Callable[..., Any]) -> codec.TypeCodec:
     """Reads and writes what a function returns."""
     work = _unwrapped(work)
     function, owner = getattr(work, "__func__", work), getattr(work, "__self__", None)

@@ -10,49 +10,49 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, delete, insert, select
 
-from actorjobs._model.principal import current_operator
+from actorjobs._model.principal import current_principal
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.context import Duty, StoreCore, clean, reads, writes
-from actorjobs._store.records import Act
-from actorjobs._store.schema.tables import acts
-from actorjobs._store.sql.rows import readable
-from actorjobs._store.user_transactions import CallerTransactions
+from actorjobs._store.context import Repository, StoreContext, reads, sanitize_text, writes
+from actorjobs._store.records import AuditEntry
+from actorjobs._store.schema.tables import audit_log
+from actorjobs._store.sql.rows import sanitize_row
+from actorjobs._store.user_transactions import UserTransactions
 
-KEPT: Final = timedelta(days=365)
-PURGED_AT_ONCE: Final = 1000
+AUDIT_RETENTION: Final = timedelta(days=365)
+PURGE_BATCH_SIZE: Final = 1000
 
 
-def new_act(
-    by: str, act: str, target: str, *, tenant: str | None = None, runs: int | None = None, reason: str | None = None
+def new_audit_entry(
+    by: str, action: str, target: str, *, tenant: str | None = None, runs: int | None = None, reason: str | None = None
 ) -> dict[str, Any]:
-    """An entry for `Acts.add`. The way by which it came is that of the current operator."""
-    operator = current_operator()
+    """An entry for `AuditStore.add`. The way by which it came is that of the current operator."""
+    operator = current_principal()
     return {
-        "by": short(by),
+        "principal": truncate_name(by),
         "via": "code" if operator is None else operator.via,
-        "act": act,
-        "target": clean(target),
-        "tenant": short(tenant) if tenant else None,
+        "action": action,
+        "target": sanitize_text(target),
+        "tenant": truncate_name(tenant) if tenant else None,
         "runs": runs,
-        "reason": clean(reason),
+        "reason": sanitize_text(reason),
     }
 
 
-def short(name: str) -> str:
+def truncate_name(name: str) -> str:
     """A name that fits its column."""
-    return (clean(name) or "")[:128]
+    return (sanitize_text(name) or "")[:128]
 
 
-class Acts(Duty):
+class AuditStore(Repository):
     """`store.acts`."""
 
-    def __init__(self, core: StoreCore, callers: CallerTransactions) -> None:
+    def __init__(self, core: StoreContext, callers: UserTransactions) -> None:
         super().__init__(core)
         self._callers = callers
 
     @writes
     def add(self, connection: Connection, entries: Sequence[Mapping[str, Any]]) -> Sequence[None]:
-        """Put these on record. See `new_act`."""
+        """Put these on record. See `new_audit_entry`."""
         self._insert(connection, entries)
         return [None] * len(entries)
 
@@ -60,13 +60,13 @@ class Acts(Duty):
         """The same for one, in the caller's transaction."""
         await self._callers.run(tx, lambda connection: self._insert(connection, [entry]))
 
-    def add_here(self, entry: Mapping[str, Any], tx: Transaction) -> None:
+    def add_sync(self, entry: Mapping[str, Any], tx: Transaction) -> None:
         """The same in a synchronous transaction, in the caller's thread."""
-        self._callers.run_here(tx, lambda connection: self._insert(connection, [entry]))
+        self._callers.run_sync(tx, lambda connection: self._insert(connection, [entry]))
 
     def _insert(self, connection: Connection, entries: Sequence[Mapping[str, Any]]) -> None:
-        place = {"namespace": self._core.namespace, "at": self._core.now(connection)}
-        connection.execute(insert(acts), [{**entry, **place} for entry in entries])
+        place = {"namespace": self._context.namespace, "at": self._context.now(connection)}
+        connection.execute(insert(audit_log), [{**entry, **place} for entry in entries])
 
     @reads
     def list(
@@ -76,38 +76,38 @@ class Acts(Duty):
         *,
         cursor: int | None = None,
         since: datetime | None = None,
-        by: str | None = None,
-        verbs: Sequence[str] | None = None,
-        is_oldest_first: bool = False,
-    ) -> Sequence[Act]:
+        principal: str | None = None,
+        actions: Sequence[str] | None = None,
+        oldest_first: bool = False,
+    ) -> Sequence[AuditEntry]:
         """The entries that come after the id `cursor`, by default the newest first."""
-        query = select(acts).where(acts.c.namespace == self._core.namespace)
+        query = select(audit_log).where(audit_log.c.namespace == self._context.namespace)
         if cursor is not None:
-            query = query.where(acts.c.id > cursor if is_oldest_first else acts.c.id < cursor)
+            query = query.where(audit_log.c.id > cursor if oldest_first else audit_log.c.id < cursor)
         if since is not None:
-            query = query.where(acts.c.at >= since)
-        if by is not None:
-            query = query.where(acts.c.by == short(by))
-        if verbs is not None:
-            query = query.where(acts.c.act.in_([short(verb) for verb in verbs]))
-        query = query.order_by(acts.c.id if is_oldest_first else acts.c.id.desc()).limit(limit)
-        rows = (readable(acts, row)[0] for row in connection.execute(query).mappings().all())
-        return [Act(**{name: value for name, value in row.items() if name != "namespace"}) for row in rows]
+            query = query.where(audit_log.c.at >= since)
+        if principal is not None:
+            query = query.where(audit_log.c.principal == truncate_name(principal))
+        if actions is not None:
+            query = query.where(audit_log.c.action.in_([truncate_name(verb) for verb in actions]))
+        query = query.order_by(audit_log.c.id if oldest_first else audit_log.c.id.desc()).limit(limit)
+        rows = (sanitize_row(audit_log, row)[0] for row in connection.execute(query).mappings().all())
+        return [AuditEntry(**{name: value for name, value in row.items() if name != "namespace"}) for row in rows]
 
     @writes
     def purge(self, connection: Connection, before: datetime) -> int:
-        """Delete up to a thousand entries from before this time, and return their number. `StoreRefused` where the
+        """Delete up to a thousand entries from before this time, and return their number. `StorePermissionDenied` where the
         trail is append-only."""
-        return purge_acts(connection, self._core.namespace, before)
+        return purge_audit_entries(connection, self._context.namespace, before)
 
 
-def old_acts(connection: Connection, namespace: str, before: datetime) -> Sequence[int]:
+def find_old_audit_entries(connection: Connection, namespace: str, before: datetime) -> Sequence[int]:
     """The ids of up to a thousand entries from before this time."""
-    old = select(acts.c.id).where(acts.c.namespace == namespace, acts.c.at < before)
-    return connection.execute(old.order_by(acts.c.at).limit(PURGED_AT_ONCE)).scalars().all()
+    old = select(audit_log.c.id).where(audit_log.c.namespace == namespace, audit_log.c.at < before)
+    return connection.execute(old.order_by(audit_log.c.at).limit(PURGE_BATCH_SIZE)).scalars().all()
 
 
-def purge_acts(connection: Connection, namespace: str, before: datetime) -> int:
-    ids = old_acts(connection, namespace, before)
-    connection.execute(delete(acts).where(acts.c.id.in_(ids)))
+def purge_audit_entries(connection: Connection, namespace: str, before: datetime) -> int:
+    ids = find_old_audit_entries(connection, namespace, before)
+    connection.execute(delete(audit_log).where(audit_log.c.id.in_(ids)))
     return len(ids)

@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 import orjson
 
 from actorjobs._codec.redaction import spellings
-from actorjobs._jobs.partitions import digest_of
+from actorjobs._jobs.partitions import digest_value
 from actorjobs.errors import InvalidOption
 
 SHORTEST_DISTINCT: Final = 8
@@ -43,7 +43,7 @@ class _Condition:
             not is_field or "@" in value[1:-1] or (len(value) >= SHORTEST_DISTINCT and not value.isdigit())
         )
         """Whether the value alone tells the person. 42 may as well be an amount, or the number of an order."""
-        once = {*spellings(value), *spellings(value.lower() if self.is_distinct else value), digest_of(value)}
+        once = {*spellings(value), *spellings(value.lower() if self.is_distinct else value), digest_value(value)}
         forms = once | {json.dumps(one, ensure_ascii=False)[1:-1] for one in once}  # as a part of stored JSON
         self.forms = {one.lower() for one in forms}
         either = "|".join(map(re.escape, sorted(forms)))
@@ -61,7 +61,7 @@ class _Condition:
             return False
         if (self.part if is_key else self.word).search(text):
             return True
-        value = parsed(text)
+        value = try_parse_json(text)
         envelopes = _values_at(value, ["payload"])
         return any(self.equals(one) for payload in (value, *envelopes) for one in self.values_in(payload))
 
@@ -70,7 +70,7 @@ class _Condition:
         return [*_values_at(payload, self.path), *_values_at(payload, ["kwargs", *self.path])] if self.path else []
 
 
-class Person:
+class DataSubject:
     """Somebody who is known by one or more values. Each of them is enough. `InvalidOption` for a wrong condition; it
     does not show the value."""
 
@@ -96,7 +96,7 @@ class Person:
         return any(all(some) for some in named if some) if any(named) else None
 
 
-def parsed(text: str | None) -> Any:
+def try_parse_json(text: str | None) -> Any:
     """The value of JSON text. None for any other text."""
     try:
         return orjson.loads(text or "null")

@@ -10,12 +10,12 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, Table, and_, literal, or_, select, update
 
-from actorjobs._codec.encryption import ENCRYPTED, Keys, is_encrypted, key_id_of
-from actorjobs._store.context import StoreCore
-from actorjobs._store.schedules import job_scheduled
+from actorjobs._codec.encryption import ENCRYPTED, Keys, is_encrypted, parse_key_id
+from actorjobs._store.context import StoreContext
+from actorjobs._store.schedules import scheduled_job_name
 from actorjobs._store.schema.tables import metadata, runs
-from actorjobs._store.sql.cipher import COLUMNS, DAMAGED
-from actorjobs._store.workflows.batches import jobs_called
+from actorjobs._store.sql.cipher import COLUMNS, CORRUPT
+from actorjobs._store.workflows.batches import callback_jobs
 
 ROWS_AT_ONCE: Final = 200
 
@@ -30,7 +30,7 @@ class Rotation:
     """Others changed or locked them at the same moment. Rotate again."""
     missing_keys: Counter[str] = field(default_factory=Counter[str])
     """Not readable, by the id of the key that they need."""
-    damaged: int = 0
+    corrupt: int = 0
     """Not readable, because somebody has changed them."""
     unknown_jobs: Counter[str] = field(default_factory=Counter[str])
     """Not encrypted, by job. This process does not know these jobs, which may have `encrypt=False`."""
@@ -46,10 +46,10 @@ class _Change(NamedTuple):
 class Rotator:
     """One pass through all encrypted columns of a namespace. It locks a few rows at a time, and waits for none."""
 
-    def __init__(self, core: StoreCore, keys: Keys, *, decrypts: bool, is_dry: bool) -> None:
-        self._core, self._cipher, self._keys = core, core.cipher, keys
-        self._decrypts = decrypts
-        self._is_dry = is_dry
+    def __init__(self, core: StoreContext, keys: Keys, *, decrypt: bool, dry_run: bool) -> None:
+        self._context, self._cipher, self._keys = core, core.cipher, keys
+        self._decrypts = decrypt
+        self._is_dry = dry_run
         self._found = Rotation()
 
     async def rotate(self) -> Rotation:
@@ -61,12 +61,14 @@ class Rotator:
         key, names = [*table.primary_key], COLUMNS[table.name]
         query = select(*key, *(table.c[name] for name in names)).order_by(*key).limit(ROWS_AT_ONCE)
         if "namespace" in table.c:
-            query = query.add_columns(table.c.get("job", literal(""))).where(table.c.namespace == self._core.namespace)
+            query = query.add_columns(table.c.get("job", literal(""))).where(
+                table.c.namespace == self._context.namespace
+            )
         else:
             query = query.add_columns(runs.c.job).join(runs, runs.c.id == table.c.run_id)
-            query = query.where(runs.c.namespace == self._core.namespace)
+            query = query.where(runs.c.namespace == self._context.namespace)
         page, owner = query, int(key[0].name == "namespace")
-        while rows := await self._core.database.read(partial(_read, page)):
+        while rows := await self._context.database.read(partial(_read, page)):
             changes = [
                 _Change(tuple(row[: len(key)]), name, old, new)
                 for row in rows
@@ -75,7 +77,7 @@ class Rotator:
             ]
             written = len(changes)
             if changes and not self._is_dry:
-                written = await self._core.database.write(partial(_write, table, changes))
+                written = await self._context.database.write(partial(_write, table, changes))
             self._found.changed += written
             self._found.missed += len(changes) - written
             # Not as a comparison of rows, for which MariaDB uses no index.
@@ -88,14 +90,14 @@ class Rotator:
             return None
         text = self._cipher.decrypt(owner, stored)
         if is_encrypted(text):
-            self._found.missing_keys[key_id_of(text)] += 1
+            self._found.missing_keys[parse_key_id(text)] += 1
             return None
-        if text is DAMAGED:
-            self._found.damaged += 1
+        if text is CORRUPT:
+            self._found.corrupt += 1
             return None
         if self._decrypts:
             return text if is_encrypted(stored) else None
-        jobs = jobs_called(text) if column.endswith("_calls") else [job or job_scheduled(text)]
+        jobs = callback_jobs(text) if column.endswith("_calls") else [job or scheduled_job_name(text)]
         if unknown := [one for one in jobs if one not in self._cipher.jobs]:
             if not is_encrypted(stored):
                 self._found.unknown_jobs[unknown[0]] += 1
@@ -115,7 +117,7 @@ def _readable_part(stored: str) -> str:
 
 def _form(stored: str) -> tuple[str, str] | None:
     """The key of a value and its readable fields. None if it is not encrypted."""
-    return (key_id_of(stored), _readable_part(stored)) if is_encrypted(stored) else None
+    return (parse_key_id(stored), _readable_part(stored)) if is_encrypted(stored) else None
 
 
 def _read(query: Any, connection: Connection) -> Sequence[Any]:

@@ -14,12 +14,12 @@ import orjson
 from sqlalchemy import Column, ColumnElement, Connection, Table, delete, select, update
 
 from actorjobs._codec.encryption import check_decrypted
-from actorjobs._store.admin.data_subject import Person, parsed
-from actorjobs._store.context import Duty, reads, writes
+from actorjobs._store.admin.data_subject import DataSubject, try_parse_json
+from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import (
-    acts,
     attempts,
+    audit_log,
     batches,
     events,
     limit_keys,
@@ -32,30 +32,30 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.sql.cipher import ENCRYPTABLE
 from actorjobs._store.sql.rows import Row
-from actorjobs._store.workflows.batches import jobs_called
+from actorjobs._store.workflows.batches import callback_jobs
 from actorjobs.errors import ActorJobsError
 
 PAGE = 200
 ERASED: Final = "[erased]"
 
-Kind: TypeAlias = Literal["run", "batch", "schedule", "limit key", "limit setting", "queue", "operation", "act"]
+Kind: TypeAlias = Literal["run", "batch", "schedule", "limit key", "limit setting", "queue", "operation", "audit entry"]
 Texts: TypeAlias = Sequence[tuple[str, str]]
 """The texts of a row, each after the name of its column, or after `attempts.error` and the like."""
 
 _CALLS = ("then_calls", "catch_calls", "finally_calls")
 _OF_RUNS = (
     *("payload", "constructor_args", "result", "checkpoint", "progress", "tags", "meta", "reason", "script"),
-    *("tenant", "lane", "idempotency_key", "deduplication_key", "uniqueness_config", "baggage", "tracestate"),
+    *("tenant", "partition_key", "idempotency_key", "deduplication_key", "uniqueness_config", "baggage", "tracestate"),
 )
 SEARCHED: Final[Mapping[Kind, tuple[Column[Any], Sequence[str]]]] = {
     "run": (runs.c.id, _OF_RUNS),
     "batch": (batches.c.id, ("name", "key", "tenant", *_CALLS)),
-    "schedule": (schedules.c.name, ("name", "envelope", "reason", "problem")),
+    "schedule": (schedules.c.name, ("name", "envelope", "reason", "last_error")),
     "limit key": (limit_keys.c.name, ("name",)),
     "limit setting": (limit_settings.c.name, ("name", "reason")),
     "queue": (queues.c.name, ("reason",)),
-    "operation": (operations.c.id, ("target", "scope", "failed", "problem")),
-    "act": (acts.c.id, ("target", "reason", "tenant")),
+    "operation": (operations.c.id, ("target", "scope", "failed", "error")),
+    "audit entry": (audit_log.c.id, ("target", "reason", "tenant")),
 }
 """For each kind the column that tells its rows apart, and those that can have a person's data."""
 WITH_RUNS: Final[Mapping[Table, Sequence[str]]] = {
@@ -70,7 +70,7 @@ _SOURCES = ("replay_of", "input_from", "parent")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
+class DataLocation:
     """Something that has data of the person. `id` is the id of a run, a batch, an operation (a change of many runs in
     the dashboard) or an act (an entry in the audit trail), and the name of anything else.
 
@@ -90,10 +90,10 @@ class Place:
 class Search:
     """A search for a person, and what it has found so far."""
 
-    person: Person
+    person: DataSubject
     tenant: str | None
-    places: dict[tuple[Kind, str], Place] = field(default_factory=dict[tuple[Kind, str], Place])
-    similar: dict[tuple[Kind, str], Place] = field(default_factory=dict[tuple[Kind, str], Place])
+    locations: dict[tuple[Kind, str], DataLocation] = field(default_factory=dict[tuple[Kind, str], DataLocation])
+    similar: dict[tuple[Kind, str], DataLocation] = field(default_factory=dict[tuple[Kind, str], DataLocation])
     """What has a value only as a part of a longer word."""
     own: set[str] = field(default_factory=set[str])
     """The runs that are about nobody else. What comes from them is the person's, too."""
@@ -121,10 +121,10 @@ class Search:
             calls = [name for name, text in texts if name in _CALLS and self.others_calls(text) is not None]
             found = [*dict.fromkeys(found + calls)]
         if found:
-            self.places[kind, key] = Place(kind=kind, id=key, found_in=tuple(found), **about)
+            self.locations[kind, key] = DataLocation(kind=kind, id=key, found_in=tuple(found), **about)
             self.similar.pop((kind, key), None)
         elif near := [name for name, text in texts if self.person.may_be_in(text, only_distinct=True)]:
-            self.similar[kind, key] = Place(kind=kind, id=key, found_in=tuple(dict.fromkeys(near)), **about)
+            self.similar[kind, key] = DataLocation(kind=kind, id=key, found_in=tuple(dict.fromkeys(near)), **about)
 
     def _follow(self, row: Row, payload: str | None, *, is_named: bool) -> str | None:
         """Note whether a run is the person's own. Returns the column that leads to an own run that it comes from."""
@@ -132,7 +132,7 @@ class Search:
             if row[name] is not None and row[name] > row["id"]:
                 self.early.setdefault(row[name], row["id"])
         link = next((name for name in _SOURCES if row[name] in self.own), None)
-        owns = self.person.owns(parsed(payload)) if link or is_named else None
+        owns = self.person.owns(try_parse_json(payload)) if link or is_named else None
         if owns is False and link != "replay_of":  # a replay may have the corrected address
             link = None
         if owns or link:
@@ -142,7 +142,7 @@ class Search:
     def others_calls(self, text: str) -> list[Any] | None:
         """The callbacks of a batch without those of the person. None if it has none of the person."""
         try:
-            envelopes = [{**one} for one in parsed(text)]
+            envelopes = [{**one} for one in try_parse_json(text)]
         except TypeError:  # damaged
             return [] if self.person.is_in(text) else None
         others = [one for one in envelopes if not self._is_own_call(one)]
@@ -153,7 +153,7 @@ class Search:
         return is_child or self.person.is_in(orjson.dumps(envelope).decode())
 
 
-class PrivacyStore(Duty):
+class PrivacyStore(Repository):
     """`store.privacy`."""
 
     async def search(self, search: Search) -> None:
@@ -187,12 +187,14 @@ class PrivacyStore(Duty):
         table = key.table
         more = ("job", "state", *_SOURCES) if kind == "run" else ()
         columns = [table.c[name] for name in dict.fromkeys((key.name, *names, *more))]
-        query = select(*columns).where(table.c.namespace == self._core.namespace, *conditions).order_by(key).limit(PAGE)
-        rows = self._core.fetch_all(connection, query.with_for_update() if lock else query)
+        query = (
+            select(*columns).where(table.c.namespace == self._context.namespace, *conditions).order_by(key).limit(PAGE)
+        )
+        rows = self._context.fetch_all(connection, query.with_for_update() if lock else query)
         theirs = defaultdict[str, list[tuple[str, str]]](list)
         for other, its in WITH_RUNS.items() if kind == "run" and rows else ():
             query = select(other.c.run_id, *other.c[*its]).where(among(other.c.run_id, [row["id"] for row in rows]))
-            for row in self._core.fetch_all(connection, query):
+            for row in self._context.fetch_all(connection, query):
                 theirs[row["run_id"]] += self._texts(row, its, f"{other.name.removeprefix('actorjobs_')}.")
         return [(row, [*self._texts(row, names), *theirs[row[key.name]]]) for row in rows]
 
@@ -206,16 +208,16 @@ class PrivacyStore(Duty):
                 yield prefix + name, _without_operator(text) if name == "detail" else text
 
     @reads
-    def texts(self, connection: Connection, place: Place) -> Texts:
+    def texts(self, connection: Connection, place: DataLocation) -> Texts:
         """The texts of a place. Empty if it is gone."""
         return [one for _, texts in self._read(connection, place.kind, _is_at(place)) for one in texts]
 
     @writes
-    def erase(self, connection: Connection, search: Search, places: Sequence[Place]) -> None:
+    def erase(self, connection: Connection, search: Search, places: Sequence[DataLocation]) -> None:
         """Remove the person from these batches, schedules, limits, queues and operations."""
         for place in places:
             table = SEARCHED[place.kind][0].table
-            it = table.c.namespace == self._core.namespace, _is_at(place)
+            it = table.c.namespace == self._context.namespace, _is_at(place)
             for _, texts in self._read(connection, place.kind, _is_at(place), lock=True):
                 found = search.columns_in(texts)
                 if place.kind == "operation" or (place.kind != "batch" and {"name", "envelope"}.intersection(found)):
@@ -227,39 +229,39 @@ class PrivacyStore(Duty):
                 for name, text in texts:
                     if name in _CALLS and (others := search.others_calls(text)) is not None:
                         calls = orjson.dumps(others).decode()
-                        values[name] = self._core.cipher.encrypt_calls(jobs_called(calls), place.id, calls)
+                        values[name] = self._context.cipher.encrypt_calls(callback_jobs(calls), place.id, calls)
                 if values:
                     connection.execute(update(table).where(*it).values(values))
 
-    async def erase_in_acts(self, places: Collection[Place]) -> str | None:
+    async def erase_in_audit_log(self, places: Collection[DataLocation]) -> str | None:
         """Remove the person from these entries of the audit trail. Returns why that has failed, if it has: the log
         may be append-only for this user."""
 
         def work(connection: Connection) -> None:
             for place in places:
-                connection.execute(update(acts).where(_is_at(place)).values(dict.fromkeys(place.found_in, ERASED)))
+                connection.execute(update(audit_log).where(_is_at(place)).values(dict.fromkeys(place.found_in, ERASED)))
 
         try:
-            await self._core.database.write(work)
+            await self._context.database.write(work)
         except ActorJobsError as error:
             return f"the audit trail still names the person; erase again as a user who may update it: {error}"
         return None
 
-    async def wipe(self, *, has_erased: bool) -> str | None:
+    async def wipe(self, *, erased: bool) -> str | None:
         """See `Database.wipe`."""
-        return await self._core.database.wipe(has_erased=has_erased)
+        return await self._context.database.wipe(erased=erased)
 
 
-def _is_at(place: Place) -> ColumnElement[bool]:
-    return SEARCHED[place.kind][0] == (int(place.id) if place.kind in ("operation", "act") else place.id)
+def _is_at(place: DataLocation) -> ColumnElement[bool]:
+    return SEARCHED[place.kind][0] == (int(place.id) if place.kind in ("operation", "audit entry") else place.id)
 
 
 def _tenant_of(row: Row, texts: Texts) -> object:
-    envelope: Any = parsed(dict(texts)["envelope"]) if row.get("envelope") else None
+    envelope: Any = try_parse_json(dict(texts)["envelope"]) if row.get("envelope") else None
     return envelope.get("tenant") if hasattr(envelope, "get") else row.get("tenant")
 
 
 def _without_operator(detail: str) -> str:
     """Who has canceled a run is not whom the run is about."""
-    told: Any = parsed(detail)
+    told: Any = try_parse_json(detail)
     return orjson.dumps({**told, "by": None}).decode() if hasattr(told, "get") else detail

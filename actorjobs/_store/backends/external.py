@@ -19,7 +19,7 @@ from sqlalchemy.exc import DatabaseError, DataError, DBAPIError, IntegrityError
 from sqlalchemy.pool import NullPool
 
 from actorjobs._store.backends.registry import BACKENDS, BY_SCHEME
-from actorjobs._store.sql.database import Only, OnNews, Problem, unavailable, value_refused
+from actorjobs._store.sql.database import OnError, Only, OnNotification, unavailable, value_rejected
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
@@ -38,7 +38,7 @@ def _borrowing(dialect: Any) -> Any:
     return type(dialect.__name__, (dialect,), {"supports_statement_cache": True, **dict.fromkeys(left, leave)})
 
 
-class BorrowedDatabase:
+class ExternalDatabase:
     """A `Database` whose methods never wait: see `answer`."""
 
     def __init__(
@@ -65,7 +65,7 @@ class BorrowedDatabase:
         dialect = _borrowing(registry.load(f"{backend}.{self._backend.external_drivers[driver]}"))
         registry.impls[f"{backend}.borrowed"] = lambda: dialect
         self.url = URL.create(f"{backend}+borrowed", database=name)
-        self.at_work = 0  # here nothing goes on while a transaction is open
+        self.in_flight = 0  # here nothing goes on while a transaction is open
         self.has_autocommit = False
         self._engine = create_engine(self.url, creator=connection, poolclass=NullPool, **self._backend.external_options)
         self._atomic = atomic
@@ -75,8 +75,8 @@ class BorrowedDatabase:
         """For each topic, how many runs this thread has not told of yet. After a rollback these are too many."""
 
     @property
-    def masked_url(self) -> str:
-        return self._backend.mask(self.url)
+    def redacted_url(self) -> str:
+        return self._backend.redact_url(self.url)
 
     @property
     def engine(self) -> AsyncEngine:
@@ -88,14 +88,14 @@ class BorrowedDatabase:
         with self._atomic(), self._engine.begin() as connection:
             yield connection
 
-    def write_here(self, work: Callable[[Connection], T]) -> T:
+    def write_sync(self, work: Callable[[Connection], T]) -> T:
         """`write` for code that is not async."""
         return self._answered(self.begin, work)
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, has_turn: bool = False) -> T:
-        return self.write_here(work)
+    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, throttled: bool = False) -> T:
+        return self.write_sync(work)
 
-    async def read(self, work: Callable[[Connection], T], *, has_turn: bool = False) -> T:
+    async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
         return self._answered(self._engine.connect, work)
 
     def _answered(
@@ -106,9 +106,9 @@ class BorrowedDatabase:
                 with suppress_instrumentation(), connected() as connection:
                     return work(connection)
             except (IntegrityError, DataError) as error:
-                if not self.is_about_value(error):
+                if not self.is_data_error(error):
                     raise unavailable(error, self) from error
-                raise value_refused(error) from error
+                raise value_rejected(error) from error
             except Exception as error:
                 if isinstance(error, ActorJobsError) and not isinstance(error, StoreUnavailable):
                     raise
@@ -117,14 +117,14 @@ class BorrowedDatabase:
                     continue
                 if isinstance(error, DatabaseError):
                     found = unavailable(error, self)
-                    found.may_have_happened = is_last  # by the first try
+                    found.may_have_committed = is_last  # by the first try
                     raise found from error
                 if isinstance(error, StoreUnavailable):
-                    error.may_have_happened = is_last
+                    error.may_have_committed = is_last
                 raise
         raise AssertionError("unreachable")
 
-    def listen(self, on_news: OnNews) -> AbstractAsyncContextManager[Problem]:
+    def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:
         raise InvalidOption("this store belongs to an application without an event loop: nothing can listen here")
 
     def notify(self, topic: str, count: float) -> None:
@@ -137,25 +137,25 @@ class BorrowedDatabase:
     def _tell(self, send: Callable[[Connection, str, float], None], topic: str) -> None:
         if count := self._untold.__dict__.pop(topic, 0):
             with suppress(ActorJobsError):  # workers find the run by polling
-                self.write_here(lambda connection: send(connection, topic, count))
+                self.write_sync(lambda connection: send(connection, topic, count))
 
-    async def wipe(self, *, has_erased: bool) -> str | None:
+    async def wipe(self, *, erased: bool) -> str | None:
         return None
 
     def has_rolled_back(self, error: DBAPIError) -> bool:
         return self.errors.code(error) in self.errors.retryable
 
-    def is_about_value(self, error: DBAPIError) -> bool:
+    def is_data_error(self, error: DBAPIError) -> bool:
         is_stale = self.errors.code(error) in self.errors.stale_sequence
         return isinstance(error, IntegrityError | DataError) and not is_stale
 
-    async def close_spare(self) -> None: ...
+    async def close_idle(self) -> None: ...
 
     async def close(self) -> None: ...
 
 
-def answer(work: Coroutine[Any, Any, T]) -> T:
-    """The result of a coroutine that never waits, such as a method of a store on a `BorrowedDatabase`."""
+def resolve_sync(work: Coroutine[Any, Any, T]) -> T:
+    """The result of a coroutine that never waits, such as a method of a store on a `ExternalDatabase`."""
     try:
         work.send(None)
     except StopIteration as done:

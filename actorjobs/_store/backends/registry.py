@@ -27,7 +27,7 @@ BY_SCHEME = {scheme: backend for backend in BACKENDS for scheme in backend.schem
 ADAPTERS.update({scheme: backend.schema for scheme, backend in BY_SCHEME.items()})
 
 
-def backend_of(url: URL) -> Backend:
+def get_backend(url: URL) -> Backend:
     """Return the backend for a URL.
 
     Raises:
@@ -58,7 +58,7 @@ def parse_url(text: str) -> URL:
         raise InvalidOption("the store's address has more than one @: write the one in the password as %40, a / as %2F")
     if url.port is not None and not 0 < url.port < 65536:
         raise InvalidOption(f"the store's port lies between 1 and 65535, not {url.port}")
-    backend_of(url)  # rejects an unsupported scheme
+    get_backend(url)  # rejects an unsupported scheme
     return url
 
 
@@ -69,7 +69,7 @@ def _join_choices(choices: Sequence[str]) -> str:
 async def open_database(url: str, clock: Clock, *, inline: bool = False) -> Database:
     """Create the database for a URL. With `inline`, it may block the calling thread."""
     parsed = parse_url(url)
-    backend = backend_of(parsed)
+    backend = get_backend(parsed)
     try:
         return backend.open_database(parsed, clock, inline=inline)
     except ModuleNotFoundError as error:
@@ -78,24 +78,24 @@ async def open_database(url: str, clock: Clock, *, inline: bool = False) -> Data
         raise InvalidOption(f"{parsed.drivername}:// needs {error.name}: install actorjobs[{backend.extra}]") from None
 
 
-def dialect_of(url: URL, clock: Clock) -> Dialect:
-    return backend_of(url).create_dialect(clock)
+def get_dialect(url: URL, clock: Clock) -> Dialect:
+    return get_backend(url).create_dialect(clock)
 
 
-def masked(url: str) -> str:
+def redact_store_url(url: str) -> str:
     """Render a URL without its password, and with the absolute path of its file."""
     parsed = parse_url(url)
-    return backend_of(parsed).mask(parsed)
+    return get_backend(parsed).redact_url(parsed)
 
 
 def is_in_memory(url: str) -> bool:
     parsed = parse_url(url)
-    return backend_of(parsed).is_in_memory(parsed)
+    return get_backend(parsed).is_in_memory(parsed)
 
 
-def file_of(url: URL) -> str | None:
+def database_path(url: URL) -> str | None:
     """Return the path of the database file, or `None` if the database is not a file."""
-    return backend_of(url).file_of(url)
+    return get_backend(url).database_path(url)
 
 
 def upgrade_sql(url: str) -> str:

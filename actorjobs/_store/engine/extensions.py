@@ -27,7 +27,7 @@ from actorjobs._store.sql.new_rows import NewRows
 class AdmissionResult(Protocol):
     """Runs that are inserted, but have not affected any other run yet."""
 
-    answers: list[Accepted | Exception]
+    results: list[Accepted | Exception]
     """The result of each envelope, in order."""
 
     def apply(self) -> None:
@@ -50,7 +50,7 @@ class AdmissionPolicy(Protocol):
         Must also accept envelopes for which `is_needed` returns `False`.
 
         Raises:
-            LockHeld: Waited `lock_timeout` seconds, or a default, for another transaction.
+            LockTimeout: Waited `lock_timeout` seconds, or a default, for another transaction.
         """
         ...
 

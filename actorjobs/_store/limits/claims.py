@@ -15,17 +15,17 @@ from typing import Any
 
 from sqlalchemy import Connection
 
-from actorjobs._jobs.partitions import keys_in, share_of
+from actorjobs._jobs.partitions import parse_fairness_key, parse_limit_keys
 from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult
 from actorjobs._model.run import Envelope
-from actorjobs._store.context import StoreCore
-from actorjobs._store.limits.cursor import MAX_LANES, Candidates, PartitionCursor
-from actorjobs._store.limits.fairness import Capacity, FairShares, choose
-from actorjobs._store.limits.keys import KeyLocks, KeysHeld, LockedKeys, MissingKeys
-from actorjobs._store.limits.statements import LaneSql
-from actorjobs._store.limits.versions import LimitVersions, layout_of
+from actorjobs._store.context import StoreContext
+from actorjobs._store.limits.cursor import MAX_PARTITIONS, Candidates, PartitionCursor
+from actorjobs._store.limits.fairness import Capacity, FairQueueState, choose
+from actorjobs._store.limits.keys import KeyLocks, KeysLocked, LockedKeys, MissingKeys
+from actorjobs._store.limits.statements import PartitionSql
+from actorjobs._store.limits.versions import LimitVersions, partition_layout
 from actorjobs._store.schema.columns import to_micros
-from actorjobs._store.sql.rows import json_in
+from actorjobs._store.sql.rows import read_json_column
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 LINED_UP_AT_ONCE = 2000
@@ -58,7 +58,7 @@ class LimitsAdopted(Exception):
 class _Queue:
     """The state that this process keeps for a queue between claims."""
 
-    shares: FairShares
+    shares: FairQueueState
     cursor: PartitionCursor = field(default_factory=PartitionCursor)
     line_up_at: float = 0.0
 
@@ -79,30 +79,30 @@ class _Scan:
     """The seconds until the next line-up, if this transaction skipped it."""
 
 
-class LaneClaims:
+class PartitionClaimer:
     """The `Claimer` of queues that have limits or fair shares."""
 
-    def __init__(self, core: StoreCore, locks: KeyLocks) -> None:
-        self._core = core
+    def __init__(self, core: StoreContext, locks: KeyLocks) -> None:
+        self._context = core
         self._locks = locks
-        self._sql = LaneSql(core.dialect.words, core.clock)
+        self._sql = PartitionSql(core.dialect.syntax, core.clock)
         self._versions = LimitVersions(core)
         self._warm_at = math.inf
         self._queues: dict[str, _Queue] = {}
 
     def handles(self, request: ClaimRequest) -> bool:
-        return request.in_lanes
+        return request.partitioned
 
     async def claim_due(self, request: ClaimRequest, owner: str) -> ClaimResult:
         candidates: Candidates = {}
         while True:
             try:
                 claim = partial(self.claim, request=request, owner=owner, candidates=candidates)
-                return await self._core.database.write(claim, only="text")
+                return await self._context.database.write(claim, only="text")
             except KeysMissing as missing:
-                await self._core.database.write(partial(self._locks.add, keys=missing.keys), only="one write")
+                await self._context.database.write(partial(self._locks.add, keys=missing.keys), only="one write")
                 candidates = missing.candidates
-            except (KeysHeld, LimitsAdopted):
+            except (KeysLocked, LimitsAdopted):
                 candidates = {}
 
     def claim(self, connection: Connection, request: ClaimRequest, owner: str, candidates: Candidates) -> ClaimResult:
@@ -110,14 +110,14 @@ class LaneClaims:
 
         Raises:
             KeysMissing: A limit key is used for the first time.
-            KeysHeld: Timed out waiting for a key's lock.
+            KeysLocked: Timed out waiting for a key's lock.
             LimitsAdopted: A newer worker has limits that this claim did not apply.
         """
         scan = self._scan(connection, request, owner, candidates)
-        if not scan.candidates and not self._core.lanes.governs(request.queue):
+        if not scan.candidates and not self._context.partitions.governs(request.queue):
             return ClaimResult(claims=())  # the claim without lanes reports the next due time
         locked = self._lock_keys(scan)
-        capacity = Capacity(request.limit, {key: gate.room for key, gate in locked.gates.items()})
+        capacity = Capacity(request.limit, {key: gate.available for key, gate in locked.limiters.items()})
         claims = self._take(scan, capacity, owner, locked.now)
         return self._finish(scan, claims, locked, capacity)
 
@@ -127,13 +127,13 @@ class LaneClaims:
         """Find candidates, and line up newly due runs if there are none or it is time to."""
         queue = self._queues.get(request.queue)
         if queue is None:
-            shares = FairShares(lambda share: self._core.lanes.weight(request.queue, share))
+            shares = FairQueueState(lambda share: self._context.partitions.weight(request.queue, share))
             queue = self._queues[request.queue] = _Queue(shares)
-        queue.cursor.expire_hot_lane()
-        scan = _Scan(connection, request, owner, self._sql.where(self._core.namespace, request), queue, candidates)
+        queue.cursor.expire_hot_partition()
+        scan = _Scan(connection, request, owner, self._sql.where(self._context.namespace, request), queue, candidates)
         scan.candidates = candidates or self._find(scan)
         started = time.monotonic()
-        if scan.candidates and started < queue.line_up_at and not self._core.clock.is_virtual:
+        if scan.candidates and started < queue.line_up_at and not self._context.clock.is_virtual:
             scan.line_up_in = queue.line_up_at - started
             return scan
         scan.has_lined_up = self._line_up(scan)
@@ -145,56 +145,62 @@ class LaneClaims:
 
     def _find(self, scan: _Scan) -> Candidates:
         if scan.request.poison_candidates:
-            return self._sql.poisoned(scan.connection, scan.where, MAX_LANES)
-        return scan.queue.cursor.next(scan.request.limit, partial(self._sql.lanes, scan.connection, scan.where))
+            return self._sql.poisoned(scan.connection, scan.where, MAX_PARTITIONS)
+        return scan.queue.cursor.next(scan.request.limit, partial(self._sql.partitions, scan.connection, scan.where))
 
     def _line_up(self, scan: _Scan, old: str = "") -> bool:
         """Move due runs from the lane `old` into the lanes of their limits. Returns whether there were any."""
-        lanes = self._core.lanes
+        partitions = self._context.partitions
         request = scan.request
         jobs = request.jobs
-        if not (old or lanes.governs(request.queue)):
-            jobs = {job: version for job, version in jobs.items() if lanes.is_limited(job)}
+        if not (old or partitions.governs(request.queue)):
+            jobs = {job: version for job, version in jobs.items() if partitions.is_limited(job)}
         rows = self._movable(scan, jobs, old)
         placed: list[tuple[str, str]] = []
         known: dict[Any, str] = {}
         """The lanes of runs whose payloads say nothing of their limits."""
         for run_id, job, version, tenant, priority, payload, has_steps in rows:
-            kind = run_id if lanes.reads_payload(job, request.queue) else (job, tenant, priority, has_steps)
+            kind = run_id if partitions.reads_payload(job, request.queue) else (job, tenant, priority, has_steps)
             if kind not in known:
                 # Decrypted here rather than on fetch, because most payloads are never read.
-                plaintext = self._core.cipher.decrypt(run_id, payload)
+                plaintext = self._context.cipher.decrypt(run_id, payload)
                 run = _run_of(request.queue, run_id, job, version, tenant, priority, plaintext)
                 with suppress_instrumentation(suppress=False):  # `by=` may be the application's function
-                    known[kind] = lanes.lane(run, is_strict=False, is_awake=bool(has_steps))
+                    known[kind] = partitions.compute_key(run, strict=False, resumed=bool(has_steps))
             placed.append((known[kind], run_id))
         placed.sort()
-        for lane, group in groupby(placed, key=lambda one: one[0]):
-            self._sql.place(scan.connection, [run_id for _, run_id in group], lane)
+        for partition_key, group in groupby(placed, key=lambda one: one[0]):
+            self._sql.assign(scan.connection, [run_id for _, run_id in group], partition_key)
         return bool(rows)
 
-    def _movable(self, scan: _Scan, jobs: Mapping[str, int], lane: str) -> Sequence[Any]:
+    def _movable(self, scan: _Scan, jobs: Mapping[str, int], partition_key: str) -> Sequence[Any]:
         """Lock the due runs of a lane, except those that a newer worker would move back."""
         if not jobs:
             return ()
         queue = scan.request.queue
         where = scan.where
         if jobs is not scan.request.jobs:
-            where = self._sql.where(self._core.namespace, replace(scan.request, jobs=jobs))
-        rows = self._sql.within(scan.connection, where, lane, LINED_UP_AT_ONCE)
+            where = self._sql.where(self._context.namespace, replace(scan.request, jobs=jobs))
+        rows = self._sql.within(scan.connection, where, partition_key, LINED_UP_AT_ONCE)
         if not rows:
             return ()
         newer = self._versions.superseded(scan.connection, scan.owner, queue, {row[1] for row in rows})
         # Runs without a lane are in their final place only if the newer definition has no limits.
-        placed = {job for job, worker in newer.items() if lane or not any(layout_of(worker, job, queue))}
+        placed = {
+            job for job, worker in newer.items() if partition_key or not any(partition_layout(worker, job, queue))
+        }
         if placed:
-            return self._movable(scan, {job: version for job, version in jobs.items() if job not in placed}, lane)
+            return self._movable(
+                scan, {job: version for job, version in jobs.items() if job not in placed}, partition_key
+            )
         return rows
 
     # --- claiming ----------------------------------------------------------------------------------------------------
 
     def _lock_keys(self, scan: _Scan) -> LockedKeys:
-        locked = self._locks.lock(scan.connection, {key for lane in scan.candidates for key in keys_in(lane)})
+        locked = self._locks.lock(
+            scan.connection, {key for partition_key in scan.candidates for key in parse_limit_keys(partition_key)}
+        )
         if isinstance(locked, MissingKeys):
             # The rollback undoes a line-up, which invalidates the candidates.
             raise KeysMissing(locked.keys, {} if scan.has_lined_up else scan.candidates)
@@ -202,11 +208,15 @@ class LaneClaims:
 
     def _take(self, scan: _Scan, capacity: Capacity, owner: str, now: datetime) -> Sequence[Claim]:
         """Claim runs from the lanes that have capacity, in the order in which they should start."""
-        free = {lane: count for lane in scan.candidates if (count := capacity.of_lane(lane)) > 0}
+        free = {
+            partition_key: count
+            for partition_key in scan.candidates
+            if (count := capacity.for_partition(partition_key)) > 0
+        }
         if len(free) == 1 and not scan.request.poison_candidates:
-            [(lane, count)] = free.items()
-            since = scan.queue.cursor.since(lane)
-            return self._sql.claim_first(scan.connection, scan.where, lane, count, since, owner, now)
+            [(partition_key, count)] = free.items()
+            since = scan.queue.cursor.since(partition_key)
+            return self._sql.claim_first(scan.connection, scan.where, partition_key, count, since, owner, now)
         choice = choose(self._read_ahead(scan, free), capacity, scan.queue.shares)
         scan.queue.shares.record(choice)
         order = {run_id: index for index, run_id in enumerate(choice.run_ids)}
@@ -215,15 +225,22 @@ class LaneClaims:
 
     def _read_ahead(self, scan: _Scan, free: Mapping[str, int]) -> Candidates:
         """Return the candidates of the free lanes, with more runs for the lanes that go first."""
-        candidates = {lane: scan.candidates[lane] for lane in free}
+        candidates = {partition_key: scan.candidates[partition_key] for partition_key in free}
         if scan.request.poison_candidates:
             return candidates
         cursor = scan.queue.cursor
-        ranks = [(lane[0], scan.queue.shares.time_of(share_of(lane)), ids[0], lane) for lane, ids in candidates.items()]
-        candidates = {lane: ids if ids[0] else [] for lane, ids in candidates.items()}  # the hot lane is not read yet
-        for *_, lane in nsmallest(FEW_LANES, ranks):
-            if free[lane] > 1 or lane == cursor.hot:
-                candidates[lane] = self._sql.first(scan.connection, scan.where, lane, free[lane], cursor.since(lane))
+        ranks = [
+            (partition_key[0], scan.queue.shares.time_of(parse_fairness_key(partition_key)), ids[0], partition_key)
+            for partition_key, ids in candidates.items()
+        ]
+        candidates = {
+            partition_key: ids if ids[0] else [] for partition_key, ids in candidates.items()
+        }  # the hot lane is not read yet
+        for *_, partition_key in nsmallest(FEW_LANES, ranks):
+            if free[partition_key] > 1 or partition_key == cursor.hot:
+                candidates[partition_key] = self._sql.first(
+                    scan.connection, scan.where, partition_key, free[partition_key], cursor.since(partition_key)
+                )
         return candidates
 
     # --- after the claim ---------------------------------------------------------------------------------------------
@@ -242,17 +259,19 @@ class LaneClaims:
 
     def _release_misplaced(self, scan: _Scan, claims: Sequence[Claim], locked: LockedKeys) -> Sequence[Claim]:
         """Move runs whose limits have changed to their new lanes, and return the other claims."""
-        kinds = {(claim.lane, claim.job, claim.queue, claim.tenant) for claim in claims}
-        stale = {kind for kind in kinds if not self._core.lanes.fits(*kind)}
+        kinds = {(claim.partition_key, claim.job, claim.queue, claim.tenant) for claim in claims}
+        stale = {kind for kind in kinds if not self._context.partitions.is_current(*kind)}
         if stale:
             newer = self._adopt_newer_limits(scan, [kind[:2] for kind in stale], locked)
             stale = {kind for kind in stale if kind[1] not in newer}
         if not stale:
             return claims
-        moved = {claim.run_id for claim in claims if (claim.lane, claim.job, claim.queue, claim.tenant) in stale}
-        self._sql.give_back(scan.connection, sorted(moved))
-        for lane in {lane for lane, *_ in stale} | {""}:
-            self._line_up(scan, lane)
+        moved = {
+            claim.run_id for claim in claims if (claim.partition_key, claim.job, claim.queue, claim.tenant) in stale
+        }
+        self._sql.undo_claim(scan.connection, sorted(moved))
+        for partition_key in {partition_key for partition_key, *_ in stale} | {""}:
+            self._line_up(scan, partition_key)
         return [claim for claim in claims if claim.run_id not in moved]
 
     def _adopt_newer_limits(self, scan: _Scan, stale: Sequence[tuple[str, str]], locked: LockedKeys) -> Collection[str]:
@@ -261,33 +280,35 @@ class LaneClaims:
         Raises:
             LimitsAdopted: The claim has not locked a key that now has a limit.
         """
-        lanes = self._core.lanes
+        partitions = self._context.partitions
         newer = self._versions.superseded(scan.connection, scan.owner, scan.request.queue, {job for _, job in stale})
         for worker in newer.values():
-            lanes.adopt(worker.limits)
-        keys = {key for lane, job in stale if job in newer for key in keys_in(lane)}
-        if any(lanes.rule(key) is not None for key in keys - locked.gates.keys()):
+            partitions.adopt(worker.limits)
+        keys = {key for partition_key, job in stale if job in newer for key in parse_limit_keys(partition_key)}
+        if any(partitions.rule(key) is not None for key in keys - locked.limiters.keys()):
             raise LimitsAdopted
         return newer.keys()
 
     def _count_starts(self, claims: Sequence[Claim], locked: LockedKeys) -> None:
         if claims and self._warm_at == math.inf:
             self._warm_at = time.monotonic() + WARM_UP_SECONDS
-        delay = COLD_START if time.monotonic() < self._warm_at and not self._core.clock.is_virtual else 0
-        for lane, count in Counter(claim.lane for claim in claims).items():
-            for key in keys_in(lane):
-                if key in locked.gates:
-                    locked.gates[key].take(count, delay)
+        delay = COLD_START if time.monotonic() < self._warm_at and not self._context.clock.is_virtual else 0
+        for partition_key, count in Counter(claim.partition_key for claim in claims).items():
+            for key in parse_limit_keys(partition_key):
+                if key in locked.limiters:
+                    locked.limiters[key].take(count, delay)
 
     def _schedule_next(self, scan: _Scan, locked: LockedKeys, capacity: Capacity) -> ClaimResult:
         """Return an empty result with the delay until another claim may succeed."""
         cursor = scan.queue.cursor
-        tried_hot_lane = cursor.hot in scan.candidates and capacity.of_lane(cursor.hot) > 0
-        if not cursor.finish_round(capacity.keys, tried_hot_lane=tried_hot_lane):
+        tried_hot_partition = cursor.hot in scan.candidates and capacity.for_partition(cursor.hot) > 0
+        if not cursor.finish_round(capacity.keys, tried_hot_partition=tried_hot_partition):
             return ClaimResult(claims=(), next_due=0.0)
-        later = self._core.dialect.later(scan.connection, self._core.namespace, scan.request.queue)
+        later = self._context.dialect.next_due(scan.connection, self._context.namespace, scan.request.queue)
         now = to_micros(locked.now)
-        delays = [(at - now) / 1e6 for gate in locked.gates.values() if (at := gate.opens_at) and not gate.room]
+        delays = [
+            (at - now) / 1e6 for gate in locked.limiters.values() if (at := gate.available_at) and not gate.available
+        ]
         # Only the next line-up finds the runs that have become due since the last one.
         delays += [delay for delay in (later.next_due, scan.line_up_in) if delay is not None]
         return replace(later, next_due=max(min(delays), 0.0) if delays else None)
@@ -304,5 +325,5 @@ def _run_of(
         queue=queue,
         tenant=tenant or None,
         priority=priority,
-        payload=json_in({"payload": payload}, "payload", object, []),
+        payload=read_json_column({"payload": payload}, "payload", object, []),
     )

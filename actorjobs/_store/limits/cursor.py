@@ -11,9 +11,9 @@ from typing import TypeAlias
 from actorjobs._jobs.partitions import SEPARATOR
 from actorjobs._model.claims import Claim
 from actorjobs._store.schema.columns import EPOCH
-from actorjobs._store.sql.scan_cursor import SLACK, WHOLE_EVERY_SECONDS
+from actorjobs._store.sql.scan_cursor import FULL_SCAN_INTERVAL, SLACK
 
-MAX_LANES = 1000
+MAX_PARTITIONS = 1000
 HOT_LANE_RUNS = 20
 """A lane becomes hot when one claim takes this many runs from it."""
 
@@ -46,20 +46,20 @@ class PartitionCursor:
         self._misses = 0
         """The number of consecutive empty claims. Each doubles the size of the scan."""
 
-    def expire_hot_lane(self) -> None:
+    def expire_hot_partition(self) -> None:
         if time.monotonic() >= self._hot_until:
             self.hot = ""
 
-    def since(self, lane: str) -> datetime:
+    def since(self, partition_key: str) -> datetime:
         """Return the due time from which to read the runs of a lane."""
-        return self._hot_since if lane == self.hot else EPOCH
+        return self._hot_since if partition_key == self.hot else EPOCH
 
     def next(self, limit: int, read: ReadLanes) -> Candidates:
         """Scan the next lanes for a claim of `limit` runs.
 
         The hot lane is included with an empty id in place of its first run.
         """
-        size = min((limit + 10) << self._misses, MAX_LANES)
+        size = min((limit + 10) << self._misses, MAX_PARTITIONS)
         ranges = [("", _end_of("9"))]
         start = ""
         if self._position:
@@ -69,14 +69,14 @@ class PartitionCursor:
             ranges = [("", start), (self._position, end), (start, self._position + "\x01"), (end, _end_of("9"))]
         if self.hot:
             ranges = [part for after, before in ranges for part in _exclude(self.hot, after, before)]
-        lanes: dict[str, str] = {}
+        partitions: dict[str, str] = {}
         for after, before in ranges:
-            if len(lanes) < size:
+            if len(partitions) < size:
                 self._has_wrapped |= start <= after < self._position
-                lanes |= read(after, before, size - len(lanes))
-        self._position = next(reversed(lanes)) if len(lanes) >= size else ""
+                partitions |= read(after, before, size - len(partitions))
+        self._position = next(reversed(partitions)) if len(partitions) >= size else ""
         hot: Candidates = {self.hot: [""]} if self.hot else {}
-        return hot | {lane: [run_id] for lane, run_id in lanes.items()}
+        return hot | {partition_key: [run_id] for partition_key, run_id in partitions.items()}
 
     def record(self, claims: Sequence[Claim]) -> None:
         """Record the result of a claim, which may be empty."""
@@ -85,21 +85,23 @@ class PartitionCursor:
             return
         self._misses = 0
         self._start_round()
-        [(lane, count)] = Counter(claim.lane for claim in claims).most_common(1)
+        [(partition_key, count)] = Counter(claim.partition_key for claim in claims).most_common(1)
         if count >= HOT_LANE_RUNS:
-            if self.hot != lane:
-                self.hot = lane
-                self._hot_until = time.monotonic() + WHOLE_EVERY_SECONDS
-            self._hot_since = max(claim.available_at for claim in claims if claim.lane == lane) - SLACK
+            if self.hot != partition_key:
+                self.hot = partition_key
+                self._hot_until = time.monotonic() + FULL_SCAN_INTERVAL
+            self._hot_since = (
+                max(claim.available_at for claim in claims if claim.partition_key == partition_key) - SLACK
+            )
 
-    def finish_round(self, capacity: Mapping[str, int], *, tried_hot_lane: bool) -> bool:
+    def finish_round(self, capacity: Mapping[str, int], *, tried_hot_partition: bool) -> bool:
         """Advance after an empty claim, and return `True` if every run has been considered.
 
         The hot lane is read only in part, so a claim that tried it proves nothing.
         """
         self._position = _skip_exhausted(self._position, capacity)
         is_complete = not self._position or (self._has_wrapped and self._position >= self._round_start)
-        if not is_complete or tried_hot_lane:
+        if not is_complete or tried_hot_partition:
             self.hot = ""
             return False
         self._start_round()
@@ -115,15 +117,15 @@ def _end_of(priority: str) -> str:
     return priority + "\U0010ffff"
 
 
-def _exclude(lane: str, after: str, before: str) -> list[tuple[str, str]]:
+def _exclude(partition_key: str, after: str, before: str) -> list[tuple[str, str]]:
     """Split a range so that it excludes a lane."""
-    return [(after, lane), (lane, before)] if after < lane < before else [(after, before)]
+    return [(after, partition_key), (partition_key, before)] if after < partition_key < before else [(after, before)]
 
 
-def _skip_exhausted(lane: str, capacity: Mapping[str, int]) -> str:
+def _skip_exhausted(partition_key: str, capacity: Mapping[str, int]) -> str:
     """Move past all lanes that share this lane's keys up to its first exhausted key."""
-    parts = lane.split(SEPARATOR)
+    parts = partition_key.split(SEPARATOR)
     for index, key in enumerate(parts[1:], 2):
         if capacity.get(key, 1) == 0:
             return SEPARATOR.join(parts[:index]) + " "
-    return lane
+    return partition_key

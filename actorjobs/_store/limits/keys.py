@@ -19,23 +19,23 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
 from actorjobs._jobs.options.limits import Rule
-from actorjobs._store.context import StoreCore
-from actorjobs._store.limits.limiter import Gate
-from actorjobs._store.limits.statements import LaneSql
+from actorjobs._store.context import StoreContext
+from actorjobs._store.limits.limiter import Limiter
+from actorjobs._store.limits.statements import PartitionSql
 from actorjobs._store.schema.columns import to_micros
 from actorjobs._store.sql.database import RestartTransaction
 
 _CLOSED = Rule(is_paused=True)
 
 
-class KeysHeld(RestartTransaction):
+class KeysLocked(RestartTransaction):
     """Another transaction keeps some keys locked. The next transaction will skip them."""
 
 
 class LockedKeys(NamedTuple):
     """The limiters of the locked keys, and the time at which they were read."""
 
-    gates: Mapping[str, Gate]
+    limiters: Mapping[str, Limiter]
     now: datetime
 
 
@@ -48,9 +48,9 @@ class MissingKeys(NamedTuple):
 class KeyLocks:
     """This process's access to the rows of limit keys."""
 
-    def __init__(self, core: StoreCore) -> None:
-        self._core = core
-        self._sql = LaneSql(core.dialect.words, core.clock)
+    def __init__(self, core: StoreContext) -> None:
+        self._context = core
+        self._sql = PartitionSql(core.dialect.syntax, core.clock)
         self._held = set[str]()
         """Keys whose lock timed out, and that this process has not locked since."""
 
@@ -58,21 +58,21 @@ class KeyLocks:
         """Lock the keys that have a limit and load their state. A skipped key has no capacity.
 
         Raises:
-            KeysHeld: Timed out waiting for a lock, which may have aborted the transaction.
+            KeysLocked: Timed out waiting for a lock, which may have aborted the transaction.
         """
-        rules = {key: rule for key in keys if (rule := self._core.lanes.rule(key)) is not None}
+        rules = {key: rule for key in keys if (rule := self._context.partitions.rule(key)) is not None}
         if not rules:
-            return LockedKeys({}, self._core.now(connection))
-        namespace = self._core.namespace
+            return LockedKeys({}, self._context.now(connection))
+        namespace = self._context.namespace
         held = self._held.intersection(rules)
         try:
             states = self._sql.keys(connection, namespace, rules.keys() - held, "wait")
         except DBAPIError as error:
-            errors = self._core.backend.errors
+            errors = self._context.backend.errors
             if errors.code(error) not in errors.brief_lock_timeout:
                 raise
             self._held.update(rules)  # the error does not say which it was
-            raise KeysHeld from None
+            raise KeysLocked from None
         if held:
             states |= self._sql.keys(connection, namespace, held, "skip")
             skipped = self._sql.keys(connection, namespace, held.difference(states), None)
@@ -81,19 +81,19 @@ class KeyLocks:
             rules |= dict.fromkeys(skipped, _CLOSED)
         if len(states) < len(rules):
             return MissingKeys(rules.keys() - states.keys())
-        working, now = self._sql.working(connection, namespace)
-        gates = {key: Gate.load(rule, states[key]) for key, rule in rules.items()}
-        for key, gate in gates.items():
+        working, now = self._sql.count_running(connection, namespace)
+        limiters = {key: Limiter.load(rule, states[key]) for key, rule in rules.items()}
+        for key, gate in limiters.items():
             gate.running = working[key]
             gate.now = to_micros(now)
-        return LockedKeys(gates, now)
+        return LockedKeys(limiters, now)
 
     def save(self, connection: Connection, locked: LockedKeys) -> None:
         """Write the states that have changed."""
-        for key, gate in sorted(locked.gates.items()):
+        for key, gate in sorted(locked.limiters.items()):
             if gate.is_changed:
-                self._sql.save(connection, self._core.namespace, key, gate.dump(), locked.now)
+                self._sql.save(connection, self._context.namespace, key, gate.dump(), locked.now)
 
     def add(self, connection: Connection, keys: Collection[str]) -> None:
         """Create the rows of missing keys."""
-        self._sql.add_keys(connection, self._core.namespace, sorted(keys), self._core.now(connection))
+        self._sql.add_keys(connection, self._context.namespace, sorted(keys), self._context.now(connection))

@@ -9,7 +9,7 @@ import orjson
 from pydantic import TypeAdapter, ValidationError
 from typing_extensions import TypedDict
 
-from actorjobs._jobs.options.limits import MOST, Rule
+from actorjobs._jobs.options.limits import MAX_LIMIT, Rule
 
 SECOND = 1_000_000
 PARTS = 200
@@ -36,7 +36,7 @@ _STATE = TypeAdapter(_State)
 
 
 @dataclass(slots=True, kw_only=True)
-class Gate:
+class Limiter:
     """`running` is the number of runs with this key that are at work."""
 
     rule: Rule
@@ -48,14 +48,14 @@ class Gate:
     """The last attempts, "1" for each that failed."""
     until: int | None = None
     """The end of a breaker's pause. It stays set until the trial after the pause has succeeded."""
-    trial: int | None = None
+    probe_started_at: int | None = None
     """When the trial has started."""
     since: int = 0
     """When the last successful trial has started. How attempts end that began before says nothing of today."""
     is_changed: bool = False
 
     @classmethod
-    def load(cls, rule: Rule, text: str | None) -> Gate:
+    def load(cls, rule: Rule, text: str | None) -> Limiter:
         """The key begins anew if its state is damaged."""
         try:
             state = _STATE.validate_json(text or "{}")
@@ -67,9 +67,9 @@ class Gate:
         return orjson.dumps({name: getattr(self, name) for name in _State.__annotations__}).decode()
 
     @property
-    def room(self) -> int:
+    def available(self) -> int:
         """How many runs may start now."""
-        rooms = [0 if self.rule.is_paused else MOST]
+        rooms = [0 if self.rule.is_paused else MAX_LIMIT]
         if self.rule.concurrency is not None:
             rooms.append(self.rule.concurrency - self.running)
         if self.rule.rate is not None:
@@ -82,13 +82,13 @@ class Gate:
     def _reopens_at(self) -> int:
         """When a breaker lets the next run try. If the last trial takes longer than a pause, its worker may be gone."""
         pause = round(self.rule.breaker[2] * SECOND) if self.rule.breaker is not None else 0
-        at = max(self.until or 0, 0 if self.trial is None else self.trial + pause)
+        at = max(self.until or 0, 0 if self.probe_started_at is None else self.probe_started_at + pause)
         return at if at <= self.now + pause else self.now  # the clock was set back
 
     @property
-    def opens_at(self) -> int | None:
+    def available_at(self) -> int | None:
         """When the next run may start, None if that depends on the end of another."""
-        if self.room > 0:
+        if self.available > 0:
             return self.now
         at_once = self.rule.concurrency
         if self.rule.is_paused or (at_once is not None and self.running >= at_once):
@@ -118,7 +118,7 @@ class Gate:
         """Count the start of so many runs, `later` microseconds from now."""
         self.running += count
         if self.until is not None:
-            self.trial, self.is_changed = self.now, True
+            self.probe_started_at, self.is_changed = self.now, True
         if self.rule.rate is None:
             return
         part = max(round(self.rule.rate[1] * SECOND / PARTS), 1)
@@ -129,7 +129,7 @@ class Gate:
         else:
             self.starts.append((moment, count))
 
-    def note(self, started: int, *, has_failed: bool) -> None:
+    def record_outcome(self, started: int, *, has_failed: bool) -> None:
         """An attempt has ended that started then."""
         if self.rule.breaker is None or started < self.since:
             return
@@ -138,10 +138,10 @@ class Gate:
             self.attempts = (self.attempts + str(int(has_failed)))[-of:]
             if self.attempts.count("1") >= after:
                 self.until = self.now + round(pause * SECOND)
-        elif self.trial is None or started < self.trial:
+        elif self.probe_started_at is None or started < self.probe_started_at:
             return  # only the trial decides
         elif has_failed:
-            self.until, self.trial = self.now + round(pause * SECOND), None
+            self.until, self.probe_started_at = self.now + round(pause * SECOND), None
         else:
-            self.attempts, self.until, self.trial, self.since = "", None, None, started
+            self.attempts, self.until, self.probe_started_at, self.since = "", None, None, started
         self.is_changed = True

@@ -6,13 +6,13 @@ from collections.abc import Collection
 
 from sqlalchemy import Connection
 
-from actorjobs._store.context import StoreCore
-from actorjobs._store.records import Serves
-from actorjobs._store.sql.rows import serves_of
+from actorjobs._store.context import StoreContext
+from actorjobs._store.records import WorkerMetadata
+from actorjobs._store.sql.rows import parse_worker_metadata
 from actorjobs._store.sql.syntax import statement
 
 
-def layout_of(worker: Serves, job: str, queue: str) -> tuple[str, str]:
+def partition_layout(worker: WorkerMetadata, job: str, queue: str) -> tuple[str, str]:
     """Return the layout of the partitions in which a worker expects the job's runs."""
     return worker.partitions.get(f"job {job}", ""), worker.partitions.get(f"queue {queue}", "")
 
@@ -24,42 +24,44 @@ class LimitVersions:
     old workers does not bring the old definition back, but a rollback does.
     """
 
-    def __init__(self, core: StoreCore) -> None:
-        self._core = core
+    def __init__(self, core: StoreContext) -> None:
+        self._context = core
         self._living = statement(
-            core.dialect.words,
-            "SELECT id FROM actorjobs_workers WHERE namespace = :ns AND died_at IS NULL AND serves IS NOT NULL "
+            core.dialect.syntax,
+            "SELECT id FROM actorjobs_workers WHERE namespace = :ns AND died_at IS NULL AND metadata IS NOT NULL "
             "ORDER BY started_at, id",
         )
         self._serves = statement(
-            core.dialect.words, "SELECT serves FROM actorjobs_workers WHERE namespace = :ns AND id = :id"
+            core.dialect.syntax, "SELECT metadata FROM actorjobs_workers WHERE namespace = :ns AND id = :id"
         )
-        self._workers: dict[str, Serves] = {}
+        self._workers: dict[str, WorkerMetadata] = {}
         """Metadata by worker ID. It is large, and the fields that matter here never change."""
 
-    def superseded(self, connection: Connection, owner: str, queue: str, jobs: Collection[str]) -> dict[str, Serves]:
+    def superseded(
+        self, connection: Connection, owner: str, queue: str, jobs: Collection[str]
+    ) -> dict[str, WorkerMetadata]:
         """Return the jobs whose limits have a newer definition than the owner's, each with a worker that has it."""
         workers = self._read_workers(connection)
-        newer: dict[str, Serves] = {}
+        newer: dict[str, WorkerMetadata] = {}
         for job in jobs if owner in workers else ():
-            first_workers: dict[tuple[str, str], Serves] = {}
+            first_workers: dict[tuple[str, str], WorkerMetadata] = {}
             for worker in workers.values():
                 if job in worker.jobs and queue in worker.queues:
-                    first_workers.setdefault(layout_of(worker, job, queue), worker)
+                    first_workers.setdefault(partition_layout(worker, job, queue), worker)
             newest = next(reversed(first_workers), None)
-            if newest is not None and newest != layout_of(workers[owner], job, queue):
+            if newest is not None and newest != partition_layout(workers[owner], job, queue):
                 newer[job] = first_workers[newest]
         return newer
 
-    def _read_workers(self, connection: Connection) -> dict[str, Serves]:
+    def _read_workers(self, connection: Connection) -> dict[str, WorkerMetadata]:
         """Return the active workers, oldest first."""
-        where = {"ns": self._core.namespace}
-        workers: dict[str, Serves] = {}
+        where = {"ns": self._context.namespace}
+        workers: dict[str, WorkerMetadata] = {}
         for (worker_id,) in [*connection.execute(self._living, where)]:
             worker = self._workers.get(worker_id)
             if worker is None:
                 rows = [*connection.execute(self._serves, {**where, "id": worker_id})]
-                worker = serves_of(rows[0][0]) if rows else None
-            workers[worker_id] = worker or Serves()
+                worker = parse_worker_metadata(rows[0][0]) if rows else None
+            workers[worker_id] = worker or WorkerMetadata()
         self._workers = workers
         return workers

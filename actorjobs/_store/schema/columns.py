@@ -65,7 +65,7 @@ class SchemaAdapter:
     def timestamp_type(self) -> TypeEngine[Any]:
         return BigInteger()
 
-    def word_type(self, dialect: Dialect, length: int) -> TypeEngine[Any]:
+    def short_text_type(self, dialect: Dialect, length: int) -> TypeEngine[Any]:
         return String(length)
 
     def long_text_type(self) -> TypeEngine[Any]:
@@ -102,7 +102,7 @@ class UtcDateTime(TypeDecorator[datetime]):
         return None if value is None else ADAPTERS[dialect.name].read_timestamp(value)
 
 
-class Word(TypeDecorator[str]):
+class ShortText(TypeDecorator[str]):
     """A short identifier, compared byte by byte on every database, with spaces at its end."""
 
     impl = String
@@ -113,7 +113,7 @@ class Word(TypeDecorator[str]):
         self.length = length
 
     def load_dialect_impl(self, dialect: Dialect) -> TypeEngine[Any]:
-        return dialect.type_descriptor(ADAPTERS[dialect.name].word_type(dialect, self.length))
+        return dialect.type_descriptor(ADAPTERS[dialect.name].short_text_type(dialect, self.length))
 
 
 class Serial(TypeDecorator[int]):

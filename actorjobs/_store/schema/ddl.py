@@ -16,7 +16,7 @@ from alembic import op
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from actorjobs._store.schema.columns import ADAPTERS
-from actorjobs._store.schema.tables import OLDEST_SERVED, identity
+from actorjobs._store.schema.tables import OLDEST_COMPATIBLE, identity
 
 
 def create_table(table: sa.Table) -> None:
@@ -50,7 +50,7 @@ def add_identity() -> None:
     """Give the database its own id, if it has none, and note which releases the schema serves."""
     if op.get_context().as_sql or op.get_bind().execute(sa.select(identity.c.id)).first() is None:
         op.execute(sa.insert(identity).values(id=str(uuid4())))
-    op.execute(sa.update(identity).values(oldest_served=OLDEST_SERVED))
+    op.execute(sa.update(identity).values(oldest_compatible=OLDEST_COMPATIBLE))
 
 
 def _exists(look: Callable[[sa.Inspector], bool]) -> bool:

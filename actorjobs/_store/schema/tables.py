@@ -12,11 +12,11 @@ from typing import Any, TypeAlias
 
 from sqlalchemy import BigInteger, Column, ColumnElement, Double, Index, Integer, MetaData, SmallInteger, Table, text
 
-from actorjobs._store.schema.columns import Flag, JsonText, LongText, Serial, UtcDateTime, Word
+from actorjobs._store.schema.columns import Flag, JsonText, LongText, Serial, ShortText, UtcDateTime
 
 HEAD = "0001"
 """The migration this version of the code needs."""
-OLDEST_SERVED = "0001"
+OLDEST_COMPATIBLE = "0001"
 """Releases that need at least this version work on the schema at `HEAD`. So the schema is upgraded first, then the
 processes, one after the other. A migration may only add; what it replaces goes one release later."""
 
@@ -43,7 +43,7 @@ ENDED_DIGEST = f"CASE WHEN substr(unique_digest, 41, 1) IN ('w', 'p') THEN NULL 
 SUCCEEDED_DIGEST = f"CASE WHEN substr(unique_digest, 41, 1) = 'w' THEN NULL ELSE {STARTED_DIGEST} END"
 """A run that has succeeded keeps its place if it is unique in a period."""
 
-STEPS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0)
+DURATION_BUCKETS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0)
 """The seconds up to which the durations of attempts are counted together."""
 
 TO_CANCEL_SQL = f"""(cancel_requested_at IS NOT NULL OR
@@ -55,10 +55,10 @@ RUNNING_SQL = "state = 'running'"
 LISTED_SQL = "state NOT IN ('queued', 'running')"
 """Conditions of partial indexes. SQLite uses such an index only for a query that has these very words."""
 
-ANSWERS_SQL, FRESH_SECONDS = "w.died_at IS NULL AND w.loop_lag < 2", 10
+RESPONSIVE_SQL, FRESH_SECONDS = "w.died_at IS NULL AND w.loop_lag < 2", 10
 """Others rely on a worker `w` whose event loop answers, and whose heartbeat is so fresh. It beats every 5 seconds."""
 
-SAME_RELEASE_SQL = "(me.schedules IS NULL OR w.schedules = me.schedules)"
+SAME_SCHEDULES_SQL = "(me.schedules IS NULL OR w.schedules = me.schedules)"
 """Worker `w` can act for worker `me`. Only a worker that declares a schedule creates its runs."""
 
 
@@ -73,12 +73,12 @@ def as_indexed(condition: str) -> Any:
 runs = Table(
     "actorjobs_runs",
     metadata,
-    Column("id", Word(36), primary_key=True),
-    Column("namespace", Word(64), nullable=False),
-    Column("tenant", Word(128), nullable=False, server_default=""),
-    Column("job", Word(128), nullable=False),
+    Column("id", ShortText(36), primary_key=True),
+    Column("namespace", ShortText(64), nullable=False),
+    Column("tenant", ShortText(128), nullable=False, server_default=""),
+    Column("job", ShortText(128), nullable=False),
     Column("version", Integer, nullable=False, server_default="1"),
-    Column("queue", Word(100), nullable=False),
+    Column("queue", ShortText(100), nullable=False),
     Column("priority", SmallInteger, nullable=False),
     Column("max_attempts", Integer, nullable=False),
     Column("timeout", Double),
@@ -89,17 +89,17 @@ runs = Table(
     Column("tags", JsonText),
     Column("meta", JsonText),
     Column("script", LongText),
-    Column("traceparent", Word(64)),
+    Column("traceparent", ShortText(64)),
     Column("tracestate", LongText),
     Column("baggage", LongText),
-    Column("parent", Word(36)),
-    Column("batch", Word(44)),
-    Column("replay_of", Word(36)),
-    Column("replayed_as", Word(36)),
-    Column("input_from", Word(36)),  # the run whose result went into the payload, as in a chain
-    Column("deduplication_key", Word(255)),
-    Column("idempotency_key", Word(255)),
-    Column("fingerprint", Word(200)),
+    Column("parent", ShortText(36)),
+    Column("batch", ShortText(44)),
+    Column("replay_of", ShortText(36)),
+    Column("replayed_as", ShortText(36)),
+    Column("input_from", ShortText(36)),  # the run whose result went into the payload, as in a chain
+    Column("deduplication_key", ShortText(255)),
+    Column("idempotency_key", ShortText(255)),
+    Column("fingerprint", ShortText(200)),
     Column("key_expires_at", UtcDateTime),
     Column("uniqueness_config", JsonText),
     Column("first_inserted_at", UtcDateTime),
@@ -108,22 +108,22 @@ runs = Table(
     Column("checkpoint", JsonText),
     Column("seq", Integer, nullable=False, server_default="1"),
     Column("failures", Integer, nullable=False, server_default="0"),
-    Column("losses", Integer, nullable=False, server_default="0"),
+    Column("lost_attempts", Integer, nullable=False, server_default="0"),
     Column("available_at", UtcDateTime, nullable=False),
     Column("expires_at", UtcDateTime),
-    Column("unique_digest", Word(80)),
-    Column("lane", Word(500), nullable=False, server_default=""),
+    Column("unique_digest", ShortText(80)),
+    Column("partition_key", ShortText(500), nullable=False, server_default=""),
     Column("attempt", Integer, nullable=False, server_default="0"),
     Column("claimed_at", UtcDateTime),
-    Column("claimed_by", Word(64)),
-    Column("state", Word(16), nullable=False),
+    Column("claimed_by", ShortText(64)),
+    Column("state", ShortText(16), nullable=False),
     Column("attempted_at", UtcDateTime),
     Column("finished_at", UtcDateTime),
     Column("progress", JsonText),
     Column("progress_at", UtcDateTime),
     Column("cancel_requested_at", UtcDateTime),
     Column("reason", LongText),
-    Column("error_group", Word(16)),
+    Column("error_group", ShortText(16)),
     Column("result", JsonText),
 )
 
@@ -141,16 +141,16 @@ def _partial(name: str, *columns: str, where: str, unique: bool = False, fallbac
 # Every run is written to four of these indexes: due, owned, ended and listed. The others hold only unusual runs.
 _partial(
     "actorjobs_runs_due",
-    *("namespace", "queue", "lane", "priority", "available_at"),
+    *("namespace", "queue", "partition_key", "priority", "available_at"),
     where=WAITING_SQL,
-    fallback=("namespace", "queue", "state", "lane", "priority", "available_at"),
+    fallback=("namespace", "queue", "state", "partition_key", "priority", "available_at"),
 )
 _partial("actorjobs_runs_owned", "claimed_by", where=RUNNING_SQL, fallback=("claimed_by", "state"))
 _partial(
     "actorjobs_runs_poison",
     *("namespace", "queue"),
-    where=f"losses >= 2 AND {WAITING_SQL}",
-    fallback=("namespace", "queue", "losses"),
+    where=f"lost_attempts >= 2 AND {WAITING_SQL}",
+    fallback=("namespace", "queue", "lost_attempts"),
 )
 _partial(
     "actorjobs_runs_expiring",
@@ -190,28 +190,28 @@ _partial(
 attempts = Table(
     "actorjobs_attempts",
     metadata,
-    Column("run_id", Word(36), primary_key=True),
+    Column("run_id", ShortText(36), primary_key=True),
     Column("number", Integer, primary_key=True),
-    Column("outcome", Word(16), nullable=False),
-    Column("led_to", Word(16), nullable=False),
+    Column("outcome", ShortText(16), nullable=False),
+    Column("next_state", ShortText(16), nullable=False),
     Column("started_at", UtcDateTime),
     Column("ended_at", UtcDateTime, nullable=False),
-    Column("worker", Word(64)),
-    Column("actor", Word(160)),
+    Column("worker", ShortText(64)),
+    Column("actor", ShortText(160)),
     Column("error", LongText),
-    Column("span_id", Word(16)),
-    Column("trace_id", Word(32)),
+    Column("span_id", ShortText(16)),
+    Column("trace_id", ShortText(32)),
 )
 
 steps = Table(
     "actorjobs_steps",
     metadata,
-    Column("run_id", Word(36), primary_key=True),
-    Column("name", Word(255), primary_key=True),
+    Column("run_id", ShortText(36), primary_key=True),
+    Column("name", ShortText(255), primary_key=True),
     Column("attempt", Integer, nullable=False),
     Column("result", LongText),
     Column("error", LongText),
-    Column("key", Word(255)),
+    Column("key", ShortText(255)),
     Column("due_at", UtcDateTime),
     Column("at", UtcDateTime, nullable=False),
 )
@@ -225,22 +225,22 @@ events = Table(
     "actorjobs_events",
     metadata,
     Column("id", Serial, primary_key=True, autoincrement=True),
-    Column("run_id", Word(36), nullable=False),
+    Column("run_id", ShortText(36), nullable=False),
     Column("at", UtcDateTime, nullable=False),
-    Column("event", Word(32), nullable=False),
-    Column("state", Word(16), nullable=False),
+    Column("event", ShortText(32), nullable=False),
+    Column("state", ShortText(16), nullable=False),
     Column("attempt", Integer, nullable=False),
     Column("detail", LongText),
     Index("actorjobs_events_run", "run_id", "id"),
 )
 
-waits = Table(
-    "actorjobs_waits",
+dependencies = Table(
+    "actorjobs_dependencies",
     metadata,
-    Column("after_id", Word(36), primary_key=True),
-    Column("waiter_id", Word(36), primary_key=True),
-    Column("takes", LongText),
-    Index("actorjobs_waits_waiter", "waiter_id"),
+    Column("depends_on_id", ShortText(36), primary_key=True),
+    Column("dependent_id", ShortText(36), primary_key=True),
+    Column("input_fields", LongText),
+    Index("actorjobs_dependencies_dependent", "dependent_id"),
 )
 """Who waits for whom. A run waits for a run or a batch: these rows stay until it may start. A batch waits for its own
 runs, which need no rows here, and for runs that were there before they were added to it."""
@@ -248,13 +248,13 @@ runs, which need no rows here, and for runs that were there before they were add
 batches = Table(
     "actorjobs_batches",
     metadata,
-    Column("id", Word(36), primary_key=True),
-    Column("namespace", Word(64), nullable=False),
-    Column("tenant", Word(128), nullable=False, server_default=""),
-    Column("name", Word(128), nullable=False),
-    Column("key", Word(255)),
-    Column("parent", Word(36)),
-    Column("state", Word(16), nullable=False),
+    Column("id", ShortText(36), primary_key=True),
+    Column("namespace", ShortText(64), nullable=False),
+    Column("tenant", ShortText(128), nullable=False, server_default=""),
+    Column("name", ShortText(128), nullable=False),
+    Column("key", ShortText(255)),
+    Column("parent", ShortText(36)),
+    Column("state", ShortText(16), nullable=False),
     Column("then_calls", LongText),
     Column("catch_calls", LongText),
     Column("finally_calls", LongText),
@@ -278,30 +278,30 @@ count the deleted runs that still belong to its progress."""
 workers = Table(
     "actorjobs_workers",
     metadata,
-    Column("id", Word(64), primary_key=True),
-    Column("namespace", Word(64), nullable=False),
-    Column("host", Word(255), nullable=False),
-    Column("boot_id", Word(64), nullable=False),
+    Column("id", ShortText(64), primary_key=True),
+    Column("namespace", ShortText(64), nullable=False),
+    Column("host", ShortText(255), nullable=False),
+    Column("boot_id", ShortText(64), nullable=False),
     Column("pid", Integer, nullable=False),
     Column("lock_path", LongText),
     Column("started_at", UtcDateTime, nullable=False),
-    Column("beat_at", UtcDateTime, nullable=False),
+    Column("last_heartbeat_at", UtcDateTime, nullable=False),
     Column("died_at", UtcDateTime),
-    Column("blamed", Word(36)),
+    Column("blocking_run_id", ShortText(36)),
     Column("loop_lag", Double, nullable=False, server_default=text("0")),
-    Column("schedules", Word(16)),
+    Column("schedules", ShortText(16)),
     Column("queues", LongText),
-    Column("serves", LongText),
+    Column("metadata", LongText),
     Index("actorjobs_workers_namespace", "namespace", "started_at"),
 )
-"""Two columns repeat parts of `serves` for searches: `schedules` is the digest of its release, and `queues` has their
+"""Two columns repeat parts of `metadata` for searches: `schedules` is the digest of its release, and `queues` has their
 names with a space before and after each."""
 
 queues = Table(
     "actorjobs_queues",
     metadata,
-    Column("namespace", Word(64), primary_key=True),
-    Column("name", Word(100), primary_key=True),
+    Column("namespace", ShortText(64), primary_key=True),
+    Column("name", ShortText(100), primary_key=True),
     Column("is_paused", Flag, nullable=False, server_default=text("false")),
     Column("concurrency", Integer),
     Column("reason", LongText),
@@ -310,47 +310,52 @@ queues = Table(
 schedules = Table(
     "actorjobs_schedules",
     metadata,
-    Column("namespace", Word(64), primary_key=True),
-    Column("name", Word(128), primary_key=True),
+    Column("namespace", ShortText(64), primary_key=True),
+    Column("name", ShortText(128), primary_key=True),
     Column("timing", LongText, nullable=False),
     Column("envelope", LongText, nullable=False),
     Column("is_declared", Flag, nullable=False),
-    Column("release", Word(16)),
-    Column("older_releases", LongText),
+    Column("schedules_digest", ShortText(16)),
+    Column("previous_digests", LongText),
     Column("next_at", UtcDateTime, nullable=False),
     Column("due_at", UtcDateTime),
     Column("reason", LongText),
     Column("last_tick_at", UtcDateTime),
-    Column("last_run", Word(36)),
+    Column("last_run", ShortText(36)),
     Column("missed", Integer, nullable=False, server_default="0"),
-    Column("problem", LongText),
+    Column("last_error", LongText),
     Index("actorjobs_schedules_due", "namespace", "due_at"),
 )
 """A `release` is a digest of all schedules that an application declares. The row has that of the one that it follows,
 and of those before. `next_at` is the nominal time of the next tick. `due_at` is when a worker has to look at it: later
 if the tick must wait, and NULL while the schedule is paused."""
 
-_COUNTED = ("succeeded", "failed", "dead_lettered", *(f"within_{number}" for number in range(len(STEPS) + 1)))
+_COUNTED = (
+    "succeeded",
+    "failed",
+    "dead_lettered",
+    *(f"within_{number}" for number in range(len(DURATION_BUCKETS) + 1)),
+)
 
 statistics = Table(
     "actorjobs_statistics",
     metadata,
-    Column("namespace", Word(64), primary_key=True),
+    Column("namespace", ShortText(64), primary_key=True),
     Column("span", Integer, primary_key=True),
     Column("at", UtcDateTime, primary_key=True),
-    Column("queue", Word(100), primary_key=True),
-    Column("job", Word(128), primary_key=True),
+    Column("queue", ShortText(100), primary_key=True),
+    Column("job", ShortText(128), primary_key=True),
     *(Column(name, BigInteger, nullable=False, server_default="0") for name in _COUNTED),
 )
 """How many attempts ended in a minute or an hour, whose seconds are `span`. `within_3` counts the attempts that took at
-most `STEPS[3]` seconds, but longer than the step before."""
+most `DURATION_BUCKETS[3]` seconds, but longer than the step before."""
 
 backlog = Table(
     "actorjobs_backlog",
     metadata,
-    Column("namespace", Word(64), primary_key=True),
+    Column("namespace", ShortText(64), primary_key=True),
     Column("at", UtcDateTime, primary_key=True),
-    Column("queue", Word(100), primary_key=True),
+    Column("queue", ShortText(100), primary_key=True),
     Column("waiting", BigInteger, nullable=False),
 )
 """How many runs were due in a queue, once a minute. Queues where none was due have no row."""
@@ -358,8 +363,8 @@ backlog = Table(
 limit_settings = Table(
     "actorjobs_limit_settings",
     metadata,
-    Column("namespace", Word(64), primary_key=True),
-    Column("name", Word(128), primary_key=True),
+    Column("namespace", ShortText(64), primary_key=True),
+    Column("name", ShortText(128), primary_key=True),
     Column("rule", LongText, nullable=False),
     Column("reason", LongText),
 )
@@ -368,30 +373,30 @@ limit_settings = Table(
 limit_keys = Table(
     "actorjobs_limit_keys",
     metadata,
-    Column("name", Word(128), primary_key=True),  # first, because many names are looked up at once
-    Column("namespace", Word(64), primary_key=True),
+    Column("name", ShortText(128), primary_key=True),  # first, because many names are looked up at once
+    Column("namespace", ShortText(64), primary_key=True),
     Column("state", LongText),
     Column("used_at", UtcDateTime, nullable=False),
 )
 """One row for each key of a limit. Who claims runs with this key locks it. `state` has the last starts for a rate, and
 the last attempts for a breaker. How many runs of a key work at once is counted in the runs themselves."""
 
-acts = Table(
-    "actorjobs_acts",
+audit_log = Table(
+    "actorjobs_audit_log",
     metadata,
     Column("id", Serial, primary_key=True, autoincrement=True),
-    Column("namespace", Word(64), nullable=False),
+    Column("namespace", ShortText(64), nullable=False),
     Column("at", UtcDateTime, nullable=False),
-    Column("by", Word(128), nullable=False),
-    Column("via", Word(16), nullable=False),
-    Column("act", Word(32), nullable=False),
+    Column("principal", ShortText(128), nullable=False),
+    Column("via", ShortText(16), nullable=False),
+    Column("action", ShortText(32), nullable=False),
     Column("target", LongText, nullable=False),
     Column("runs", Integer),
     Column("reason", LongText),
-    Column("tenant", Word(128)),
-    Index("actorjobs_acts_namespace", "namespace", "id"),
-    Index("actorjobs_acts_at", "namespace", "at"),
-    Index("actorjobs_acts_act", "namespace", "act", "id"),
+    Column("tenant", ShortText(128)),
+    Index("actorjobs_audit_log_namespace", "namespace", "id"),
+    Index("actorjobs_audit_log_at", "namespace", "at"),
+    Index("actorjobs_audit_log_action", "namespace", "action", "id"),
 )
 """The audit trail. No row is updated, except to erase a person from it."""
 
@@ -399,17 +404,17 @@ operations = Table(
     "actorjobs_operations",
     metadata,
     Column("id", Serial, primary_key=True, autoincrement=True),
-    Column("namespace", Word(64), nullable=False),
-    Column("act", Word(32), nullable=False),
+    Column("namespace", ShortText(64), nullable=False),
+    Column("action", ShortText(32), nullable=False),
     Column("target", LongText, nullable=False),
     Column("scope", LongText, nullable=False),
     Column("runs", Integer),
-    Column("so_far", Integer, nullable=False, server_default="0"),
+    Column("processed", Integer, nullable=False, server_default="0"),
     Column("total", Integer, nullable=False, server_default="0"),
     Column("skipped", Integer, nullable=False, server_default="0"),
     Column("failed", LongText),
-    Column("problem", LongText),
-    Column("stopped_by", Word(128)),
+    Column("error", LongText),
+    Column("stopped_by", ShortText(128)),
     Column("seen_at", UtcDateTime, nullable=False),
     Column("ended_at", UtcDateTime),
     Index("actorjobs_operations_seen", "namespace", "seen_at"),
@@ -420,16 +425,19 @@ whether somebody wants to stop it."""
 sessions = Table(
     "actorjobs_sessions",
     metadata,
-    Column("digest", Word(64), primary_key=True),
-    Column("namespace", Word(64), nullable=False),
-    Column("name", Word(128), nullable=False),
-    Column("proof", Word(64), nullable=False),
+    Column("digest", ShortText(64), primary_key=True),
+    Column("namespace", ShortText(64), nullable=False),
+    Column("name", ShortText(128), nullable=False),
+    Column("token_mac", ShortText(64), nullable=False),
     Column("ends_at", UtcDateTime, nullable=False),
 )
 """Who is signed in to the dashboard. `digest` is that of the cookie, and `proof` is made of the cookie and the token.
 So who reads or writes this table can neither use a session nor make one."""
 
 identity = Table(
-    "actorjobs_identity", metadata, Column("id", Word(36), primary_key=True), Column("oldest_served", Word(16))
+    "actorjobs_identity",
+    metadata,
+    Column("id", ShortText(36), primary_key=True),
+    Column("oldest_compatible", ShortText(16)),
 )
-"""One row, by which a store recognizes its database in a transaction of the application, with `OLDEST_SERVED`."""
+"""One row, by which a store recognizes its database in a transaction of the application, with `OLDEST_COMPATIBLE`."""

@@ -9,7 +9,7 @@ from typing import Any
 from sqlalchemy import Connection, func, select
 
 from actorjobs._model.run import Run, RunFilter, RunState
-from actorjobs._store.context import Duty, StoreCore, reads
+from actorjobs._store.context import Repository, StoreContext, reads
 from actorjobs._store.records import ErrorGroup
 from actorjobs._store.schema.tables import LISTED_SQL, as_indexed, runs, steps
 from actorjobs._store.search.filters import matching
@@ -23,10 +23,10 @@ _DIGITS = 8
 HALF_AN_HOUR = 1800
 
 
-class ErrorGroups(Duty):
+class ErrorGroups(Repository):
     """`store.errors`."""
 
-    def __init__(self, core: StoreCore) -> None:
+    def __init__(self, core: StoreContext) -> None:
         super().__init__(core)
         self.transactions = core.requests
 
@@ -34,7 +34,7 @@ class ErrorGroups(Duty):
     def list(self, connection: Connection, group_id: str | None = None, among: RunFilter = ALL) -> Sequence[ErrorGroup]:
         """Dead letters and runs that are being retried, the largest group first. For all runs it reads an index only,
         and two runs of each group."""
-        mine = [matching(self._core, among), as_indexed(LISTED_SQL), runs.c.error_group.is_not(None)]
+        mine = [matching(self._context, among), as_indexed(LISTED_SQL), runs.c.error_group.is_not(None)]
         mine += [] if group_id is None else [runs.c.error_group == group_id]
         name, count = runs.c.error_group, func.count()
         found: dict[str, dict[RunState, tuple[int, str, str]]] = {}
@@ -48,7 +48,7 @@ class ErrorGroups(Duty):
         oldest = {one: min(part[1] for part in found[one].values()) for one in largest}
         newest = {one: max(part[2] for part in found[one].values()) for one in largest}
         query = select(runs).where(runs.c.id.in_({*oldest.values(), *newest.values()}))
-        loaded = self._core.fetch_runs(connection, query)
+        loaded = self._context.fetch_runs(connection, query)
         failed = {run.id: run for run in loaded if run.errors}
         has_steps = select(steps.c.run_id).where(steps.c.run_id.in_(newest.values())).distinct()
         begun = {*connection.execute(has_steps).scalars()}
@@ -59,13 +59,13 @@ class ErrorGroups(Duty):
         ]
 
     @reads
-    def lately(self, connection: Connection, among: RunFilter = ALL) -> Mapping[str, Mapping[datetime, int]]:
+    def recent_counts(self, connection: Connection, among: RunFilter = ALL) -> Mapping[str, Mapping[datetime, int]]:
         """For each group, how many of the failing runs were accepted in each half hour of the last day."""
-        begin = _id_at(self._core.now(connection) - timedelta(days=1))
+        begin = _id_at(self._context.now(connection) - timedelta(days=1))
         moment = func.substr(runs.c.id, 1, _DIGITS)
         found: dict[str, dict[datetime, int]] = {}
         for state in FAILING:
-            mine = (matching(self._core, among), as_indexed(LISTED_SQL), runs.c.id >= begin)
+            mine = (matching(self._context, among), as_indexed(LISTED_SQL), runs.c.id >= begin)
             query = select(runs.c.error_group, moment, func.count()).where(*mine, runs.c.state == state.value)
             query = query.where(runs.c.error_group.is_not(None)).group_by(runs.c.error_group, moment)
             rows: Any = connection.execute(self._by_index(query))
@@ -76,7 +76,7 @@ class ErrorGroups(Duty):
         return found
 
     def _by_index(self, query: Any) -> Any:
-        return self._core.dialect.by_index(query, runs, "actorjobs_runs_listed")
+        return self._context.dialect.index_hint(query, runs, "actorjobs_runs_listed")
 
 
 def _id_at(at: datetime) -> str:

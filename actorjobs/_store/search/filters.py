@@ -12,14 +12,14 @@ from sqlalchemy import ColumnElement, and_, false, func, not_, or_, select, true
 from actorjobs._codec.encryption import ENCRYPTED
 from actorjobs._jobs.steps.names import DISPATCH
 from actorjobs._model.run import RunFilter, RunState
-from actorjobs._store.context import StoreCore
+from actorjobs._store.context import StoreContext
 from actorjobs._store.schema.tables import attempts, runs
-from actorjobs._store.search.terms import Term, field_texts, in_json, spellings, words_of
+from actorjobs._store.search.terms import Term, field_texts, in_json, parse_words, spellings
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._store.sql.new_rows import unstorable
 
 
-def matching(core: StoreCore, where: RunFilter) -> ColumnElement[bool]:
+def matching(core: StoreContext, where: RunFilter) -> ColumnElement[bool]:
     """The condition for runs of this namespace that match."""
     given = [where.job, where.queue, where.tenant, where.tag, where.search, where.parent, where.batch]
     given += [where.worker, where.idempotency_key, *(where.payload or {}), *(where.payload or {}).values()]
@@ -60,7 +60,7 @@ def matching(core: StoreCore, where: RunFilter) -> ColumnElement[bool]:
         conditions.append(runs.c.finished_at >= where.ended_since.astimezone(UTC))
     if where.replayed is not None:
         conditions.append(runs.c.replayed_as.is_not(None) if where.replayed else runs.c.replayed_as.is_(None))
-    conditions += [_has_word(core.dialect, word) for word in words_of(where.search)]
+    conditions += [_has_word(core.dialect, word) for word in parse_words(where.search)]
     return and_(true(), *conditions)
 
 
@@ -72,7 +72,7 @@ def _in_payload(dialect: Dialect, has: Callable[[Any, str], ColumnElement[bool]]
 
 
 def _has_word(dialect: Dialect, word: Term) -> ColumnElement[bool]:
-    """The condition for runs that have this word in their job, payload, key, tags or last error. See `has_words`."""
+    """The condition for runs that have this word in their job, payload, key, tags or last error. See `matches_words`."""
     found: list[ColumnElement[bool]] = []
     failed: list[ColumnElement[bool]] = []
     is_own_key = not_(dialect.contains(runs.c.idempotency_key, DISPATCH))  # keys that we make have random ids in them

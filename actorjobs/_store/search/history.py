@@ -10,19 +10,19 @@ from typing import Any
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.run import HistoryEntry, Run, RunState
 from actorjobs._store.schema.tables import attempts, events
-from actorjobs._store.sql.rows import Row, error_in, json_in, readable
+from actorjobs._store.sql.rows import Row, read_error, read_json_column, sanitize_row
 
 MOVING = ("rescheduled", "reopened", "replaced")
 """Recorded events that give a run another time to be due."""
 
 
-def history_of(run: Run, ended: Sequence[Row], noted: Sequence[Row]) -> list[HistoryEntry]:
+def build_history(run: Run, ended: Sequence[Row], noted: Sequence[Row]) -> list[HistoryEntry]:
     """Everything that happened to a run, in order: its acceptance, each attempt's start and end, operators' acts.
 
     If two steps have the same time, the number of the attempt decides their order, then the kind of the step.
     """
-    ended = [readable(attempts, row)[0] for row in ended]
-    noted = [readable(events, row)[0] for row in noted]
+    ended = [sanitize_row(attempts, row)[0] for row in ended]
+    noted = [sanitize_row(events, row)[0] for row in noted]
     first = _first_state(run, ended, noted)
     steps = [(0, HistoryEntry(at=_first_accepted_at(run, noted), event="accepted", state=first, attempt=0))]
     for row in ended:
@@ -48,7 +48,7 @@ def _first_accepted_at(run: Run, noted: Sequence[Row]) -> datetime:
 
 def _first_state(run: Run, ended: Sequence[Row], noted: Sequence[Row]) -> RunState:
     """Whether a run was accepted for later: `available_at` tells as long as nothing has moved it."""
-    is_moved = any(row["led_to"] in WAITING for row in ended) or any(row["event"] in MOVING for row in noted)
+    is_moved = any(row["next_state"] in WAITING for row in ended) or any(row["event"] in MOVING for row in noted)
     waits_for_later = run.available_at > run.inserted_at and not is_moved
     return RunState.SCHEDULED if waits_for_later else RunState.QUEUED
 
@@ -59,9 +59,9 @@ def _started(at: datetime, number: int, detail: Mapping[str, Any] | None = None)
 
 def _ended(row: Row) -> HistoryEntry:
     detail: dict[str, Any] = {"worker": row["worker"]}
-    if told := error_in(row):
+    if told := read_error(row):
         detail |= {"error": told["name"], "message": told["message"]}
-    state = RunState(row["led_to"])
+    state = RunState(row["next_state"])
     return HistoryEntry(at=row["ended_at"], event=row["outcome"], state=state, attempt=row["number"], detail=detail)
 
 
@@ -71,4 +71,4 @@ def _noted(row: Row) -> HistoryEntry:
 
 
 def _detail(row: Row) -> dict[str, Any]:
-    return json_in(row, "detail", dict, []) or {}
+    return read_json_column(row, "detail", dict, []) or {}

@@ -17,12 +17,12 @@ from sqlalchemy import ColumnElement, Connection, Select, false, func, select, t
 
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.run import Run, RunFilter, RunState, is_run_id
-from actorjobs._store.context import StoreCore
+from actorjobs._store.context import StoreContext
 from actorjobs._store.records import RunCounts, RunPage
 from actorjobs._store.schema.tables import LISTED_SQL, RUNNING_SQL, WAITING_SQL, as_indexed, runs
 from actorjobs._store.search.error_groups import FAILING
 from actorjobs._store.search.filters import matching
-from actorjobs.errors import InvalidOption, ValueRefused
+from actorjobs.errors import InvalidOption, ValueRejected
 
 FIRST_WINDOW, LARGEST_WINDOW = 10_000, 50_000
 FIRST_BY_INDEX = 1_000
@@ -30,7 +30,7 @@ FIRST_BY_INDEX = 1_000
 SCAN_SECONDS = 1.0
 """How long a page looks for runs that match before it gives what it has."""
 FEW = 5_000
-IDS_AT_ONCE = 500
+ID_BATCH_SIZE = 500
 
 COUNTED = ("state", "queue", "job", "tenant")
 """What `RunCounts` tells."""
@@ -53,14 +53,14 @@ class Read(Protocol[T_co]):
 class Scan:
     """Looks for the runs that match, in the order of their ids."""
 
-    def __init__(self, core: StoreCore, where: RunFilter, *, is_oldest_first: bool) -> None:
+    def __init__(self, core: StoreContext, where: RunFilter, *, oldest_first: bool) -> None:
         if where.error is not None and where.state is None:
             where = replace(where, state=FAILING)  # what error groups count
-        self._core = core
+        self._context = core
         self._matches = matching(core, where)
         self._where = where
-        self._is_oldest_first = is_oldest_first
-        self._order = runs.c.id.asc() if is_oldest_first else runs.c.id.desc()
+        self._is_oldest_first = oldest_first
+        self._order = runs.c.id.asc() if oldest_first else runs.c.id.desc()
 
     async def page(self, *, limit: int, cursor: str | None, seconds: float | None = None) -> RunPage:
         """The next runs after the cursor."""
@@ -83,9 +83,9 @@ class Scan:
         states, queues, jobs, tenants = (dict(counter.most_common()) for counter in counted)
         tenants.pop("", None)
         is_whole = last is None and counted[0].total() < most
-        return RunCounts(states=states, queues=queues, jobs=jobs, tenants=tenants, is_whole=is_whole)
+        return RunCounts(states=states, queues=queues, jobs=jobs, tenants=tenants, is_exact=is_whole)
 
-    async def ending(self, characters: str, *, most: int, seconds: float) -> tuple[Sequence[str], bool]:
+    async def find_by_suffix(self, characters: str, *, most: int, seconds: float) -> tuple[Sequence[str], bool]:
         """Up to `most` ids that end with these characters, and whether all runs were looked at."""
         found: list[str] = []
 
@@ -110,7 +110,7 @@ class Scan:
         if self._matches is false():
             return None
         began, size = time.monotonic(), FIRST_WINDOW if not self._windowed() else FIRST_BY_INDEX
-        patience = SCAN_SECONDS if seconds is None else seconds
+        timeout = SCAN_SECONDS if seconds is None else seconds
         few = await self._few()
         while True:
             part_began = time.monotonic()
@@ -119,7 +119,7 @@ class Scan:
                     some, cursor = await self._window(read, cursor, size, wanted())
                 else:
                     some, cursor = await self._among(read, few, cursor, wanted()), None
-            except ValueRefused:
+            except ValueRejected:
                 # A condition on the payload, and one that is not JSON: go past it in smaller and smaller windows.
                 if few is None and size == 1 and (cursor := await self._next(cursor)) is None:
                     return None
@@ -127,7 +127,7 @@ class Scan:
                 continue
             keep(some)
             now = time.monotonic()
-            left = patience - (now - began)
+            left = timeout - (now - began)
             if cursor is None or wanted() <= 0 or left <= 0:
                 return cursor
             # The next window takes no longer than there is time.
@@ -147,12 +147,12 @@ class Scan:
             last = highest if self._is_oldest_first else lowest
             return found, last if number == size else None
 
-        return await self._core.requests.read(work)
+        return await self._context.requests.read(work)
 
     async def _next(self, after: str | None) -> str | None:
         """The id that a window of one run has."""
         query = self._first(1, (*self._windowed(), self._is_after(after)))
-        return await self._core.requests.read(lambda connection: connection.execute(query).scalar())
+        return await self._context.requests.read(lambda connection: connection.execute(query).scalar())
 
     def _first(self, number: int, rows: Sequence[ColumnElement[Any]]) -> Select[Any]:
         """The ids of the first of these rows. An index by state has the ids of each state in order: it gives the first
@@ -170,7 +170,7 @@ class Scan:
 
     def _windowed(self) -> Sequence[ColumnElement[Any]]:
         """The rows that the windows count: all, or those that an index finds."""
-        where, mine = self._where, runs.c.namespace == self._core.namespace
+        where, mine = self._where, runs.c.namespace == self._context.namespace
         # One state is asked for as such: then the index has the ids in their order, and nothing is sorted.
         values = [state.value for state in where.state or RunState]
         states = runs.c.state == values[0] if len(values) == 1 else runs.c.state.in_(values)
@@ -197,7 +197,7 @@ class Scan:
             return None
         conditions = [as_indexed(RUNNING_SQL)] if RunState.RUNNING in states else []
         conditions += [as_indexed(WAITING_SQL)] if WAITING.intersection(states) else []
-        mine = [runs.c.namespace == self._core.namespace]
+        mine = [runs.c.namespace == self._context.namespace]
         mine += [] if self._where.queue is None else [runs.c.queue == self._where.queue]
 
         def work(connection: Connection) -> list[str]:
@@ -207,7 +207,7 @@ class Scan:
                 ids += connection.execute(query).scalars()
             return ids
 
-        ids = await self._core.requests.read(work)
+        ids = await self._context.requests.read(work)
         return sorted(ids, reverse=not self._is_oldest_first) if len(ids) <= FEW else None
 
     async def _among(self, read: Read[T], ids: Sequence[str], after: str | None, wanted: int) -> Sequence[T]:
@@ -217,18 +217,18 @@ class Scan:
 
         def work(connection: Connection) -> list[T]:
             found: list[T] = []
-            for start in range(0, len(ids), IDS_AT_ONCE):
-                some = runs.c.id.in_(ids[start : start + IDS_AT_ONCE])
+            for start in range(0, len(ids), ID_BATCH_SIZE):
+                some = runs.c.id.in_(ids[start : start + ID_BATCH_SIZE])
                 found += read(connection, wanted - len(found), some)
                 if len(found) >= wanted:
                     break
             return found
 
-        return await self._core.requests.read(work)
+        return await self._context.requests.read(work)
 
     def _load(self, connection: Connection, wanted: int, *rows: ColumnElement[Any]) -> Sequence[Run]:
         query = select(runs).where(*rows, self._matches).order_by(self._order).limit(wanted)
-        return self._core.fetch_runs(connection, query)
+        return self._context.fetch_runs(connection, query)
 
     def _groups(self, connection: Connection, wanted: int, *rows: ColumnElement[Any]) -> Sequence[Any]:
         """How many of the first `wanted` runs have the same values in the columns that are counted."""

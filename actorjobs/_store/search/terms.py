@@ -48,7 +48,7 @@ class Term(NamedTuple):
         return word if _ID.fullmatch(word) else None
 
 
-def terms_of(search: str) -> list[Term]:
+def parse_terms(search: str) -> list[Term]:
     """The parts of a search, in their order."""
     return [
         Term(match[1] or "", match[3] or re.sub(r"\\(.)", r"\1", match[2] or ""), match[2] is not None, match[0])
@@ -62,10 +62,10 @@ def check_length(search: str) -> None:
         raise InvalidOption(f"a search has at most {LONGEST_SEARCH:,} characters")
 
 
-def words_of(search: str | None) -> list[Term]:
+def parse_words(search: str | None) -> list[Term]:
     """The words, all of which have to be there. `InvalidOption` for too many, or too long a search."""
     check_length(search or "")
-    words = [*{term.text: term for term in terms_of(search or "") if term.text}.values()]
+    words = [*{term.text: term for term in parse_terms(search or "") if term.text}.values()]
     if len(words) > MOST_WORDS:
         raise InvalidOption(f'a search has at most {MOST_WORDS} words: write those that belong together "in quotes"')
     return words
@@ -90,7 +90,7 @@ def field_texts(field: Term) -> Sequence[str]:
     return (as_text, f"{name}{field.value},", f"{name}{field.value}}}")  # it ends with the next field or the object
 
 
-def has_words(run: Run, words: Sequence[Term], hidden: Sequence[str]) -> bool:
+def matches_words(run: Run, words: Sequence[Term], hidden: Sequence[str]) -> bool:
     """Whether all words are in what is known of the run. The texts in `hidden` stand for what is not."""
     payload = _json(run.payload, hidden)
     errors = [text for error in run.errors[-1:] for text in (error.name, error.message)]

@@ -10,8 +10,8 @@ from sqlalchemy import Connection
 from sqlalchemy.engine import URL, make_url
 
 from actorjobs._store.schema.columns import SchemaAdapter
-from actorjobs._store.sql.database import Database, mask_url
-from actorjobs._store.sql.diagnostics import FileFacts, ServerFacts
+from actorjobs._store.sql.database import Database, redact_url
+from actorjobs._store.sql.diagnostics import FileInfo, ServerInfo
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs._support.clock import Clock
@@ -48,7 +48,7 @@ class Backend:
     errors: ErrorCodes
 
     parse_url: Callable[[str], URL] = make_url
-    file_of: Callable[[URL], str | None] = lambda _url: None
+    database_path: Callable[[URL], str | None] = lambda _url: None
     """Returns the path of the database file, if there is one."""
     is_in_memory: Callable[[URL], bool] = lambda _url: False
 
@@ -62,9 +62,9 @@ class Backend:
 
     busy_connections: Callable[[URL], int] = lambda _url: 0
     """Returns the number of server connections that a busy worker holds."""
-    read_file_facts: Callable[[Database], Awaitable[FileFacts | None]] = _no_facts
-    read_server_facts: Callable[[Database], Awaitable[ServerFacts | None]] = _no_facts
+    read_file_info: Callable[[Database], Awaitable[FileInfo | None]] = _no_facts
+    read_server_info: Callable[[Database], Awaitable[ServerInfo | None]] = _no_facts
 
-    def mask(self, url: URL) -> str:
+    def redact_url(self, url: URL) -> str:
         """Render a URL of this database for display."""
-        return mask_url(url, self.file_of(url))
+        return redact_url(url, self.database_path(url))

@@ -1,7 +1,7 @@
 """Encryption at rest.
 
 Values are encrypted just before they are written, and decrypted by the `fetch_*` methods
-of `StoreCore`.
+of `StoreContext`.
 
 Encrypted and plain values may stand side by side: each says itself what it is. A value whose key this process lacks
 stays encrypted, and who needs its content finds that out by `check_decrypted`.
@@ -33,7 +33,7 @@ COLUMNS: Final[Mapping[str, Sequence[str]]] = {
 """All that is encrypted, by table."""
 ENCRYPTABLE: Final = tuple(dict.fromkeys(name for names in COLUMNS.values() for name in names))
 
-DAMAGED: Final = "it cannot be decrypted"
+CORRUPT: Final = "it cannot be decrypted"
 """Read in the place of a value that somebody has changed. It is no JSON, so the row counts as damaged."""
 
 
@@ -51,7 +51,13 @@ class Cipher:
         definition = self.jobs.get(job)
         if definition is not None and not definition.encrypt:
             return text
-        paths = ("name",) if column == "error" else definition.readable if definition and column == "payload" else ()
+        paths = (
+            ("name",)
+            if column == "error"
+            else definition.plaintext_fields
+            if definition and column == "payload"
+            else ()
+        )
         return self.keys.encrypt(text, owner, _picked(text, paths) if paths else "{}")
 
     def encrypt_row(self, job: str, owner: str, row: R) -> R:
@@ -68,11 +74,11 @@ class Cipher:
     def decrypt(self, owner: str, text: T) -> T | str:
         """The text as it was before it was stored, if this process has the key."""
         if self.keys is not None and text is not None and is_encrypted(text):
-            return self.keys.decrypt(text, owner) or DAMAGED
+            return self.keys.decrypt(text, owner) or CORRUPT
         return text
 
     def decrypt_row(self, row: Mapping[Any, Any], owners: Mapping[str, str] | None = None) -> Mapping[Any, Any]:
-        """Return a decrypted copy of a row. See `StoreCore.fetch_all` for `owners`."""
+        """Return a decrypted copy of a row. See `StoreContext.fetch_all` for `owners`."""
         if owners is not None:
             return {**row, **{name: self.decrypt(row[owner], row[name]) for name, owner in owners.items()}}
         owner = str(row.get("run_id") or row.get("id") or row.get("name"))

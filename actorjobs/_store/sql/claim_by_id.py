@@ -11,8 +11,8 @@ from sqlalchemy import Connection
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._store.schema.tables import STARTED_DIGEST, WAITING_SQL
-from actorjobs._store.sql.rows import CLAIMED_SQL, claim_of, claim_of_waiting
-from actorjobs._store.sql.syntax import Words, statement
+from actorjobs._store.sql.rows import CLAIMED_SQL, row_to_claim, waiting_row_to_claim
+from actorjobs._store.sql.syntax import SqlSyntax, statement
 
 START_SQL: Final = f"""UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at = :at,
   claimed_by = :owner, attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST}"""
@@ -21,7 +21,7 @@ START_SQL: Final = f"""UPDATE actorjobs_runs SET state = 'running', attempt = at
 class ClaimById:
     """The statements for one database."""
 
-    def __init__(self, words: Words) -> None:
+    def __init__(self, words: SqlSyntax) -> None:
         self._words = words
         has_id = words.in_list.format(column="id", name="ids")
         # With more conditions than the ids, PostgreSQL may pick another index.
@@ -38,8 +38,8 @@ class ClaimById:
             return []
         values = {"ids": self._words.pack(run_ids), "owner": owner, "at": now}
         if self._words.returns:
-            return [claim_of(row) for row in connection.execute(self._select_and_start, values)]
+            return [row_to_claim(row) for row in connection.execute(self._select_and_start, values)]
         rows = [row for row in connection.execute(self._select, {"ids": values["ids"]}) if row[-1] in WAITING]
         if rows:
             connection.execute(self._start, values | {"ids": self._words.pack([row.id for row in rows])})
-        return [claim_of_waiting(row, owner, now, self._words.to_datetime) for row in rows]
+        return [waiting_row_to_claim(row, owner, now, self._words.to_datetime) for row in rows]

@@ -19,17 +19,17 @@ from sqlalchemy.exc import DBAPIError
 
 from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs._tasks import Background
-from actorjobs.errors import StoreRefused, StoreUnavailable, ValueRefused
+from actorjobs.errors import StorePermissionDenied, StoreUnavailable, ValueRejected
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 T = TypeVar("T")
 
-Problem = Callable[[], str | None]
+OnError = Callable[[], str | None]
 """Says what is wrong, in a line; None when nothing is."""
 Works = Callable[[], None]
-OnNews = Callable[[str | None], None]
+OnNotification = Callable[[str | None], None]
 """Gets the text of a notification: a topic, and perhaps the ids of the workers that it is for, with spaces between.
 None if anything may have happened."""
 
@@ -37,14 +37,14 @@ Only: TypeAlias = Literal["text", "one statement", "one write"]
 """What a transaction is made of, where a database is faster if it knows: nothing but `text()`; a single statement;
 or one statement that writes, beside reads that lock nothing."""
 
-PATIENCE_SECONDS = 10.0
+TIMEOUT_SECONDS = 10.0
 
 
 class FileLocked(StoreUnavailable):
     """Another process has been writing to a SQLite file for too long."""
 
 
-class LockHeld(StoreUnavailable):
+class LockTimeout(StoreUnavailable):
     """Another transaction has held a key or a row for longer than we wait."""
 
 
@@ -56,9 +56,9 @@ class RestartTransaction(Exception):
     """Roll back and run the transaction again."""
 
 
-class FewAtOnce:
+class TransactionLimiter:
     """Transactions of which only some run at once. The others wait for their turn. They fail if the database has
-    answered none for `PATIENCE_SECONDS`."""
+    answered none for `TIMEOUT_SECONDS`."""
 
     def __init__(self, database: Database, most: int) -> None:
         self._database = database
@@ -75,10 +75,10 @@ class FewAtOnce:
     async def _in_turn(self, transact: Callable[..., Awaitable[T]], work: Callable[[Connection], T]) -> T:
         asked_at = time.monotonic()
         async with self._turns:
-            if time.monotonic() - max(asked_at, self._answered_at) > PATIENCE_SECONDS:
-                raise StoreUnavailable(self._failure or f"the store has answered nothing for {PATIENCE_SECONDS:g} s")
+            if time.monotonic() - max(asked_at, self._answered_at) > TIMEOUT_SECONDS:
+                raise StoreUnavailable(self._failure or f"the store has answered nothing for {TIMEOUT_SECONDS:g} s")
             try:
-                answer = await transact(work, has_turn=True)
+                answer = await transact(work, throttled=True)
             except StoreUnavailable as error:
                 self._failure = str(error)
                 raise
@@ -93,7 +93,7 @@ class ErrorSource(Protocol):
     errors: ErrorCodes
 
     @property
-    def masked_url(self) -> str:
+    def redacted_url(self) -> str:
         """The URL without its password."""
         ...
 
@@ -101,23 +101,23 @@ class ErrorSource(Protocol):
 class Database(ErrorSource, Protocol):
     """A database, its transactions, and what it says about itself."""
 
-    at_work: int
+    in_flight: int
     """The transactions that are under way."""
     has_autocommit: bool
     """Whether a server commits "one write" by itself. Then no lock is held while the event loop is blocked."""
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, has_turn: bool = False) -> T:
+    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, throttled: bool = False) -> T:
         """Run `work` in a transaction and commit. Deadlocks are retried.
 
         With `only`, `work` may execute nothing else, and it gets the rows of a text statement as a list. Transactions
-        take turns on a few connections, except those that have waited for a turn elsewhere (`has_turn`).
+        take turns on a few connections, except those that have waited for a turn elsewhere (`throttled`).
 
-        `ValueRefused` when the database cannot keep a value, `StoreRefused` when its user lacks a right,
+        `ValueRejected` when the database cannot keep a value, `StorePermissionDenied` when its user lacks a right,
         `StoreUnavailable` for every other error: it may work the next time.
         """
         ...
 
-    async def read(self, work: Callable[[Connection], T], *, has_turn: bool = False) -> T:
+    async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
         """The same without a commit."""
         ...
 
@@ -126,7 +126,7 @@ class Database(ErrorSource, Protocol):
         """See `Store.engine`."""
         ...
 
-    def listen(self, on_news: OnNews) -> AbstractAsyncContextManager[Problem]:
+    def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:
         """See `Store.listen`."""
         ...
 
@@ -134,11 +134,11 @@ class Database(ErrorSource, Protocol):
         """See `Store.notify`."""
         ...
 
-    async def close_spare(self) -> None:
+    async def close_idle(self) -> None:
         """Close the connections that were not needed lately."""
         ...
 
-    async def wipe(self, *, has_erased: bool) -> str | None:
+    async def wipe(self, *, erased: bool) -> str | None:
         """Purge deleted data from disk, unless the database does so by itself.
 
         Returns a warning if some of the data may remain.
@@ -149,7 +149,7 @@ class Database(ErrorSource, Protocol):
         """Whether this error of a statement has ended the whole transaction around it."""
         ...
 
-    def is_about_value(self, error: DBAPIError) -> bool:
+    def is_data_error(self, error: DBAPIError) -> bool:
         """Whether a value is to blame, so that it would come again."""
         ...
 
@@ -157,36 +157,36 @@ class Database(ErrorSource, Protocol):
 
 
 @asynccontextmanager
-async def in_background(work: Callable[[Works], Coroutine[Any, Any, None]]) -> AsyncGenerator[Problem]:
+async def in_background(work: Callable[[Works], Coroutine[Any, Any, None]]) -> AsyncGenerator[OnError]:
     """Do the work in a task during the block. It gets a function, which it calls after each success. The block gets a
     function that says why the work fails at present."""
-    background = Background(name="actorjobs-watch", work=lambda: work(background.works))
+    background = Background(name="actorjobs-watch", work=lambda: work(background.mark_healthy))
     background.start()
     try:
-        yield lambda: background.problem
+        yield lambda: background.last_error
     finally:
         await background.stop()
 
 
-def mask_url(url: URL, file: str | None = None) -> str:
+def redact_url(url: URL, file: str | None = None) -> str:
     """Render a URL without its password, and with the absolute path of its `file`."""
     if file is not None:
         url = url.set(database=str(Path(file).absolute()))
     return url.render_as_string(hide_password=True)
 
 
-def refused(error: DBAPIError, database: ErrorSource) -> StoreRefused:
-    """`StoreRefused` with the words of the database, without data of users."""
+def permission_denied(error: DBAPIError, database: ErrorSource) -> StorePermissionDenied:
+    """`StorePermissionDenied` with the words of the database, without data of users."""
     words = str(error.orig).strip().splitlines()[0].split(": ", 1)[-1][:300] if error.orig is not None else ""
-    return StoreRefused(
-        f"the user of {database.masked_url} may not do this ({words}): use one that may, or grant it the right"
+    return StorePermissionDenied(
+        f"the user of {database.redacted_url} may not do this ({words}): use one that may, or grant it the right"
     )
 
 
-def value_refused(error: Exception) -> ValueRefused:
-    """`ValueRefused` with the kind of error alone: the database's own words may repeat the value."""
+def value_rejected(error: Exception) -> ValueRejected:
+    """`ValueRejected` with the kind of error alone: the database's own words may repeat the value."""
     cause = error.orig if isinstance(error, DBAPIError) else error
-    return ValueRefused(f"the store cannot keep a value of this run: {type(cause).__name__}")
+    return ValueRejected(f"the store cannot keep a value of this run: {type(cause).__name__}")
 
 
 def unavailable(
@@ -200,4 +200,6 @@ def unavailable(
         text = text.replace(str(database.url.password), "***")
     why = f"{type(cause).__name__}: {text[:300]}" if text else type(cause).__name__
     answer = database.errors.explain(error)
-    return kind(f"the store at {database.masked_url} " + (f"{answer} ({why})" if answer else f"does not answer: {why}"))
+    return kind(
+        f"the store at {database.redacted_url} " + (f"{answer} ({why})" if answer else f"does not answer: {why}")
+    )

@@ -9,14 +9,14 @@ from typing import Final, TypeAlias
 from sqlalchemy import Connection
 
 from actorjobs._store.sql.database import Database
-from actorjobs.errors import StoreRefused
+from actorjobs.errors import StorePermissionDenied
 
 LOCKED_SECONDS: Final = 5
 """Locks of a transaction that is younger are not reported."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FileFacts:
+class FileInfo:
     """A database file: how commits are kept, and what holds it. Sizes are bytes."""
 
     path: str
@@ -41,13 +41,13 @@ class OldTransaction:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ServerFacts:
+class ServerInfo:
     """A database server: how many connections it takes from ordinary users, and how many are open now.
     It has to keep dead rows for `old_transactions`, and `lock_holders` have locks that workers need. Both have those
     that this user may see, the worst first."""
 
     name: str
-    most_connections: int
+    max_connections: int
     connections: int
     old_transactions: Sequence[OldTransaction]
     lock_holders: Sequence[OldTransaction]
@@ -65,7 +65,7 @@ async def inspect_server(
     database: Database,
     read_connections: Callable[[Connection], tuple[str, int, int]],
     read_blockers: Callable[[Connection, int], Blockers],
-) -> ServerFacts:
+) -> ServerInfo:
     """Collect the facts about a server.
 
     Args:
@@ -76,6 +76,6 @@ async def inspect_server(
     name, limit, count = await database.read(read_connections)
     try:
         old, holders = await database.read(lambda connection: read_blockers(connection, LOCKED_SECONDS))
-    except StoreRefused:  # listing transactions may need a privilege
+    except StorePermissionDenied:  # listing transactions may need a privilege
         old, holders = [], []
-    return ServerFacts(name=name, most_connections=limit, connections=count, old_transactions=old, lock_holders=holders)
+    return ServerInfo(name=name, max_connections=limit, connections=count, old_transactions=old, lock_holders=holders)

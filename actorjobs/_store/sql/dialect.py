@@ -29,22 +29,22 @@ from actorjobs._store.schema.columns import EPOCH, MICROSECOND, UtcDateTime, amo
 from actorjobs._store.schema.tables import SENT, runs, steps
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.new_rows import New
-from actorjobs._store.sql.rows import MessageRow, NoteRow, StepRow
+from actorjobs._store.sql.rows import MessageRow, ProgressRow, StepRow
 from actorjobs._store.sql.scan_cursor import scan_cursors
-from actorjobs._store.sql.syntax import Words
+from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs._support.clock import Clock
 
 
 class Dialect(ABC):
     """The SQL of one kind of database. Everything else in this package is the same on all of them."""
 
-    migrates_itself = False
+    auto_migrate = False
     """Whether opening a store brings its schema up to date."""
     has_notifications = False
     """Whether the database can tell other processes of a commit. If not, they poll."""
-    words: Words
+    syntax: SqlSyntax
     """Its words in the statements that claim runs with limits."""
-    most_inserted: int | None = None
+    max_insert_size: int | None = None
     """How many runs one transaction may insert, where all others wait for it."""
     insert_into: Any
     """SQLAlchemy's INSERT for this database."""
@@ -59,9 +59,9 @@ class Dialect(ABC):
 
     @abstractmethod
     def add_runs(
-        self, connection: Connection, namespace: str, new: Sequence[New], *, are_alike: bool = False
+        self, connection: Connection, namespace: str, new: Sequence[New], *, uniform: bool = False
     ) -> list[bool]:
-        """Insert what conflicts with nothing; True for each row that went in. `are_alike`: they are from
+        """Insert what conflicts with nothing; True for each row that went in. `uniform`: they are from
         `Envelopes`."""
 
     @abstractmethod
@@ -69,12 +69,12 @@ class Dialect(ABC):
         """Find due runs and claim them, skipping rows that another transaction has locked."""
 
     @abstractmethod
-    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
+    def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
         """When the next run of the queue is due, without claiming any."""
 
     @abstractmethod
     def settle(
-        self, connection: Connection, settlements: Sequence[Settlement], *, skips_locked: bool = False
+        self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool = False
     ) -> list[RunState | None]:
         """Write attempts and runs, fenced. The new states; None where the fence did not hold or a row was skipped."""
 
@@ -89,7 +89,7 @@ class Dialect(ABC):
         query = query.where(among(runs.c.id, run_ids), runs.c.state == RunState.RUNNING.value)
         return {(a, b, c) for a, b, c in connection.execute(query.with_for_update(skip_locked=True) if lock else query)}
 
-    def save_notes(self, connection: Connection, rows: Sequence[NoteRow]) -> set[tuple[str, int, str]]:
+    def save_progress_updates(self, connection: Connection, rows: Sequence[ProgressRow]) -> set[tuple[str, int, str]]:
         """Write progress and checkpoints, fenced, and skip locked rows. Returns what was `held`."""
         held = self.held(connection, [row["run_id"] for row in rows], lock=True)
         ours = [row for row in rows if (row["run_id"], row["attempt"], row["owner"]) in held]
@@ -126,15 +126,15 @@ class Dialect(ABC):
     def binds_time(self) -> bool:
         """Whether statements get this time as a parameter, because the database has no clock, or a virtual one
         counts."""
-        return self._clock.is_virtual or self.words.now == ":now"
+        return self._clock.is_virtual or self.syntax.now == ":now"
 
     def now_in_sql(self) -> ColumnElement[Any]:
         """The same as a part of a statement."""
         if self.binds_time:
             return literal(self._clock.now(), UtcDateTime())
-        return literal_column(self.words.now)
+        return literal_column(self.syntax.now)
 
-    def time_of_step(self) -> datetime:
+    def step_timestamp(self) -> datetime:
         """The clock's time, but later than the last answer. So the times of steps show their order, although a virtual
         clock stands still."""
         self._last_step = max(self._clock.now(), self._last_step + MICROSECOND)
@@ -164,30 +164,30 @@ class Dialect(ABC):
         """The statement to execute with a list of rows. It leaves out those that are there already."""
         return self.insert_into(table).on_conflict_do_nothing()
 
-    def add_up(self, table: Table, counts: Sequence[str]) -> Any:
+    def upsert_counters(self, table: Table, counts: Sequence[str]) -> Any:
         """An INSERT for a list of rows. Where a row exists, it adds the numbers of these columns to it."""
         new = self.insert_into(table)
         sums = {name: table.c[name] + new.excluded[name] for name in counts}
         return new.on_conflict_do_update(index_elements=list(table.primary_key), set_=sums)
 
-    def by_index(self, query: Any, table: Table, index: str) -> Any:
+    def index_hint(self, query: Any, table: Table, index: str) -> Any:
         """The query with a hint to use that index, where the planner may not find it."""
         return query
 
-    def of_now(self, query: Any) -> Any:
+    def read_latest(self, query: Any) -> Any:
         """The query so that it sees what is committed by now, also in a transaction that has read before."""
         return query
 
-    def waiting_at_most(self, connection: Connection, seconds: float) -> AbstractContextManager[None]:
-        """Statements in this block wait at most so long for a lock, then they raise `LockHeld`."""
+    def lock_timeout_scope(self, connection: Connection, seconds: float) -> AbstractContextManager[None]:
+        """Statements in this block wait at most so long for a lock, then they raise `LockTimeout`."""
         return nullcontext()
 
-    def as_guest(self, connection: Connection) -> AbstractContextManager[object]:
+    def in_user_transaction(self, connection: Connection) -> AbstractContextManager[object]:
         """A block inside the caller's transaction; afterwards the caller's settings are as they were. Gives what tells
         the schema that this session uses from others that its engine leads to."""
         return nullcontext()
 
-    def begin_for_caller(self, connection: Connection) -> None:
+    def ensure_transaction(self, connection: Connection) -> None:
         """Make sure that the caller's transaction has begun in the database, too."""
         return
 

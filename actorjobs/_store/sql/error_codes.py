@@ -21,7 +21,7 @@ class ErrorCodes:
     """The transaction was rolled back and may succeed next time, as after a deadlock."""
     lock_timeout: Collection[Code] = ()
     brief_lock_timeout: Collection[Code] = ()
-    """A `Words.locks_briefly` query timed out."""
+    """A `SqlSyntax.locks_briefly` query timed out."""
     permission_denied: Collection[Code] = ()
     login_rejected: Collection[Code] = ()
     client_rejected: Collection[Code] = ()

@@ -19,7 +19,7 @@ from actorjobs._codec import decode, encode
 from actorjobs._jobs.dispatch.envelopes import Envelopes
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._model.run import Envelope, is_run_id
-from actorjobs._store.schema.columns import EPOCH, JsonText, LongText, Word
+from actorjobs._store.schema.columns import EPOCH, JsonText, LongText, ShortText
 from actorjobs._store.schema.tables import runs
 from actorjobs.errors import ActorJobsError, InvalidOption
 
@@ -29,13 +29,13 @@ New: TypeAlias = tuple[Envelope, dict[str, Any]]
 NewRows: TypeAlias = Sequence[dict[str, Any] | ActorJobsError]
 """For each of some envelopes its row, or why it cannot be kept."""
 
-MANY = 1000
+LARGE_INSERT_SIZE = 1000
 """Rows in one transaction that would hold up others."""
 
 _GIVEN = tuple(str(column.name) for column in runs.c if column.name in Envelope.model_fields.keys() - {"attempt"})
 _JSON = tuple(name for name in _GIVEN if isinstance(runs.c[name].type, JsonText) and name != "payload")
 _TEXTS = tuple(
-    name for name in _GIVEN if isinstance(runs.c[name].type, Word | LongText) and name not in ("payload", *_JSON)
+    name for name in _GIVEN if isinstance(runs.c[name].type, ShortText | LongText) and name not in ("payload", *_JSON)
 )
 _LONGEST = tuple(getattr(runs.c[name].type, "length", None) or math.inf for name in _TEXTS)
 _given_by, _texts_of = (cast("Callable[[Any], tuple[Any, ...]]", itemgetter(*names)) for names in (_GIVEN, _TEXTS))
@@ -56,11 +56,11 @@ may_be_id = re.compile("[^\x00\ud800-\udfff]{0,36}").fullmatch
 """Whether a run can have this id: that of a damaged row may be any text."""
 
 
-def rows_of(envelopes: Sequence[Envelope]) -> NewRows:
+def envelopes_to_rows(envelopes: Sequence[Envelope]) -> NewRows:
     rows: list[dict[str, Any] | ActorJobsError] = []
     for envelope in [envelopes.shared] if isinstance(envelopes, Envelopes) else envelopes:
         try:
-            rows.append(row_of(envelope))
+            rows.append(envelope_to_row(envelope))
         except ActorJobsError as refusal:
             rows.append(refusal)
     if not isinstance(envelopes, Envelopes):
@@ -71,7 +71,7 @@ def rows_of(envelopes: Sequence[Envelope]) -> NewRows:
     return [{**row, "id": run_id, "payload": payload, "traceparent": trace} for run_id, payload, trace in envelopes.own]
 
 
-def row_of(envelope: Envelope) -> dict[str, Any]:
+def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
     """The row of a new run, except for what depends on the time: see `dated`.
 
     `InvalidOption` if the envelope holds what some database would refuse. There the other envelopes of its group would
@@ -122,7 +122,7 @@ def fingerprint(envelope: Envelope) -> str:
     return sha256(content).hexdigest()
 
 
-def dated(new: New, now: datetime, written: Callable[[datetime], Any]) -> dict[str, Any]:
+def add_timestamps(new: New, now: datetime, written: Callable[[datetime], Any]) -> dict[str, Any]:
     """The row of a run that is accepted now. (PostgreSQL works this out by itself.) `written` turns a time into the
     database's."""
     envelope, row = new

@@ -18,7 +18,7 @@ from sqlalchemy.exc import DBAPIError, DisconnectionError, SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.util import greenlet_spawn
 
-from actorjobs._store.sql.database import LockHeld, mask_url, refused, unavailable, value_refused
+from actorjobs._store.sql.database import LockTimeout, permission_denied, redact_url, unavailable, value_rejected
 from actorjobs._store.sql.error_codes import ErrorCodes
 from actorjobs.errors import ActorJobsError, InvalidOption
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
@@ -35,12 +35,12 @@ RETRIES = 8
 SLOW_SECONDS = 1.0
 """If no transaction has ended for so long, one gives up its turn: another connection is opened for the others."""
 SPARE_SECONDS = 8.0
-"""`close_spare` closes the connections that were not needed for so long."""
+"""`close_idle` closes the connections that were not needed for so long."""
 FEW_OVERLAPS, MANY_OVERLAPS, BRIEF_SECONDS = 10, 40, 0.05
 """If transactions overlap only a few times in that time, one connection is kept. Until they have overlapped many times,
 they wait briefly for an open connection."""
 CLOSE_SPARE_SECONDS = 60.0
-"""Workers call `close_spare` with each heartbeat. In other processes a transaction calls it, once in this time."""
+"""Workers call `close_idle` with each heartbeat. In other processes a transaction calls it, once in this time."""
 ABANDONED_SECONDS = 60
 """The server ends a transaction of ours that is idle for so long: a frozen process must not keep its locks. No less,
 because for a minute an open connection shows that a silent worker lives."""
@@ -83,13 +83,13 @@ class PooledDatabase:
     ) -> None:
         """`for_application` makes another engine for the application's own queries."""
         self.url = url
-        self.at_work = 0
+        self.in_flight = 0
         self._engine: Any = engine
         self._for_application = for_application
         self._async_engine: AsyncEngine | None = None
         self._timeout_seconds = timeout_seconds
         self._distrusted_at = 0.0
-        self._turns = asyncio.Semaphore(usual_connections(url))
+        self._turns = asyncio.Semaphore(baseline_connections(url))
         self._records = WeakSet[Any]()
         """The places of the pool that have had a connection."""
         self._most, self._overlaps, self._counted_since = 1, 0, time.monotonic()
@@ -102,8 +102,8 @@ class PooledDatabase:
         event.listen(engine, "checkout", self._check)
 
     @property
-    def masked_url(self) -> str:
-        return mask_url(self.url)
+    def redacted_url(self) -> str:
+        return redact_url(self.url)
 
     @property
     def engine(self) -> AsyncEngine:
@@ -113,20 +113,20 @@ class PooledDatabase:
             self._async_engine = AsyncEngine(self._for_application())
         return self._async_engine
 
-    async def _answered(self, connected: Connected, work: Callable[[Connection], T], *, has_turn: bool) -> T:
+    async def _answered(self, connected: Connected, work: Callable[[Connection], T], *, throttled: bool) -> T:
         def perform() -> T:
             with suppress_instrumentation(), connected() as connection:
                 return work(connection)
 
         if time.monotonic() - self._counted_since > CLOSE_SPARE_SECONDS:
-            await self.close_spare()
+            await self.close_idle()
         loop = asyncio.get_running_loop()
         for attempt in range(1, RETRIES + 1):
-            self.at_work += 1
+            self.in_flight += 1
             turn = ExitStack()
             timers = [loop.call_later(*self._when_late)] if self._when_late else []
             try:
-                if not has_turn:
+                if not throttled:
                     await self._turns.acquire()
                     turn.callback(self._turns.release)
                     timers.append(loop.call_later(SLOW_SECONDS, self._give_up, turn, timers))
@@ -144,7 +144,7 @@ class PooledDatabase:
                 if attempt == RETRIES or not is_retryable:
                     raise self._translated(error) from error
             finally:
-                self.at_work -= 1
+                self.in_flight -= 1
                 self._has_ended.set()
                 self._moved_at = time.monotonic()
                 turn.close()
@@ -173,7 +173,7 @@ class PooledDatabase:
                     self._has_ended.clear()
                     await self._has_ended.wait()
 
-    async def close_spare(self) -> None:
+    async def close_idle(self) -> None:
         if time.monotonic() - self._counted_since >= SPARE_SECONDS:
             needed = self._most if self._overlaps > FEW_OVERLAPS else 1
             self._most, self._overlaps, self._counted_since = 1, 0, time.monotonic()
@@ -202,17 +202,17 @@ class PooledDatabase:
             return error
         if isinstance(error, DBAPIError):
             if self.errors.code(error) in self.errors.lock_timeout:
-                return unavailable(error, self, LockHeld)
+                return unavailable(error, self, LockTimeout)
             if self.errors.code(error) in self.errors.permission_denied:
-                return refused(error, self)
-            if self.is_about_value(error):
-                return value_refused(error)
+                return permission_denied(error, self)
+            if self.is_data_error(error):
+                return value_rejected(error)
         if not isinstance(error, PoolTimeout) and time.monotonic() - self._distrusted_at > DISTRUST_SECONDS:
             # The server may be the wrong one by now: read-only after a fail-over, or without our prepared statements.
             self._distrusted_at = time.monotonic()
         found = unavailable(error, self)
         has_answer = isinstance(error, DBAPIError) and not error.connection_invalidated
-        found.may_have_happened = not has_answer and not isinstance(error, PoolTimeout)
+        found.may_have_committed = not has_answer and not isinstance(error, PoolTimeout)
         return found
 
     def _connect(self, dialect: Any, _record: Any, arguments: Any, options: Any) -> Any:
@@ -228,7 +228,7 @@ class PooledDatabase:
         if record.info["connected_at"] <= self._distrusted_at or self._is_closed(connection.driver_connection):
             raise DisconnectionError
 
-    async def wipe(self, *, has_erased: bool) -> str | None:
+    async def wipe(self, *, erased: bool) -> str | None:
         return None
 
     def has_rolled_back(self, error: DBAPIError) -> bool:
@@ -237,7 +237,7 @@ class PooledDatabase:
             self._lock_timeout_ends_transaction and code in self.errors.lock_timeout
         )
 
-    def is_about_value(self, error: DBAPIError) -> bool:
+    def is_data_error(self, error: DBAPIError) -> bool:
         """Whether the database will never keep one of the values."""
         raise NotImplementedError
 
@@ -247,7 +247,7 @@ class PooledDatabase:
         await greenlet_spawn(self._engine.dispose)
 
 
-def usual_connections(url: URL) -> int:
+def baseline_connections(url: URL) -> int:
     """How many connections a process takes turns on: a third of `pool_size`, but three if the pool has them."""
     size = int(str(url.query.get("pool_size", POOL_SIZE)))
     return max(size // 3, min(size, 3))
@@ -269,7 +269,7 @@ def pool_options(query: dict[str, Any]) -> dict[str, int | float]:
     }
 
 
-def end_when_silent(driver_connection: Any) -> None:
+def set_tcp_timeouts(driver_connection: Any) -> None:
     """Have the system end this connection if the server's host confirms nothing for six seconds, as after a power cut.
     Otherwise a statement would wait for its own, much longer time-out, and others behind it."""
     its = driver_connection._transport.get_extra_info("socket")

@@ -19,13 +19,13 @@ import orjson
 from sqlalchemy import Boolean, Double, Integer, Table
 
 from actorjobs._codec import MAX_DEPTH, decode, decode_frames, encode, encode_error, error_group
-from actorjobs._codec.encryption import is_encrypted, key_id_of, key_missing
-from actorjobs._jobs.partitions import keys_in
+from actorjobs._codec.encryption import is_encrypted, missing_key_error, parse_key_id
+from actorjobs._jobs.partitions import parse_limit_keys
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.run import Attempt, BatchState, Envelope, ErrorInfo, Outcome, Run, RunState, trace_id_of
-from actorjobs._store.records import Mark, Serves
-from actorjobs._store.schema.columns import EARLIEST, LATEST, JsonText, LongText, UtcDateTime, Word
+from actorjobs._model.run import Attempt, BatchState, Envelope, ErrorInfo, Outcome, Run, RunState, parse_trace_id
+from actorjobs._store.records import RunSummary, WorkerMetadata
+from actorjobs._store.schema.columns import EARLIEST, LATEST, JsonText, LongText, ShortText, UtcDateTime
 from actorjobs._store.schema.tables import attempts, runs
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs.errors import PayloadInvalid
@@ -35,11 +35,11 @@ Row: TypeAlias = Mapping[Any, Any]
 
 # --- damage ----------------------------------------------------------------------------------------------------------
 
-MOST = 2**53
+MAX_INTEGER = 2**53
 _WORDS: Mapping[tuple[str, str], tuple[Iterable[str], str]] = {
     ("actorjobs_runs", "state"): (RunState, RunState.DEAD_LETTERED),
     ("actorjobs_attempts", "outcome"): (Outcome, Outcome.FAILED),
-    ("actorjobs_attempts", "led_to"): (RunState, RunState.DEAD_LETTERED),
+    ("actorjobs_attempts", "next_state"): (RunState, RunState.DEAD_LETTERED),
     ("actorjobs_events", "state"): (RunState, RunState.DEAD_LETTERED),
     ("actorjobs_batches", "state"): (BatchState, BatchState.FAILED),
 }
@@ -56,7 +56,7 @@ class _Rule(NamedTuple):
     low: Any = None
     high: Any = None
     """Numbers and times lie between these."""
-    words: frozenset[str] | None = None
+    syntax: frozenset[str] | None = None
 
 
 @cache
@@ -67,48 +67,48 @@ def _rules(table: Table) -> Mapping[str, _Rule]:
         match column.type:
             case UtcDateTime():
                 rule = _Rule(empty, datetime, LATEST, EARLIEST, LATEST)
-            case Word() | LongText():
+            case ShortText() | LongText():
                 words, instead = _WORDS.get((table.name, column.name), ((), ""))
-                rule = _Rule(empty, str, instead, words=frozenset(map(str, words)) or None)
+                rule = _Rule(empty, str, instead, syntax=frozenset(map(str, words)) or None)
             case Double():
                 rule = _Rule(empty, (float, int), 0.0, -math.inf, math.inf)
             case Boolean():
-                rule = _Rule(empty, int, False, -MOST, MOST)
+                rule = _Rule(empty, int, False, -MAX_INTEGER, MAX_INTEGER)
             case _:
-                rule = _Rule(empty, int, 0, *((-1, 10) if column.name == "priority" else (-MOST, MOST)))
+                rule = _Rule(empty, int, 0, *((-1, 10) if column.name == "priority" else (-MAX_INTEGER, MAX_INTEGER)))
         rules[f"{column.name}"] = rule
     return rules
 
 
-def readable(table: Table, row: Row) -> tuple[Row, list[str]]:
+def sanitize_row(table: Table, row: Row) -> tuple[Row, list[str]]:
     """The row as it can be used, and what is wrong with it, for each bad value. Text that should be JSON is not looked
-    at: see `json_in`."""
+    at: see `read_json_column`."""
     rules, instead = _rules(table), dict[str, Any]()
     for name, value in row.items():
         rule = rules.get(name)
         if rule is not None and not (value is None and rule.may_be_none):
             is_sound = isinstance(value, rule.kind) and (rule.low is None or rule.low < value < rule.high)
-            if not is_sound or (rule.words is not None and value not in rule.words):
+            if not is_sound or (rule.syntax is not None and value not in rule.syntax):
                 instead[name] = None if rule.may_be_none else rule.instead
     return ({**row, **instead}, [f"{name} cannot be read" for name in instead]) if instead else (row, [])
 
 
-def json_in(row: Row, name: str, kind: type, damage: list[str]) -> Any:
+def read_json_column(row: Row, name: str, kind: type, corruption: list[str]) -> Any:
     """The value of a column with JSON text; None if it has none. If it cannot be read, or is not of this kind, that is
-    added to `damage`."""
+    added to `corruption`."""
     text = row[name]
     if text is None:
         return None
     try:
         value = orjson.loads(text)
     except ValueError:
-        damage.append(f"{name} is not JSON")
+        corruption.append(f"{name} is not JSON")
         return None
     if not isinstance(value, kind):
-        damage.append(f"{name} is no {kind.__name__}")
+        corruption.append(f"{name} is no {kind.__name__}")
         return None
     if text.count("[") + text.count("{") > _DEEPEST and _is_too_deep(value):
-        damage.append(f"{name} is nested more than {_DEEPEST} levels deep")
+        corruption.append(f"{name} is nested more than {_DEEPEST} levels deep")
         return None
     return value
 
@@ -133,21 +133,23 @@ _STORED_AS = {"run_id": "id", "owner": "claimed_by"}
 CLAIMED = {field.name: _STORED_AS.get(field.name, field.name) for field in fields(Claim)}
 """The fields of `Claim`, with their columns."""
 CLAIMED_SQL = ", ".join("nullif(tenant, '') AS tenant" if name == "tenant" else name for name in CLAIMED.values())
-"""What a statement returns for `claim_of`."""
+"""What a statement returns for `row_to_claim`."""
 _TIMES = [name for name, column in CLAIMED.items() if isinstance(runs.c[column].type, UtcDateTime)]
 _NUMBERS = [name for name, column in CLAIMED.items() if isinstance(runs.c[column].type, Integer)]
 
 
-def claim_of(row: Sequence[Any]) -> Claim:
+def row_to_claim(row: Sequence[Any]) -> Claim:
     """A claim from a row that begins with `CLAIMED_SQL`."""
     return Claim(**dict(zip(CLAIMED, row, strict=False)))
 
 
-def claim_of_waiting(row: Sequence[Any], owner: str, now: datetime, to_datetime: Callable[[Any], datetime]) -> Claim:
+def waiting_row_to_claim(
+    row: Sequence[Any], owner: str, now: datetime, to_datetime: Callable[[Any], datetime]
+) -> Claim:
     """The same from a row that was read just before it was claimed. `to_datetime` reads the database's times.
     `TypeError` for a damaged row of SQLite, where a column of numbers may have text."""
     values = dict(zip(CLAIMED, row, strict=False))
-    if not -MOST < sum([values[name] for name in _NUMBERS]) < MOST:
+    if not -MAX_INTEGER < sum([values[name] for name in _NUMBERS]) < MAX_INTEGER:
         raise TypeError("a number is too large")
     values |= {"owner": owner, "attempt": values["attempt"] + 1, "claimed_at": now}
     for name in _TIMES:
@@ -165,10 +167,10 @@ def settled_row(settlement: Settlement, cipher: Cipher) -> dict[str, Any]:
         "owner": claim.owner,
         "outcome": settlement.outcome.value,
         "state": decision.state.value,
-        "is_over": decision.state in TERMINAL,
+        "is_finished": decision.state in TERMINAL,
         "delay": decision.delay,
         "failures": decision.failures,
-        "losses": decision.losses,
+        "lost_attempts": decision.lost_attempts,
         "reason": decision.reason,
         "result": settlement.result,
         "error": None if error is None else encode_error(error),
@@ -184,7 +186,7 @@ def settled_row(settlement: Settlement, cipher: Cipher) -> dict[str, Any]:
     return row
 
 
-class NoteRow(TypedDict):
+class ProgressRow(TypedDict):
     """What a running attempt tells of itself, as JSON text. None leaves a column as it is."""
 
     run_id: str
@@ -232,14 +234,14 @@ _ENDED_AT = {
 }
 
 
-def run_of(row: Row, ended: Sequence[Attempt] = ()) -> Run:
-    """A run from its row and the attempts that ended. See `Run.damage`."""
-    row, damage = readable(runs, row)
+def row_to_run(row: Row, ended: Sequence[Attempt] = ()) -> Run:
+    """A run from its row and the attempts that ended. See `Run.corruption`."""
+    row, corruption = sanitize_row(runs, row)
     values = {name: row[name] for name in _SAME}
     for name, kind in _JSON.items():
-        value = None if row[name] is None else json_in(row, name, kind, damage)
+        value = None if row[name] is None else read_json_column(row, name, kind, corruption)
         if type(value) is dict and is_encrypted(row[name]):
-            values["missing_key"] = key_id_of(row[name])
+            values["missing_key"] = parse_key_id(row[name])
             note = f"this process lacks the key {values['missing_key']}"
             value = {**cast("Row", value), "$encrypted": note} if name in ("payload", "result") else None
         if name in _RUN_FIELDS:
@@ -256,9 +258,9 @@ def run_of(row: Row, ended: Sequence[Attempt] = ()) -> Run:
     return Run(
         **values,
         errors=tuple([attempt.error for attempt in ended if attempt.error is not None]),
-        trace_id=trace_id_of(row["traceparent"]),
-        limits=keys_in(row["lane"]),
-        damage="; ".join(damage) or None,
+        trace_id=parse_trace_id(row["traceparent"]),
+        limits=parse_limit_keys(row["partition_key"]),
+        corruption="; ".join(corruption) or None,
     )
 
 
@@ -266,30 +268,30 @@ def from_json(text: str | None) -> Any:
     return None if text is None else decode(text)
 
 
-def error_in(row: Row) -> dict[str, Any]:
+def read_error(row: Row) -> dict[str, Any]:
     """The name, message, stack and frames of an attempt's error, as the row of the attempt has them. Empty without
     one."""
     if row["error"] is None:
         return {}
-    damage: list[str] = []
-    kept: Mapping[str, Any] = json_in(row, "error", dict, damage) or {}
+    corruption: list[str] = []
+    kept: Mapping[str, Any] = read_json_column(row, "error", dict, corruption) or {}
     stated = {name: str(kept.get(name, "")) for name in ("name", "message", "stack")}
     if not stated["name"]:
         return {"name": "Damaged", "message": "this error cannot be read"}
     if is_encrypted(row["error"]):
-        stated["message"] = str(key_missing(key_id_of(row["error"])))
+        stated["message"] = str(missing_key_error(parse_key_id(row["error"])))
     return {**stated, "frames": decode_frames(kept.get("frames"))}
 
 
-def attempt_of(row: Row, trace_id: str | None) -> Attempt:
+def row_to_attempt(row: Row, trace_id: str | None) -> Attempt:
     """An ended attempt from its row; `trace_id` is its run's."""
-    row, _ = readable(attempts, row)
+    row, _ = sanitize_row(attempts, row)
     same = ("run_id", "number", "started_at", "ended_at", "worker", "actor", "span_id")
     by = {"attempt": row["number"], "attempt_by": row["worker"], "attempted_at": row["started_at"]}
     return Attempt(
         **{name: row[name] for name in same},
         outcome=Outcome(row["outcome"]),
-        error=ErrorInfo(**told, **by) if (told := error_in(row)) else None,
+        error=ErrorInfo(**told, **by) if (told := read_error(row)) else None,
         trace_id=row["trace_id"] or trace_id,
     )
 
@@ -310,18 +312,20 @@ def current_attempt(run: Run) -> Attempt:
     )
 
 
-_OF_ONE_RUN = {"id", "attempt", "lane", "batch", "idempotency_key", "deduplication_key", "replay_of"}
+_OF_ONE_RUN = {"id", "attempt", "partition_key", "batch", "idempotency_key", "deduplication_key", "replay_of"}
 _REPLAYED = [name for name in Envelope.model_fields if name in runs.c and name not in _OF_ONE_RUN]
 
 
-def envelope_of(row: Row) -> Envelope:
+def row_to_envelope(row: Row) -> Envelope:
     """What was asked for when the run was dispatched, as a new envelope that names it. `PayloadInvalid` if that cannot
     be read any more, `EncryptionKeyMissing` if it cannot be decrypted."""
-    run = run_of(row)
+    run = row_to_run(row)
     if run.missing_key is not None:
-        raise key_missing(run.missing_key)
-    if run.damage is not None:
-        raise PayloadInvalid(f"run {run.id} is damaged ({run.damage}): mend its row, or dispatch it anew and delete it")
+        raise missing_key_error(run.missing_key)
+    if run.corruption is not None:
+        raise PayloadInvalid(
+            f"run {run.id} is damaged ({run.corruption}): mend its row, or dispatch it anew and delete it"
+        )
     asked = {name: getattr(run, name) if name in _RUN_FIELDS else row[name] for name in _REPLAYED}
     asked |= {"constructor_args": dict(run.constructor_args), "meta": dict(run.meta), "retry": from_json(row["retry"])}
     return Envelope(**asked, replay_of=run.id, deduplication_key=row["deduplication_key"] or run.id)
@@ -331,39 +335,39 @@ MOST_SERVED_BYTES = 16 << 20
 """An application may declare many thousand schedules."""
 
 
-def serves_row(serves: Serves) -> dict[str, str | None]:
+def metadata_to_row(metadata: WorkerMetadata) -> dict[str, str | None]:
     """Return the columns that store a worker's metadata."""
     return {
-        "serves": encode(asdict(serves), what="what the worker serves", limit=MOST_SERVED_BYTES),
-        "schedules": serves.release,
-        "queues": f" {' '.join(serves.queues)} ",
+        "metadata": encode(asdict(metadata), what="what the worker serves", limit=MOST_SERVED_BYTES),
+        "schedules": metadata.schedules_digest,
+        "queues": f" {' '.join(metadata.queues)} ",
     }
 
 
-_DEFAULTS: Mapping[str, Any] = asdict(Serves())
+_DEFAULTS: Mapping[str, Any] = asdict(WorkerMetadata())
 
 
-def serves_of(text: str | None) -> Serves | None:
+def parse_worker_metadata(text: str | None) -> WorkerMetadata | None:
     """What a worker serves, from the text in its row. None if that cannot be read."""
-    told = json_in({"serves": text}, "serves", dict, [])
+    told = read_json_column({"metadata": text}, "metadata", dict, [])
     if told is None:
         return None
     # A newer worker may have more to say.
-    known: dict[str, Any] = {name: value for name, value in told.items() if name in Serves.__dataclass_fields__}
+    known: dict[str, Any] = {name: value for name, value in told.items() if name in WorkerMetadata.__dataclass_fields__}
     known["schedules"] = tuple(told.get("schedules", ()))
-    return Serves(**{name: value for name, value in known.items() if _has_its_type(name, value)})
+    return WorkerMetadata(**{name: value for name, value in known.items() if _has_its_type(name, value)})
 
 
 def _has_its_type(name: str, value: Any) -> bool:
     return _DEFAULTS[name] is None or isinstance(value, type(_DEFAULTS[name]))
 
 
-MARK_COLUMNS = ("id", "job", "queue", "tenant", "batch", "state", "attempt", "seq", "cancel_requested_at")
+SUMMARY_COLUMNS = ("id", "job", "queue", "tenant", "batch", "state", "attempt", "seq", "cancel_requested_at")
 
 
-def mark_of(row: Row) -> Mark:
-    row, _ = readable(runs, row)
-    return Mark(
+def row_to_summary(row: Row) -> RunSummary:
+    row, _ = sanitize_row(runs, row)
+    return RunSummary(
         run_id=row["id"],
         job=row["job"],
         queue=row["queue"],
@@ -372,5 +376,5 @@ def mark_of(row: Row) -> Mark:
         state=RunState(row["state"]),
         attempt=row["attempt"],
         seq=row["seq"],
-        is_asked=row["cancel_requested_at"] is not None,
+        is_cancel_requested=row["cancel_requested_at"] is not None,
     )

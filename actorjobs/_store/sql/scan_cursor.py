@@ -19,7 +19,7 @@ from actorjobs._support.clock import Clock
 
 PRIORITIES = 10
 SLOW_SECONDS = 0.02
-WHOLE_EVERY_SECONDS = 1.0
+FULL_SCAN_INTERVAL = 1.0
 WHOLE_SHARE = 0.1
 """Whole searches take at most this part of the time."""
 SLACK = timedelta(seconds=0.25)
@@ -30,7 +30,7 @@ class Search(NamedTuple):
     """`since` has a moment for each priority; runs that were due before it are not looked at."""
 
     since: list[datetime]
-    is_whole: bool
+    is_complete: bool
     began: float
 
 
@@ -42,10 +42,10 @@ class ScanCursor:
         *,
         bands: int = 1,
         slow_seconds: float = SLOW_SECONDS,
-        whole_share: float = WHOLE_SHARE,
+        full_scan_share: float = WHOLE_SHARE,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._whole_share = whole_share
+        self._whole_share = full_scan_share
         self._slow_seconds = slow_seconds
         self._monotonic = monotonic
         self._everything = [EPOCH] * bands
@@ -53,12 +53,12 @@ class ScanCursor:
         self._is_slow = False
         self._next_whole = 0.0
 
-    def begin(self, *, may_be_whole: bool = True) -> Search:
-        """Without `may_be_whole` it does not repeat a slow search: somebody else finds what lies before the cursor."""
+    def begin(self, *, allow_full_scan: bool = True) -> Search:
+        """Without `allow_full_scan` it does not repeat a slow search: somebody else finds what lies before the cursor."""
         now = self._monotonic()
-        if self._is_slow and (now < self._next_whole or not may_be_whole):
-            return Search([moment - SLACK for moment in self._reached], is_whole=False, began=now)
-        return Search(self._everything, is_whole=True, began=now)
+        if self._is_slow and (now < self._next_whole or not allow_full_scan):
+            return Search([moment - SLACK for moment in self._reached], is_complete=False, began=now)
+        return Search(self._everything, is_complete=True, began=now)
 
     def end(self, search: Search, found: Iterable[tuple[int, datetime]], now: datetime | None = None) -> bool:
         """`found` has the band and the time of each run that the search found. `now` is the store's time if it found
@@ -69,19 +69,19 @@ class ScanCursor:
         for band, moment in last.items():
             # A whole search may find runs from before the place where other searches begin, such as those of a long
             # transaction. More of them may follow, so the next searches begin there.
-            self._reached[band] = moment if search.is_whole else max(self._reached[band], moment)
+            self._reached[band] = moment if search.is_complete else max(self._reached[band], moment)
         if now is not None:
             self._reached = [max(moment, now - timedelta(seconds=took)) for moment in self._reached]
-        if search.is_whole:
+        if search.is_complete:
             self._is_slow = took > self._slow_seconds
-            self._next_whole = search.began + max(WHOLE_EVERY_SECONDS, took / self._whole_share)
+            self._next_whole = search.began + max(FULL_SCAN_INTERVAL, took / self._whole_share)
         return took > self._slow_seconds
 
 
-def scan_cursor(clock: Clock, *, bands: int = 1, whole_share: float = WHOLE_SHARE) -> ScanCursor:
+def scan_cursor(clock: Clock, *, bands: int = 1, full_scan_share: float = WHOLE_SHARE) -> ScanCursor:
     """Under a virtual clock, the time that a search takes says nothing."""
     slow_seconds = math.inf if clock.is_virtual else SLOW_SECONDS
-    return ScanCursor(bands=bands, slow_seconds=slow_seconds, whole_share=whole_share)
+    return ScanCursor(bands=bands, slow_seconds=slow_seconds, full_scan_share=full_scan_share)
 
 
 def scan_cursors(clock: Clock) -> defaultdict[tuple[str, str, bool], ScanCursor]:

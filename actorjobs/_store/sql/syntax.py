@@ -15,7 +15,7 @@ from actorjobs._store.schema.tables import WAITING_SQL
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Words:
+class SqlSyntax:
     """The SQL fragments of one database."""
 
     now: str
@@ -35,7 +35,7 @@ class Words:
     """An interval of `{}` seconds."""
     as_text: str = "{}"
     """A name, `{}`, in a column of a UNION that also has long texts."""
-    by_index: str = ""
+    index_hint: str = ""
     """The hint for an index, `{}`."""
     locks: str = "FOR UPDATE"
     locks_briefly: str = "SELECT {rows} {order}"
@@ -60,7 +60,7 @@ class Words:
 
 
 @cache
-def statement(words: Words, sql: str) -> TextClause:
+def statement(words: SqlSyntax, sql: str) -> TextClause:
     """A statement in these words, whose times are bound as such. Kept, since each store has the same ones."""
     times = [name for name in ("now", "at", "since") if f":{name}" in sql]
     return words.text(sql).bindparams(*(bindparam(name, type_=UtcDateTime) for name in times))

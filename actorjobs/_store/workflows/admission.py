@@ -10,28 +10,33 @@ from typing import NamedTuple, TypeAlias
 
 from sqlalchemy import Connection, select, update
 
-from actorjobs._codec.encryption import is_encrypted, key_id_of, key_missing
+from actorjobs._codec.encryption import is_encrypted, missing_key_error, parse_key_id
 from actorjobs._jobs.dispatch.envelopes import Envelopes, outline
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import REOPENABLE
 from actorjobs._model.run import Accepted, Envelope, RunState, has_exclusive_key
-from actorjobs._store.context import StoreCore, note_event
+from actorjobs._store.context import StoreContext, record_event
 from actorjobs._store.engine.dispatches import GONE, already_inserted
 from actorjobs._store.engine.extensions import AdmissionResult
 from actorjobs._store.schema.tables import runs
 from actorjobs._store.sql.new_rows import New, NewRows
 from actorjobs._store.sql.rows import Row
-from actorjobs._store.workflows.new_dependencies import held_back, is_tied, note_ties, refused
-from actorjobs._store.workflows.steps import begin_at
-from actorjobs._store.workflows.successors import holder_of, take_over
+from actorjobs._store.workflows.new_dependencies import (
+    as_blocked,
+    check_dependencies,
+    has_dependencies,
+    record_dependencies,
+)
+from actorjobs._store.workflows.steps import restart_from_step
+from actorjobs._store.workflows.successors import find_current_holder, take_over
 from actorjobs._store.workflows.uniqueness import (
+    find_duplicate,
     is_replaceable,
     is_unique_while_queued,
-    kin,
-    lock_started_twins,
+    lock_started_duplicates,
     replace,
+    same_job_and_tenant,
     supersede,
-    twin_of,
 )
 from actorjobs.errors import DuplicateRun, IdempotencyConflict, StoreUnavailable
 
@@ -83,9 +88,9 @@ class _Replace(NamedTuple):
 class _Result:
     """The result of each envelope, and the changes to other runs that are still to apply."""
 
-    core: StoreCore
+    core: StoreContext
     connection: Connection
-    answers: list[Accepted | Exception] = field(default_factory=list[Accepted | Exception])
+    results: list[Accepted | Exception] = field(default_factory=list[Accepted | Exception])
     successors: Successors = field(default_factory=Successors)
     changes: list[_CopySteps | _Supersede | _Replace] = field(default_factory=list[_CopySteps | _Supersede | _Replace])
     dependents: list[tuple[Envelope, Accepted | Exception]] | None = None
@@ -107,20 +112,20 @@ class _Result:
         for change in self.changes:
             match change:
                 case _CopySteps(step, old_id, new_id):
-                    begin_at(self.core, self.connection, step, old_id, new_id)
+                    restart_from_step(self.core, self.connection, step, old_id, new_id)
                 case _Supersede(new):
                     supersede(self.core, self.connection, new)
                 case _Replace(duplicate, new):
                     replace(self.core, self.connection, duplicate, new)
         if self.dependents is not None:
-            note_ties(self.core, self.connection, self.dependents)
+            record_dependencies(self.core, self.connection, self.dependents)
 
 
 class Admission:
     """Decides for each envelope whether it creates a run or resolves to an existing one."""
 
-    def __init__(self, core: StoreCore) -> None:
-        self._core = core
+    def __init__(self, core: StoreContext) -> None:
+        self._context = core
 
     def is_needed(self, envelopes: Sequence[Envelope]) -> bool:
         return any(any(_REFERENCES(envelope)) for envelope in envelopes)
@@ -129,54 +134,54 @@ class Admission:
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows, lock_timeout: float | None = None
     ) -> AdmissionResult:
         """Validate and insert the envelopes, and resolve their conflicts with other runs."""
-        are_alike = isinstance(envelopes, Envelopes)
+        uniform = isinstance(envelopes, Envelopes)
         envelopes = outline(envelopes)
-        has_ties = any(map(is_tied, envelopes))
+        has_ties = any(map(has_dependencies, envelopes))
         if has_ties:
             envelopes, rows = self._validate(connection, envelopes, rows)
         valid = {index: (envelopes[index], row) for index, row in enumerate(rows) if not isinstance(row, Exception)}
 
-        result = _Result(self._core, connection)
+        result = _Result(self._context, connection)
         with self._limit_lock_wait(connection, valid.values(), lock_timeout or KEY_WAIT_SECONDS):
-            lock_started_twins(self._core, connection, valid.values())
-            answers = self._insert(connection, valid, result, are_alike=are_alike, reuse_answers=not has_ties)
+            lock_started_duplicates(self._context, connection, valid.values())
+            results = self._insert(connection, valid, result, uniform=uniform, reuse_answers=not has_ties)
 
         gone = StoreUnavailable(GONE)
-        result.answers = [row if isinstance(row, Exception) else answers.get(i, gone) for i, row in enumerate(rows)]
+        result.results = [row if isinstance(row, Exception) else results.get(i, gone) for i, row in enumerate(rows)]
         if has_ties:
-            result.dependents = [(envelopes[index], answer) for index, answer in answers.items()]
+            result.dependents = [(envelopes[index], answer) for index, answer in results.items()]
         return result
 
     def _validate(
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows
     ) -> tuple[Sequence[Envelope], NewRows]:
         """Replace the rows that have invalid references by errors, and hold back dependents."""
-        errors = refused(self._core, connection, envelopes)
-        return [held_back(envelope) for envelope in envelopes], [errors.get(i, row) for i, row in enumerate(rows)]
+        errors = check_dependencies(self._context, connection, envelopes)
+        return [as_blocked(envelope) for envelope in envelopes], [errors.get(i, row) for i, row in enumerate(rows)]
 
     def _limit_lock_wait(
         self, connection: Connection, valid: Iterable[New], seconds: float
     ) -> AbstractContextManager[None]:
         if any(has_exclusive_key(envelope) for envelope, _ in valid):
-            return self._core.dialect.waiting_at_most(connection, seconds)
+            return self._context.dialect.lock_timeout_scope(connection, seconds)
         return nullcontext()
 
     def _insert(
-        self, connection: Connection, valid: Mapping[int, New], result: _Result, *, are_alike: bool, reuse_answers: bool
+        self, connection: Connection, valid: Mapping[int, New], result: _Result, *, uniform: bool, reuse_answers: bool
     ) -> dict[int, Accepted | Exception]:
         """Insert the runs and return their results by position.
 
         An insert is retried if the conflicting run is gone by the time it is looked up.
         With `reuse_answers`, equivalent dispatches share one lookup.
         """
-        answers: dict[int, Accepted | Exception] = {}
+        results: dict[int, Accepted | Exception] = {}
         run_ids: dict[object, str] = {}  # by `_likeness`
         for _ in range(CONFLICT_TRIES):
-            pending = [index for index in valid if index not in answers]
+            pending = [index for index in valid if index not in results]
             if not pending:
                 break
             new_runs = [valid[index] for index in pending]
-            inserted = self._core.add_runs(connection, self._core.namespace, new_runs, are_alike=are_alike)
+            inserted = self._context.add_runs(connection, self._context.namespace, new_runs, uniform=uniform)
             # Inserted runs come first, because a replay inherits the key of the run it repeats.
             for index, is_new in sorted(zip(pending, inserted, strict=True), key=itemgetter(1), reverse=True):
                 likeness = _likeness(valid[index]) if reuse_answers else None
@@ -188,10 +193,10 @@ class Admission:
                 else:
                     answer = self._resolve(connection, valid[index], result)
                 if answer is not None:
-                    answers[index] = answer
+                    results[index] = answer
                 if likeness is not None and isinstance(answer, Accepted):
                     run_ids[likeness] = answer.run_id
-        return answers
+        return results
 
     def _resolve(self, connection: Connection, new: New, result: _Result) -> Accepted | Exception | None:
         """Resolve a conflicting insert. Return `None` if the conflict no longer exists."""
@@ -203,7 +208,7 @@ class Admission:
 
     def _resolve_id(self, connection: Connection, new: New, _result: _Result) -> Accepted | Exception | None:
         """Resolve to the same run, if it was dispatched before."""
-        return already_inserted(self._core, connection, new[1]["id"])
+        return already_inserted(self._context, connection, new[1]["id"])
 
     def _resolve_key(self, connection: Connection, new: New, result: _Result) -> Accepted | Exception | None:
         """Resolve to the run with the same idempotency key, or release the key for a retry."""
@@ -212,29 +217,29 @@ class Admission:
             return None
         is_holder = runs.c.idempotency_key == envelope.idempotency_key
         facts = (runs.c[name] for name in ("id", "state", "attempt", "fingerprint", "key_expires_at"))
-        of_key = select(*facts).where(*kin(self._core, envelope), is_holder)
-        holder = self._core.fetch_one(connection, self._core.dialect.of_now(of_key))
+        of_key = select(*facts).where(*same_job_and_tenant(self._context, envelope), is_holder)
+        holder = self._context.fetch_one(connection, self._context.dialect.read_latest(of_key))
         if holder is None:
             return None
-        now, expires_at = self._core.now(connection), holder["key_expires_at"]
+        now, expires_at = self._context.now(connection), holder["key_expires_at"]
         is_expired = expires_at is not None and expires_at <= now
-        present = holder_of(self._core, connection, holder["id"]) or holder
+        present = find_current_holder(self._context, connection, holder["id"]) or holder
         if envelope.on_failed_key == "new" and RunState(present["state"]) in REOPENABLE:
             # A replay may take its place at this moment, in another transaction or in this one.
-            present = holder_of(self._core, connection, present["id"], lock=True) or present
+            present = find_current_holder(self._context, connection, present["id"], lock=True) or present
             if (replay := dict(result.successors).get(present["id"])) is not None:
                 present = {"id": replay, "state": RunState.QUEUED}
         if is_expired or (envelope.on_failed_key == "new" and RunState(present["state"]) in REOPENABLE):
             is_same = runs.c.idempotency_key == envelope.idempotency_key, runs.c.state == holder["state"]
             free = update(runs).where(runs.c.id == holder["id"], *is_same)
             if connection.execute(free.values(idempotency_key=None, key_expires_at=None)).rowcount:
-                note_event(connection, [holder], "key_released", RunState(holder["state"]), now, to=envelope.id)
+                record_event(connection, [holder], "key_released", RunState(holder["state"]), now, to=envelope.id)
             if not is_expired:
                 result.successors.append((holder["id"], envelope.id))
             return None
         fingerprint = holder["fingerprint"] or ""
         if is_encrypted(fingerprint):
-            return key_missing(key_id_of(fingerprint))
+            return missing_key_error(parse_key_id(fingerprint))
         if fingerprint != new[1]["fingerprint"]:
             return IdempotencyConflict(
                 f"the idempotency key was used for {envelope.job} with another payload, by run {holder['id']}: "
@@ -249,7 +254,7 @@ class Admission:
         if envelope.unique is None:
             return None
         unique = Unique.from_json(envelope.unique)
-        duplicate = twin_of(self._core, connection, new, lock=unique.on_conflict == "replace")
+        duplicate = find_duplicate(self._context, connection, new, lock=unique.on_conflict == "replace")
         if duplicate is None:
             return None
         if unique.on_conflict == "raise":

@@ -16,40 +16,40 @@ from sqlalchemy.exc import IntegrityError
 
 from actorjobs._codec.encryption import check_decrypted, is_encrypted
 from actorjobs._jobs.steps.names import (
+    ABANDONED,
     DISPATCH,
-    GIVEN_UP,
     RUN_WAIT,
     SLEEP,
     WAIT,
+    awaited_run_id,
     is_wait,
     message_name,
-    moved_on,
-    numbered,
+    numbered_names,
     run_message,
-    run_waited_for,
+    shift_messages,
     wait_key,
 )
-from actorjobs._jobs.steps.values import made_by
+from actorjobs._jobs.steps.values import dispatched_ids
 from actorjobs._model.claims import Fence, Settlement
 from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.run import AFTER_OTHERS, Run, RunState, StepRecord
+from actorjobs._model.run import BLOCKED_UNTIL, Run, RunState, StepRecord
 from actorjobs._model.transaction import Transaction
-from actorjobs._store.context import Duty, StoreCore, holds, reads, writes
+from actorjobs._store.context import Repository, StoreContext, fence_conditions, reads, writes
 from actorjobs._store.schema.columns import EPOCH, MICROSECOND, among
-from actorjobs._store.schema.tables import SENT, runs, steps, waits
+from actorjobs._store.schema.tables import SENT, dependencies, runs, steps
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._store.sql.database import RowLocked
 from actorjobs._store.sql.new_rows import may_be_id
-from actorjobs._store.sql.rows import MessageRow, Row, StepRow, json_in, readable, run_of
-from actorjobs._store.user_transactions import CallerTransactions
-from actorjobs._store.workflows.batches import left_around, make_anew
-from actorjobs._store.workflows.graph import AT_ONCE
+from actorjobs._store.sql.rows import MessageRow, Row, StepRow, read_json_column, row_to_run, sanitize_row
+from actorjobs._store.user_transactions import UserTransactions
+from actorjobs._store.workflows.batches import detach_batches, find_sealed_parents
+from actorjobs._store.workflows.graph import BATCH_SIZE
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import RunStateConflict
 
-TELLS = "its end"
-"""In the column `takes` of the table of waits, this marks a handler that sleeps until another run is over."""
-HOLDS_BACK = or_(waits.c.takes.is_(None), waits.c.takes != TELLS)
+AWAITS_RESULT = "result"
+"""In the column `input_fields` of the table of waits, this marks a handler that sleeps until another run is over."""
+BLOCKS_START = or_(dependencies.c.input_fields.is_(None), dependencies.c.input_fields != AWAITS_RESULT)
 """The condition for all other waits: those that keep a run from starting."""
 
 _COLUMNS = tuple(steps.c[name] for name in ("name", "result", "error", "due_at", "at"))
@@ -65,10 +65,10 @@ class Message:
     key: str | None = None
 
 
-class Steps(Duty):
+class Steps(Repository):
     """`store.steps`."""
 
-    def __init__(self, core: StoreCore, callers: CallerTransactions) -> None:
+    def __init__(self, core: StoreContext, callers: UserTransactions) -> None:
         super().__init__(core)
         self._callers = callers
 
@@ -78,44 +78,46 @@ class Steps(Duty):
         waiting = {fence.run_id for fence, step in items if is_wait(step.name)}
 
         def work(connection: Connection) -> list[bool | RowLocked]:
-            skipped = _lock(self._core, connection, waiting, skips_locked=True)[1] if waiting else ()
+            skipped = _lock(self._context, connection, waiting, skip_locked=True)[1] if waiting else ()
             saved = self._save(connection, [one for one in items if one[0].run_id not in skipped])
             return [RowLocked() if one.run_id in skipped else (one.run_id, step.name) in saved for one, step in items]
 
-        return await self._core.database.write(work, only=None if waiting else "one statement")
+        return await self._context.database.write(work, only=None if waiting else "one statement")
 
     def _save(self, connection: Connection, items: Sequence[tuple[Fence, StepRecord]]) -> set[tuple[str, str]]:
         asked = [one for one in items if one[1].name.startswith(RUN_WAIT) and one[1].error is None]
         for fence, step in items:
-            if step.error == GIVEN_UP and is_wait(step.name):
-                _make_way(self._core, connection, fence, step.name)
+            if step.error == ABANDONED and is_wait(step.name):
+                _make_way(self._context, connection, fence, step.name)
         for fence, step in asked:  # who asks again, wants to know how that run is now
-            told = steps.c.run_id == fence.run_id, steps.c.name == step.name, exists().where(*holds(fence))
+            told = steps.c.run_id == fence.run_id, steps.c.name == step.name, exists().where(*fence_conditions(fence))
             connection.execute(update(steps).where(*told).values(attempt=0))
-        rows = [_row_of(fence, step, self._core.cipher) for fence, step in items]
-        saved = self._core.dialect.save_steps(connection, rows) if rows else set[tuple[str, str]]()
+        rows = [_row_of(fence, step, self._context.cipher) for fence, step in items]
+        saved = self._context.dialect.save_steps(connection, rows) if rows else set[tuple[str, str]]()
         if asked:
-            self._await_runs(connection, [(run_waited_for(step.name), fence.run_id) for fence, step in asked])
+            self._await_runs(connection, [(awaited_run_id(step.name), fence.run_id) for fence, step in asked])
         return saved
 
     def _await_runs(self, connection: Connection, pairs: Sequence[tuple[str, str]]) -> None:
         """Each pair has a run and a waiter. Record that the waiter gets a message when the run is over. If it is over
         already, send the message now."""
-        new = [{"after_id": after, "waiter_id": waiter, "takes": TELLS} for after, waiter in pairs]
-        connection.execute(self._core.dialect.insert_or_ignore(waits), new)
-        tell_ends(self._core, connection, [after for after, _ in pairs])
+        new = [
+            {"depends_on_id": after, "dependent_id": waiter, "input_fields": AWAITS_RESULT} for after, waiter in pairs
+        ]
+        connection.execute(self._context.dialect.insert_or_ignore(dependencies), new)
+        notify_parents(self._context, connection, [after for after, _ in pairs])
 
     async def save_in(self, fence: Fence, step: StepRecord, tx: Transaction) -> bool:
         """The same in the caller's transaction. Of two that record the same step, only one can commit."""
 
         def work(connection: Connection) -> bool:
-            if connection.execute(select(runs.c.id).where(*holds(fence))).first() is None:
+            if connection.execute(select(runs.c.id).where(*fence_conditions(fence))).first() is None:
                 return False
-            result = self._core.cipher.encrypt(fence.job, fence.run_id, step.result)
+            result = self._context.cipher.encrypt(fence.job, fence.run_id, step.result)
             row = {"run_id": fence.run_id, "name": step.name, "attempt": fence.attempt, "result": result}
             try:
                 with connection.begin_nested():
-                    connection.execute(insert(steps).values(**row, at=self._core.now(connection)))
+                    connection.execute(insert(steps).values(**row, at=self._context.now(connection)))
             except IntegrityError:
                 return False
             return True
@@ -123,12 +125,12 @@ class Steps(Duty):
         return await self._callers.run(tx, work)
 
     @reads
-    def of(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Mapping[str, StepRecord]]:
+    def list_for_runs(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Mapping[str, StepRecord]]:
         """The steps of each of these runs by name, in the order in which they were recorded."""
         found: dict[str, dict[str, StepRecord]] = defaultdict(dict)
         query = select(steps.c.run_id, *_COLUMNS).where(among(steps.c.run_id, run_ids))
-        for row in self._core.fetch_all(connection, query.order_by(steps.c.at, steps.c.name)):
-            sound, _ = readable(steps, row)
+        for row in self._context.fetch_all(connection, query.order_by(steps.c.at, steps.c.name)):
+            sound, _ = sanitize_row(steps, row)
             found[row["run_id"]][row["name"]] = StepRecord(**{column.name: sound[column.name] for column in _COLUMNS})
         return [found[run_id] for run_id in run_ids]
 
@@ -136,26 +138,26 @@ class Steps(Duty):
     def send(self, connection: Connection, messages: Sequence[Message]) -> Sequence[str | Exception | None]:
         """Keep these messages, and wake the runs that wait for them. The answer is the queue of a run that is due now;
         or `RunNotFound`, `RunStateConflict` for a run that is over, `RowLocked` for one that is locked."""
-        return send(self._core, connection, messages, skips_locked=True)
+        return send(self._context, connection, messages, skip_locked=True)
 
     async def send_in(self, message: Message, tx: Transaction) -> str | None:
         """The same in the caller's transaction. Returns the queue of a run that is due then."""
         return await self._callers.run(tx, lambda connection: self._send_one(connection, message))
 
-    def send_here(self, message: Message, tx: Transaction) -> str | None:
+    def send_sync(self, message: Message, tx: Transaction) -> str | None:
         """The same in a synchronous transaction, in the caller's thread."""
-        return self._callers.run_here(tx, lambda connection: self._send_one(connection, message))
+        return self._callers.run_sync(tx, lambda connection: self._send_one(connection, message))
 
-    async def run_in(self, run_id: str, tx: Transaction) -> Run:
+    async def get_run_in(self, run_id: str, tx: Transaction) -> Run:
         """The run as the caller's transaction sees it, without its errors. `RunNotFound`."""
-        return run_of(await self._callers.run(tx, lambda connection: self._core.row(connection, run_id)))
+        return row_to_run(await self._callers.run(tx, lambda connection: self._context.row(connection, run_id)))
 
-    def run_here(self, run_id: str, tx: Transaction) -> Run:
+    def get_run_sync(self, run_id: str, tx: Transaction) -> Run:
         """The same in a synchronous transaction, in the caller's thread."""
-        return run_of(self._callers.run_here(tx, lambda connection: self._core.row(connection, run_id)))
+        return row_to_run(self._callers.run_sync(tx, lambda connection: self._context.row(connection, run_id)))
 
     def _send_one(self, connection: Connection, message: Message) -> str | None:
-        [answer] = send(self._core, connection, [message])
+        [answer] = send(self._context, connection, [message])
         if isinstance(answer, Exception):
             raise answer
         return answer
@@ -172,12 +174,12 @@ class _Inbox:
     def add(self, step: Row) -> None:
         (self.taken if step["result"] or step["error"] else self.open).add(step["name"])
         self.keys.add(step["key"] or "")
-        if step["at"] < AFTER_OTHERS:  # else it is damaged
+        if step["at"] < BLOCKED_UNTIL:  # else it is damaged
             self.latest = max(step["at"], self.latest)
 
     def put(self, message: Message, now: datetime) -> MessageRow:
         """The row of one more message."""
-        name = next(name for name in numbered(wait_key(message.name)) if name not in self.taken)
+        name = next(name for name in numbered_names(wait_key(message.name)) if name not in self.taken)
         self.latest = max(now, self.latest + MICROSECOND)  # so that the times show the order
         self.taken.add(name)
         self.keys.add(message.key or "")
@@ -185,14 +187,14 @@ class _Inbox:
 
 
 def send(
-    core: StoreCore, connection: Connection, messages: Sequence[Message], *, skips_locked: bool = False
+    core: StoreContext, connection: Connection, messages: Sequence[Message], *, skip_locked: bool = False
 ) -> list[str | Exception | None]:
-    """See `Steps.send`. Without `skips_locked` it waits for locks."""
-    known, skipped = _lock(core, connection, {one.run_id for one in messages}, skips_locked=skips_locked)
+    """See `Steps.send`. Without `skip_locked` it waits for locks."""
+    known, skipped = _lock(core, connection, {one.run_id for one in messages}, skip_locked=skip_locked)
     inboxes, now = {run_id: _Inbox(run) for run_id, run in known.items()}, core.now(connection)
     theirs = select(steps).where(among(steps.c.run_id, known), steps.c.name.startswith(WAIT, autoescape=True))
-    for row in connection.execute(core.dialect.of_now(theirs)).mappings() if known else ():
-        inboxes[row["run_id"]].add(readable(steps, row)[0])
+    for row in connection.execute(core.dialect.read_latest(theirs)).mappings() if known else ():
+        inboxes[row["run_id"]].add(sanitize_row(steps, row)[0])
     new, awaited = list[MessageRow](), list[MessageRow]()
     answers, woken = list[str | Exception | None](), set[str]()
     for one in messages:
@@ -200,7 +202,7 @@ def send(
         if inbox is None:
             answers.append(RowLocked() if one.run_id in skipped else core.not_found(one.run_id))
             continue
-        run = readable(runs, inbox.run)[0]
+        run = sanitize_row(runs, inbox.run)[0]
         state = RunState(run["state"])
         if one.key and one.key in inbox.keys:
             answers.append(None)
@@ -218,11 +220,11 @@ def send(
     core.dialect.save_messages(connection, new, awaited)
     if woken:
         due = update(runs).where(among(runs.c.id, woken))
-        connection.execute(due.values(available_at=now, lane="", seq=runs.c.seq + 1))
+        connection.execute(due.values(available_at=now, partition_key="", seq=runs.c.seq + 1))
     return answers
 
 
-def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, new_id: str) -> None:
+def restart_from_step(core: StoreContext, connection: Connection, step: str, old_id: str, new_id: str) -> None:
     """Let the run `new_id` begin at this step of the run `old_id`. Both may be the same run.
 
     It gets the records of the earlier steps, and all messages that were sent to the old run. If the step has no record,
@@ -230,7 +232,7 @@ def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, ne
     run begins at the step that made this batch.
     """
     query = select(steps).where(steps.c.run_id == old_id).order_by(steps.c.at, steps.c.name)
-    rows = [dict(readable(steps, row)[0]) for row in core.fetch_all(connection, query)]
+    rows = [dict(sanitize_row(steps, row)[0]) for row in core.fetch_all(connection, query)]
     check_decrypted(*(row[name] for row in rows for name in ("result", "error")))
     names = [row["name"] for row in rows]
     begin = [*names, step].index(step)
@@ -239,13 +241,13 @@ def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, ne
         before = [row for row in rows if row["name"] in kept]
         after = [row for row in rows if row["name"] not in kept]
         made = _made_by(after)
-        left = left_around(connection, made)
+        left = find_sealed_parents(connection, made)
         blocks = [names.index(row["name"]) for row in before if left.intersection(_made_by([row]))]
         if not blocks:
             break
         begin = min(blocks)
     if made:
-        make_anew(connection, made)
+        detach_batches(connection, made)
     if old_id == new_id:
         connection.execute(delete(steps).where(steps.c.run_id == old_id, steps.c.name.in_({*names} - kept)))
         # Their dispatches make new runs: see `AttemptSteps.accept`.
@@ -266,7 +268,7 @@ def begin_at(core: StoreCore, connection: Connection, step: str, old_id: str, ne
 
 def _made_by(rows: Sequence[Row]) -> list[str]:
     """The runs and batches that these steps have made."""
-    return [made for row in rows if DISPATCH in row["name"] for made in made_by(row["result"])]
+    return [made for row in rows if DISPATCH in row["name"] for made in dispatched_ids(row["result"])]
 
 
 def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) -> None:
@@ -275,40 +277,50 @@ def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) ->
     connection.execute(update(steps).where(among(steps.c.run_id, run_ids), *are_asleep).values(due_at=due))
 
 
-def tell_ends(
-    core: StoreCore, connection: Connection, ended: Collection[str] | None = None
+def notify_parents(
+    core: StoreContext, connection: Connection, ended: Collection[str] | None = None
 ) -> tuple[Counter[str], set[str]]:
     """Send a message to each handler that sleeps until one of the `ended` runs is over. Without `ended`, do this for
     any runs that are over. Returns how many runs have become due, by queue, and the runs whose end has to be told again
     because a waiter is locked."""
     other = runs.alias("other_runs")
-    columns = waits.c.after_id, waits.c.waiter_id, other.c.state, other.c.result, other.c.reason, other.c.replayed_as
-    query = select(*columns).outerjoin(other, other.c.id == waits.c.after_id).limit(AT_ONCE)
-    query = query.join(runs, runs.c.id == waits.c.waiter_id)
-    query = query.where(runs.c.namespace == core.namespace, waits.c.takes == TELLS)
+    columns = (
+        dependencies.c.depends_on_id,
+        dependencies.c.dependent_id,
+        other.c.state,
+        other.c.result,
+        other.c.reason,
+        other.c.replayed_as,
+    )
+    query = select(*columns).outerjoin(other, other.c.id == dependencies.c.depends_on_id).limit(BATCH_SIZE)
+    query = query.join(runs, runs.c.id == dependencies.c.dependent_id)
+    query = query.where(runs.c.namespace == core.namespace, dependencies.c.input_fields == AWAITS_RESULT)
     query = query.where(or_(other.c.state.is_(None), other.c.state.in_([*TERMINAL])))
     if ended is not None:
-        query = query.where(among(waits.c.after_id, ended))
-    rows = core.fetch_all(connection, query, owners={"result": "after_id"})
+        query = query.where(among(dependencies.c.depends_on_id, ended))
+    rows = core.fetch_all(connection, query, owners={"result": "depends_on_id"})
     rows = [row for row in rows if not is_encrypted(row["result"])]  # left to a process that has the key
-    messages, untold = list[Message](), set[str]()
+    messages, deferred = list[Message](), set[str]()
     for row in rows:
         told = {"state": row["state"] or "deleted", "reason": row["reason"], "replayed_as": row["replayed_as"]}
-        told["result"] = json_in(row, "result", object, [])
+        told["result"] = read_json_column(row, "result", object, [])
         # The result was checked when it was stored. Its wrapper must not count toward the size or depth limit.
         value = orjson.dumps(told).decode()
-        messages.append(Message(run_id=row["waiter_id"], name=run_message(row["after_id"]), value=value))
-    answers = send(core, connection, messages, skips_locked=True) if messages else []
+        messages.append(Message(run_id=row["dependent_id"], name=run_message(row["depends_on_id"]), value=value))
+    answers = send(core, connection, messages, skip_locked=True) if messages else []
     for row, answer in zip(rows, answers, strict=True):
         if isinstance(answer, RowLocked):
-            untold.add(row["after_id"])
+            deferred.add(row["depends_on_id"])
         else:
-            is_wait_row = waits.c.after_id == row["after_id"], waits.c.waiter_id == row["waiter_id"]
-            connection.execute(delete(waits).where(*is_wait_row))
-    return Counter(queue for queue in answers if isinstance(queue, str)), untold
+            is_wait_row = (
+                dependencies.c.depends_on_id == row["depends_on_id"],
+                dependencies.c.dependent_id == row["dependent_id"],
+            )
+            connection.execute(delete(dependencies).where(*is_wait_row))
+    return Counter(queue for queue in answers if isinstance(queue, str)), deferred
 
 
-def wake_sent(core: StoreCore, connection: Connection, asleep: Sequence[Settlement]) -> set[str]:
+def wake_for_early_messages(core: StoreContext, connection: Connection, asleep: Sequence[Settlement]) -> set[str]:
     """Wake each of these runs whose message came while it was falling asleep. Returns their ids."""
     awaits, woken = {one.claim.run_id: one.awaits for one in asleep}, set[str]()
     theirs = among(steps.c.run_id, awaits)
@@ -321,30 +333,30 @@ def wake_sent(core: StoreCore, connection: Connection, asleep: Sequence[Settleme
     return woken
 
 
-def _make_way(core: StoreCore, connection: Connection, fence: Fence, name: str) -> None:
+def _make_way(core: StoreContext, connection: Connection, fence: Fence, name: str) -> None:
     """The handler has canceled this wait. Messages that have come belong to the next ones."""
     mine = steps.c.run_id == fence.run_id
     is_wait_step = steps.c.name.startswith(WAIT, autoescape=True)
-    query = select(steps.c.run_id, *_COLUMNS).where(mine, is_wait_step, exists().where(*holds(fence)))
+    query = select(steps.c.run_id, *_COLUMNS).where(mine, is_wait_step, exists().where(*fence_conditions(fence)))
     known = {
         row["name"]: StepRecord(name=row["name"], result=row["result"], error=row["error"])
         for row in core.fetch_all(connection, query)
     }
-    for old, new in moved_on(known, name):
-        if new in known and not known[new].is_over:
+    for old, new in shift_messages(known, name):
+        if new in known and not known[new].is_finished:
             connection.execute(delete(steps).where(mine, steps.c.name == new))
         connection.execute(update(steps).where(mine, steps.c.name == old).values(name=new))
 
 
 def _lock(
-    core: StoreCore, connection: Connection, run_ids: Collection[str], *, skips_locked: bool
+    core: StoreContext, connection: Connection, run_ids: Collection[str], *, skip_locked: bool
 ) -> tuple[dict[str, Row], set[str]]:
     """The rows of these runs, locked in the order of their ids, and the ids of those that were skipped."""
     mine = runs.c.namespace == core.namespace, among(runs.c.id, sorted(filter(may_be_id, run_ids)))
     query = select(runs.c.id, runs.c.state, runs.c.queue, runs.c.job).where(*mine)
-    rows = connection.execute(query.order_by(runs.c.id).with_for_update(skip_locked=skips_locked)).mappings()
+    rows = connection.execute(query.order_by(runs.c.id).with_for_update(skip_locked=skip_locked)).mappings()
     locked: dict[str, Row] = {row["id"]: row for row in rows}
-    there = connection.execute(query).scalars() if skips_locked and len(locked) < len(run_ids) else ()
+    there = connection.execute(query).scalars() if skip_locked and len(locked) < len(run_ids) else ()
     return locked, {*there}.difference(locked)
 
 
@@ -363,11 +375,11 @@ def _row_of(fence: Fence, step: StepRecord, cipher: Cipher) -> StepRow:
 class EarlyMessages:
     """Wakes a run whose message arrived while it was being suspended."""
 
-    def __init__(self, core: StoreCore) -> None:
-        self._core = core
+    def __init__(self, core: StoreContext) -> None:
+        self._context = core
 
     def select(self, settlements: Sequence[Settlement]) -> list[Settlement]:
         return [one for one in settlements if one.awaits]
 
     def apply(self, connection: Connection, settled: Sequence[Settlement]) -> set[str]:
-        return wake_sent(self._core, connection, settled)
+        return wake_for_early_messages(self._context, connection, settled)

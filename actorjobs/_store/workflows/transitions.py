@@ -12,14 +12,14 @@ from actorjobs._codec import decode
 from actorjobs._codec.encryption import check_decrypted
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import WAITING, advance
-from actorjobs._model.run import AFTER_OTHERS, RunState, Transition
-from actorjobs._store.context import clean, note_event
-from actorjobs._store.schema.tables import ENDED_DIGEST, runs, waits
+from actorjobs._model.run import BLOCKED_UNTIL, RunState, Transition
+from actorjobs._store.context import record_event, sanitize_text
+from actorjobs._store.schema.tables import ENDED_DIGEST, dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import Row, from_json
 from actorjobs._store.workflows.batches import reopen_batches
-from actorjobs._store.workflows.successors import bring_back, reopened, wait_again
-from actorjobs._store.workflows.uniqueness import takes_place
+from actorjobs._store.workflows.successors import block_again, reopened_values, restore_dependents
+from actorjobs._store.workflows.uniqueness import acquire_unique_key
 from actorjobs.errors import DuplicateRun
 
 
@@ -30,8 +30,8 @@ def cancel(connection: Connection, rows: Sequence[Row], now: datetime, reason: s
     if waiting:
         _finish(connection, waiting, RunState.CANCELED, now, reason, by)
     if running:
-        _change_all(connection, running, cancel_requested_at=now, reason=clean(reason))
-        note_event(connection, running, "cancel_requested", RunState.RUNNING, now, reason, by)
+        _change_all(connection, running, cancel_requested_at=now, reason=sanitize_text(reason))
+        record_event(connection, running, "cancel_requested", RunState.RUNNING, now, reason, by)
     return [*waiting, *running]
 
 
@@ -44,9 +44,14 @@ def _finish(
     connection: Connection, rows: Sequence[Row], state: RunState, now: datetime, reason: str | None, by: str | None
 ) -> None:
     _change_all(
-        connection, rows, state=state.value, finished_at=now, reason=clean(reason), unique_digest=text(ENDED_DIGEST)
+        connection,
+        rows,
+        state=state.value,
+        finished_at=now,
+        reason=sanitize_text(reason),
+        unique_digest=text(ENDED_DIGEST),
     )
-    note_event(connection, rows, state.value, state, now, reason, by)
+    record_event(connection, rows, state.value, state, now, reason, by)
 
 
 def reopen(
@@ -60,16 +65,16 @@ def reopen(
     held = _held_again(connection, rows, now)
     plain = [row for row in rows if row["uniqueness_config"] is None and row["id"] not in held]
     if plain:
-        _change_all(connection, plain, **reopened(now))
+        _change_all(connection, plain, **reopened_values(now))
     unique = [row for row in rows if row["uniqueness_config"] is not None and row["id"] not in held]
     for row in unique:
-        if (duplicate := take_own_place(connection, row, **reopened(now))) is not None:
+        if (duplicate := reacquire_unique_key(connection, row, **reopened_values(now))) is not None:
             refused[row["id"]] = duplicate
     done = [row for row in rows if row["id"] not in refused]
     if done:
         reopen_batches(connection, done)
-        bring_back(connection, [row["id"] for row in done], now)
-        note_event(connection, done, "reopened", RunState.QUEUED, now, reason, by)
+        restore_dependents(connection, [row["id"] for row in done], now)
+        record_event(connection, done, "reopened", RunState.QUEUED, now, reason, by)
     return refused
 
 
@@ -82,24 +87,28 @@ def reschedule(
     for row in rows:
         by_state.setdefault(advance(RunState(row["state"]), Transition.RESCHEDULE), []).append(row)
     for state, some in by_state.items():
-        values = {"state": state.value, "available_at": due, "lane": "", "seq": runs.c.seq + 1}
+        values = {"state": state.value, "available_at": due, "partition_key": "", "seq": runs.c.seq + 1}
         displaced = [row for row in some if row["uniqueness_config"] is not None and row["unique_digest"] is None]
         for row in displaced:
-            if (duplicate := take_own_place(connection, row, **values)) is not None:
+            if (duplicate := reacquire_unique_key(connection, row, **values)) is not None:
                 refused[row["id"]] = duplicate
         plain = [row for row in some if row not in displaced]
         if plain:
             _change_all(connection, plain, **values)
         if done := [row for row in some if row["id"] not in refused]:
-            note_event(connection, done, "rescheduled", state, now, f"due {due.isoformat()}", by)
+            record_event(connection, done, "rescheduled", state, now, f"due {due.isoformat()}", by)
     return refused
 
 
 def _held_again(connection: Connection, rows: Sequence[Row], now: datetime) -> Collection[str]:
     """Runs that were canceled while they waited for others wait for them again. Returns their ids."""
-    mine = select(waits.c.waiter_id).where(waits.c.waiter_id.in_([row["id"] for row in rows])).distinct()
+    mine = (
+        select(dependencies.c.dependent_id)
+        .where(dependencies.c.dependent_id.in_([row["id"] for row in rows]))
+        .distinct()
+    )
     held = connection.execute(mine).scalars().all()
-    wait_again(connection, held, now)
+    block_again(connection, held, now)
     return held
 
 
@@ -111,15 +120,15 @@ def _change_all(connection: Connection, rows: Sequence[Row], **values: Any) -> N
     connection.execute(update(runs).where(runs.c.id.in_([row["id"] for row in rows])).values(**values))
 
 
-def take_own_place(connection: Connection, row: Row, **values: Any) -> DuplicateRun | None:
+def reacquire_unique_key(connection: Connection, row: Row, **values: Any) -> DuplicateRun | None:
     """Change a unique run so that it has its place again, or say which run has that."""
     check_decrypted(row["payload"], row["constructor_args"])
     config = decode(row["uniqueness_config"])
     same = Unique.from_json(config).digest(decode(row["payload"]), from_json(row["constructor_args"]) or {})
     digest = digest_at(same, config, row["inserted_at"])
-    if same.endswith("q") and row["unique_digest"] is None and row["available_at"] < AFTER_OTHERS:
+    if same.endswith("q") and row["unique_digest"] is None and row["available_at"] < BLOCKED_UNTIL:
         return DuplicateRun(f"run {row['id']} is unique, and a newer run has taken its place", run_id=row["id"])
-    if takes_place(connection, row, digest, **values):
+    if acquire_unique_key(connection, row, digest, **values):
         return None
     kind = [runs.c[name] == row[name] for name in ("namespace", "tenant", "job")]
     twin = connection.execute(select(runs.c.id).where(*kind, runs.c.unique_digest == digest)).scalar() or ""

@@ -14,12 +14,12 @@ from actorjobs._codec import decode
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Fence
 from actorjobs._model.lifecycle import WAITING, advance
-from actorjobs._model.run import Envelope, RunState, Transition, trace_id_of
-from actorjobs._store.context import StoreCore, change_run, holds, note_event
-from actorjobs._store.schema.tables import SENT, attempts, runs, steps, waits
-from actorjobs._store.sql.new_rows import New, dated, digest_at, row_of
-from actorjobs._store.sql.rows import Row, envelope_of
-from actorjobs._store.workflows.successors import PLACE, SUPERSEDED, move_place
+from actorjobs._model.run import Envelope, RunState, Transition, parse_trace_id
+from actorjobs._store.context import StoreContext, change_run, fence_conditions, record_event
+from actorjobs._store.schema.tables import SENT, attempts, dependencies, runs, steps
+from actorjobs._store.sql.new_rows import New, add_timestamps, digest_at, envelope_to_row
+from actorjobs._store.sql.rows import Row, row_to_envelope
+from actorjobs._store.workflows.successors import KEY_COLUMNS, SUPERSEDED, transfer_keys
 
 KEPT = ("id", "tenant", "job", "batch", "idempotency_key", "key_expires_at", "fingerprint", "unique_digest")
 """What a run keeps when another dispatch replaces the one that made it. The number of its attempts goes on too, because
@@ -30,7 +30,7 @@ def is_unique_while_queued(envelope: Envelope) -> bool:
     return envelope.unique is not None and envelope.unique.get("while_") == "queued"
 
 
-def kin(core: StoreCore, envelope: Envelope) -> tuple[ColumnElement[bool], ...]:
+def same_job_and_tenant(core: StoreContext, envelope: Envelope) -> tuple[ColumnElement[bool], ...]:
     """Runs of the same job for the same tenant."""
     return (
         runs.c.namespace == core.namespace,
@@ -39,23 +39,23 @@ def kin(core: StoreCore, envelope: Envelope) -> tuple[ColumnElement[bool], ...]:
     )
 
 
-def twin_of(core: StoreCore, connection: Connection, new: New, *, lock: bool) -> Row | None:
+def find_duplicate(core: StoreContext, connection: Connection, new: New, *, lock: bool) -> Row | None:
     """The run that has the place of this unique one."""
     envelope, digest = new[0], new[1]["unique_digest"]
     column, has_period = runs.c.unique_digest, Unique.from_json(envelope.unique).period is not None
     is_twin = column.startswith(f"{digest}.") if has_period and "." not in digest else column == digest
-    query = select(runs).where(*kin(core, envelope), is_twin).order_by(runs.c.id.desc()).limit(1)
-    query = query.with_for_update() if lock else core.dialect.of_now(query)
+    query = select(runs).where(*same_job_and_tenant(core, envelope), is_twin).order_by(runs.c.id.desc()).limit(1)
+    query = query.with_for_update() if lock else core.dialect.read_latest(query)
     return connection.execute(query).mappings().first()
 
 
-def _started_twins(core: StoreCore, new: New) -> tuple[ColumnElement[bool], ...]:
+def _started_twins(core: StoreContext, new: New) -> tuple[ColumnElement[bool], ...]:
     """The runs that equal this one, which is unique while it waits, and that have started."""
     same = new[1]["unique_digest"].removesuffix("q")
-    return (*kin(core, new[0]), runs.c.unique_digest.between(f"{same}0", f"{same}g"))
+    return (*same_job_and_tenant(core, new[0]), runs.c.unique_digest.between(f"{same}0", f"{same}g"))
 
 
-def lock_started_twins(core: StoreCore, connection: Connection, new: Iterable[New]) -> None:
+def lock_started_duplicates(core: StoreContext, connection: Connection, new: Iterable[New]) -> None:
     """A run that is retried takes its place again. It must not do so while a newer run is being added: each would wait
     for the other."""
     for one in new:
@@ -64,35 +64,41 @@ def lock_started_twins(core: StoreCore, connection: Connection, new: Iterable[Ne
             connection.execute(twins.with_for_update()).all()
 
 
-def supersede(core: StoreCore, connection: Connection, newer: New) -> None:
+def supersede(core: StoreContext, connection: Connection, newer: New) -> None:
     """Let the runs that have started end as canceled, unless they succeed: a newer one has their place. (Some may have
     started since they were locked: the new run waited for their claim.)"""
     has_failed = runs.c.state != RunState.SUCCEEDED.value
-    older = connection.execute(select(*PLACE).where(*_started_twins(core, newer), has_failed)).mappings().all()
+    older = connection.execute(select(*KEY_COLUMNS).where(*_started_twins(core, newer), has_failed)).mappings().all()
     for one in older:
-        move_place(core, connection, one, newer[1])
+        transfer_keys(core, connection, one, newer[1])
     reason = case((has_failed, SUPERSEDED), else_=runs.c.reason)
     twins = update(runs).where(*_started_twins(core, newer))
     connection.execute(twins.values(reason=reason, unique_digest=None))
 
 
-def replace(core: StoreCore, connection: Connection, twin: Row, new: New) -> None:
+def replace(core: StoreContext, connection: Connection, twin: Row, new: New) -> None:
     """Make a waiting run do what the envelope asks for, as if it had just been accepted."""
     now, max_wait = core.now(connection), Unique.from_json(new[0].unique).max_wait
     state = advance(RunState(twin["state"]), Transition.REPLACE)
-    content = {name: value for name, value in dated(new, now, lambda at: at).items() if name not in KEPT}
+    content = {name: value for name, value in add_timestamps(new, now, lambda at: at).items() if name not in KEPT}
     content |= dict.fromkeys(("result", "progress", "progress_at", "checkpoint", "cancel_requested_at", "reason"))
     first = twin["first_inserted_at"] or twin["inserted_at"]
     if max_wait is not None and not new[0].after:
         content["available_at"] = min(content["available_at"], max(now, first + timedelta(seconds=max_wait)))
-    content |= {"state": state.value, "failures": 0, "losses": 0, "seq": runs.c.seq + 1, "first_inserted_at": first}
+    content |= {
+        "state": state.value,
+        "failures": 0,
+        "lost_attempts": 0,
+        "seq": runs.c.seq + 1,
+        "first_inserted_at": first,
+    }
     change_run(connection, twin, **core.cipher.encrypt_row(new[0].job, twin["id"], content))
-    connection.execute(delete(waits).where(waits.c.waiter_id == twin["id"]))
+    connection.execute(delete(dependencies).where(dependencies.c.dependent_id == twin["id"]))
     if twin["attempt"]:
         # An attempt without a trace id was made in its run's trace, and the run now gets another one.
-        untold = attempts.c.run_id == twin["id"], attempts.c.trace_id.is_(None)
-        connection.execute(update(attempts).where(*untold).values(trace_id=trace_id_of(twin["traceparent"])))
-    note_event(connection, [twin], "replaced", state, now, accepted_at=twin["inserted_at"].isoformat())
+        deferred = attempts.c.run_id == twin["id"], attempts.c.trace_id.is_(None)
+        connection.execute(update(attempts).where(*deferred).values(trace_id=parse_trace_id(twin["traceparent"])))
+    record_event(connection, [twin], "replaced", state, now, accepted_at=twin["inserted_at"].isoformat())
 
 
 def is_replaceable(connection: Connection, twin: Row) -> bool:
@@ -101,7 +107,7 @@ def is_replaceable(connection: Connection, twin: Row) -> bool:
     return twin["state"] in WAITING and connection.execute(has_steps).first() is None
 
 
-def takes_place(connection: Connection, row: Row, digest: str | None, **values: Any) -> bool:
+def acquire_unique_key(connection: Connection, row: Row, digest: str | None, **values: Any) -> bool:
     """Change a unique run so that it has its place. False, and no change, if another run has that."""
     try:
         with connection.begin_nested():
@@ -111,7 +117,9 @@ def takes_place(connection: Connection, row: Row, digest: str | None, **values: 
     return True
 
 
-def start_unique(core: StoreCore, connection: Connection, row: Row, completed: str | None, now: datetime) -> Row | None:
+def start_unique(
+    core: StoreContext, connection: Connection, row: Row, completed: str | None, now: datetime
+) -> Row | None:
     """Start a unique run whose dependencies have finished.
 
     `completed` is the new payload in its stored form, if the run takes a result from a
@@ -126,14 +134,14 @@ def start_unique(core: StoreCore, connection: Connection, row: Row, completed: s
     payload = completed or runs.c.payload
     if isinstance(whole, dict):  # a step has not stored the defaults of what it could take from the one before
         whole = {**rule.get("defaults", {}), **cast("Row", whole)}
-    own = {"id": row["id"], "lane": row["lane"], "replay_of": None, "unique": rule, "payload": whole}
-    envelope = envelope_of(row).model_copy(update=own)
-    new = envelope, row_of(envelope)
+    own = {"id": row["id"], "partition_key": row["partition_key"], "replay_of": None, "unique": rule, "payload": whole}
+    envelope = row_to_envelope(row).model_copy(update=own)
+    new = envelope, envelope_to_row(envelope)
     digest = digest_at(new[1]["unique_digest"], rule, now)
-    lock_started_twins(core, connection, [new])
+    lock_started_duplicates(core, connection, [new])
     twin: Row | None = None
-    while not takes_place(connection, row, digest, payload=payload, available_at=now, seq=runs.c.seq + 1):
-        twin = twin_of(core, connection, new, lock=True)
+    while not acquire_unique_key(connection, row, digest, payload=payload, available_at=now, seq=runs.c.seq + 1):
+        twin = find_duplicate(core, connection, new, lock=True)
         if twin is not None:
             if rule["on_conflict"] == "replace" and is_replaceable(connection, twin):
                 replace(core, connection, twin, new)
@@ -143,7 +151,7 @@ def start_unique(core: StoreCore, connection: Connection, row: Row, completed: s
     return None
 
 
-def give_way(fence: Fence, connection: Connection) -> bool:
+def yield_to_newer_run(fence: Fence, connection: Connection) -> bool:
     """If a newer run has taken the place of this unique one, mark this one as superseded: then it need not wait again.
 
     Otherwise the dispatch of the newer run does this. But in a transaction of the application under REPEATABLE READ, it
@@ -151,8 +159,8 @@ def give_way(fence: Fence, connection: Connection) -> bool:
     own, other = runs, runs.alias()
     kind = (other.c[name] == own.c[name] for name in ("namespace", "tenant", "job"))
     place = other.c.unique_digest == func.replace(own.c.unique_digest, own.c.id, "q")
-    query = select(own.c.id).join(other, and_(*kind, place, other.c.id != own.c.id)).where(*holds(fence))
+    query = select(own.c.id).join(other, and_(*kind, place, other.c.id != own.c.id)).where(*fence_conditions(fence))
     is_taken = connection.execute(query).first() is not None
     if is_taken:
-        connection.execute(update(runs).where(*holds(fence)).values(unique_digest=None, reason=SUPERSEDED))
+        connection.execute(update(runs).where(*fence_conditions(fence)).values(unique_digest=None, reason=SUPERSEDED))
     return is_taken

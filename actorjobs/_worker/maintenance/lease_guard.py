@@ -45,12 +45,12 @@ class LeaseGuard:
                 logger.error("the lease could not be renewed for %.1f s: running work is canceled", age)
             cancel_work(self._pools, self._executor, CancelReason.LOST)
         if age >= ABANDON_AFTER_SECONDS:
-            self._lease.give_up()
+            self._lease.surrender()
             self._executor.abandon_all(CancelReason.LOST)
 
 
 def cancel_work(pools: Sequence[Pool], executor: Executor, reason: CancelReason) -> None:
     """Release the runs that have not started, and cancel the running handlers."""
     for pool in pools:
-        pool.hand_back()
+        pool.release_unstarted()
     executor.cancel_all(reason)

@@ -9,9 +9,9 @@ from functools import partial
 from actorjobs._brokers.notifier import Listener
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._model.run import CancelReason
-from actorjobs._store.records import Look
+from actorjobs._store.records import PollResult
 from actorjobs._worker.lease import Lease
 from actorjobs._worker.maintenance.status import WorkerStatus
 from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
@@ -28,7 +28,7 @@ class Poller:
     Every poll reads the complete state, so a lost notification does no harm.
     """
 
-    core: Core
+    core: Services
     lease: Lease
     pools: Sequence[Pool]
     executor: Executor
@@ -44,17 +44,17 @@ class Poller:
     def listener(self) -> Listener:
         """The callbacks with which the notifier triggers a poll."""
         poll_now = partial(self.maintenance.run_soon, _NAME)
-        return Listener(owner=lambda: self.lease.owner, has_room=self._has_free_slot, look_now=poll_now)
+        return Listener(owner=lambda: self.lease.owner, has_room=self._has_free_slot, poll_now=poll_now)
 
     def _has_free_slot(self, queue: str) -> bool:
         [pool] = (pool for pool in self.pools if pool.queue == queue)
-        return pool.fetcher.is_running and pool.hold is None and not pool.load.is_full
+        return pool.fetcher.is_running and pool.unavailable_reason is None and not pool.load.is_full
 
     async def _poll(self) -> float | None:
         notifier = self.core.notifier
         try:
             may_have_runs = self.executor.running or self.maintenance.may_have_work("reconcile")
-            if self.lease.watches or may_have_runs or not notifier.rests():
+            if self.lease.is_polling_leader or may_have_runs or not notifier.can_skip_poll():
                 await self._query()
         except Exception:
             notifier.wake()  # each pool then queries the store itself
@@ -66,22 +66,22 @@ class Poller:
     async def _query(self) -> None:
         store = self.core.store
         owner = self.lease.owner
-        for_all = self.lease.watches and store.has_notifications
+        for_all = self.lease.is_polling_leader and store.has_notifications
         self.maintenance.reported = None  # if the query fails, every task runs
-        result = await store.queues.look(owner or "", None if for_all else [pool.queue for pool in self.pools])
+        result = await store.queues.poll(owner or "", None if for_all else [pool.queue for pool in self.pools])
         self.maintenance.reported = result.sweeps
         if result.is_dead and owner is not None and owner == self.lease.owner:
             self.lease.end()
             self.on_declared_dead(owner)
         self._apply(result)
-        self.core.notifier.looked(result, for_all=for_all)
+        self.core.notifier.record_poll(result, for_all=for_all)
 
-    def _apply(self, result: Look) -> None:
+    def _apply(self, result: PollResult) -> None:
         for pool in self.pools:
-            pool.follow(result.queues.get(pool.queue))
-        lanes = self.core.registry.lanes
-        if result.limits != lanes.settings:
-            lanes.settings = result.limits
+            pool.apply_settings(result.queues.get(pool.queue))
+        partitions = self.core.registry.partitions
+        if result.limits != partitions.settings:
+            partitions.settings = result.limits
             for queue in result.limited:
                 self.core.notifier.wake(queue)
         for run_id in result.cancel:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._model.run import RunState
 from actorjobs._worker.maintenance.task import MaintenanceTask, throttle
 
@@ -15,13 +15,13 @@ RETENTION_INTERVAL = 300.0
 PURGE_LIMIT = 2000
 
 
-def expiry_task(core: Core) -> MaintenanceTask:
+def expiry_task(core: Services) -> MaintenanceTask:
     return MaintenanceTask(
         name="expiry", interval=EXPIRY_INTERVAL, run=partial(expire, core), on_demand=True, virtual_interval=0
     )
 
 
-def retention_task(core: Core, keep: Mapping[RunState, float | None]) -> MaintenanceTask:
+def retention_task(core: Services, keep: Mapping[RunState, float | None]) -> MaintenanceTask:
     """Return the task that deletes runs `keep[state]` seconds after they finish."""
     return MaintenanceTask(
         name="retention",
@@ -32,7 +32,7 @@ def retention_task(core: Core, keep: Mapping[RunState, float | None]) -> Mainten
     )
 
 
-async def expire(core: Core) -> bool:
+async def expire(core: Services) -> bool:
     """Expire overdue runs. Return `True` if there may be more."""
     expired = await core.store.retention.expire(EXPIRE_LIMIT)
     for run in expired:
@@ -40,7 +40,7 @@ async def expire(core: Core) -> bool:
     return len(expired) == EXPIRE_LIMIT
 
 
-async def _purge(core: Core, keep: Mapping[RunState, float | None]) -> bool:
+async def _purge(core: Services, keep: Mapping[RunState, float | None]) -> bool:
     began = core.clock.monotonic()
     purged = await core.store.retention.purge(keep, PURGE_LIMIT)
     if purged.has_more:

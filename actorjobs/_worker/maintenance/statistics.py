@@ -6,12 +6,12 @@ from bisect import bisect_left
 from contextlib import suppress
 
 from actorjobs._engine.events import Subscriber
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._model.claims import Settlement
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._store import Store
-from actorjobs._store.records import Counted
-from actorjobs._store.schema.tables import STEPS
+from actorjobs._store.records import AttemptStats
+from actorjobs._store.schema.tables import DURATION_BUCKETS
 from actorjobs._worker.maintenance.task import MaintenanceTask
 from actorjobs.errors import StoreUnavailable
 
@@ -27,7 +27,7 @@ class AttemptCounts(Subscriber):
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._counted: dict[tuple[str, str], Counted] = {}
+        self._counted: dict[tuple[str, str], AttemptStats] = {}
 
     @property
     def task(self) -> MaintenanceTask:
@@ -40,14 +40,14 @@ class AttemptCounts(Subscriber):
         key = (settlement.claim.queue, settlement.claim.job)
         counted = self._counted.get(key)
         if counted is None:
-            counted = self._counted[key] = Counted(within=[0] * (len(STEPS) + 1))
+            counted = self._counted[key] = AttemptStats(within=[0] * (len(DURATION_BUCKETS) + 1))
         if has_succeeded:
             counted.succeeded += 1
         else:
             counted.failed += 1
             counted.dead_lettered += state is RunState.DEAD_LETTERED
         if settlement.seconds is not None:
-            counted.within[bisect_left(STEPS, settlement.seconds)] += 1
+            counted.within[bisect_left(DURATION_BUCKETS, settlement.seconds)] += 1
 
     async def write(self) -> None:
         """Write what was counted. If that fails, the counts are lost: it may have been written after all."""
@@ -61,11 +61,11 @@ class AttemptCounts(Subscriber):
             await self.write()
 
 
-class BacklogRecord:
+class BacklogRecorder:
     """Records the backlog of each queue once a minute."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
+    def __init__(self, core: Services) -> None:
+        self._context = core
         self._due_at = 0.0
 
     @property
@@ -77,7 +77,7 @@ class BacklogRecord:
     async def write(self) -> float:
         """Write what waits, if that is due. Returns the seconds until the next time. Where very many runs wait, that is
         some minutes, so that it takes a twentieth of the time at most."""
-        clock = self._core.clock
+        clock = self._context.clock
         if (began := clock.monotonic()) >= self._due_at:
             seconds = 0.0
             try:
@@ -88,6 +88,6 @@ class BacklogRecord:
         return self._due_at - clock.monotonic()
 
     async def _count(self) -> float:
-        store = self._core.store
-        now = await store.statistics.note_waiting(await store.queues.ready())
+        store = self._context.store
+        now = await store.statistics.record_backlog(await store.queues.ready())
         return BACKLOG_INTERVAL + 1.0 - now.second  # just after the minute begins, so that none is left out

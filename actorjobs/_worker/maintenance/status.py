@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from actorjobs._engine.pool import Pool
 from actorjobs._store import Store
-from actorjobs._store.records import Serves
+from actorjobs._store.records import WorkerMetadata
 from actorjobs._worker.lease import Lease
 
 
@@ -20,40 +20,44 @@ class WorkerStatus:
         lease: Lease,
         pools: Sequence[Pool],
         *,
-        metadata: Serves,
-        problems: Callable[[], Mapping[str, str]],
+        metadata: WorkerMetadata,
+        errors: Callable[[], Mapping[str, str]],
     ) -> None:
-        """`metadata` has the fields that never change. `problems()` returns errors by component."""
+        """`metadata` has the fields that never change. `errors()` returns errors by component."""
         self._store = store
         self._lease = lease
         self._pools = pools
         self._metadata = metadata
-        self._problems = problems
-        self._published: tuple[str, Serves] | None = None
+        self._problems = errors
+        self._published: tuple[str, WorkerMetadata] | None = None
 
     @property
     def health(self) -> dict[str, str]:
         """All current errors, by component. Empty if the worker is healthy."""
         errors = dict(self._problems()) | {f"queue {queue}": error for queue, error in self._holds.items()}
         if self._lease.claiming_owner is None:
-            cause = self._lease.problem or "the store is unavailable"
+            cause = self._lease.last_error or "the store is unavailable"
             errors["lease"] = f"not renewed for {self._lease.age:.0f} s: {cause}"
         return errors
 
     @property
     def failing_queues(self) -> dict[str, str]:
         """The errors of the queues whose actors keep failing to start."""
-        return {pool.queue: pool.hold for pool in self._pools if pool.is_failing and pool.hold is not None}
+        return {
+            pool.queue: pool.unavailable_reason
+            for pool in self._pools
+            if pool.is_failing and pool.unavailable_reason is not None
+        }
 
     @property
     def _holds(self) -> dict[str, str]:
-        return {pool.queue: pool.hold for pool in self._pools if pool.hold is not None}
+        return {pool.queue: pool.unavailable_reason for pool in self._pools if pool.unavailable_reason is not None}
 
     async def publish(self) -> None:
         """Write the status to the worker's row if it has changed."""
         queues = {pool.queue: pool.load.concurrency for pool in self._pools}
-        metadata = replace(self._metadata, queues=queues, holds=self._holds, problems=dict(self._problems()))
+        metadata = replace(self._metadata, queues=queues, unavailable_queues=self._holds, errors=dict(self._problems()))
         owner = self._lease.owner
         if owner is not None and self._published != (owner, metadata):
-            await self._store.workers.serve(owner, metadata)
+            await self._store.workers.update_metadata(owner, metadata)
             self._published = (owner, metadata)

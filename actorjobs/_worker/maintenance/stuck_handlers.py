@@ -11,7 +11,7 @@ from typing import Any
 from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.invoke import frames_in_thread
 from actorjobs._engine.pool import Pool
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._worker.maintenance.task import MaintenanceTask
 
 logger = logging.getLogger("actorjobs.worker")
@@ -22,10 +22,10 @@ MOST_NAMED = 5
 STACK_FRAMES = 8
 
 
-class SlotWatch:
+class StuckHandlerMonitor:
     """Logs each queue once, until one of its slots was free again."""
 
-    def __init__(self, core: Core, *, pools: Sequence[Pool], running: Mapping[str, RunningAttempt]) -> None:
+    def __init__(self, core: Services, *, pools: Sequence[Pool], running: Mapping[str, RunningAttempt]) -> None:
         """`running` are the attempts of this process by run id."""
         self._store = core.store
         self._pools = pools

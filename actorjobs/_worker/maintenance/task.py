@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from actorjobs._engine.services import Core
+from actorjobs._engine.services import Services
 from actorjobs._support.clock import Clock, Timer
 from actorjobs._tasks import Periodic
 from actorjobs._worker.lease import Lease
@@ -46,7 +46,7 @@ class Maintenance:
     through all those timers would take hours, so there `catch_up` runs the tasks.
     """
 
-    def __init__(self, core: Core, lease: Lease) -> None:
+    def __init__(self, core: Services, lease: Lease) -> None:
         self._clock = core.clock
         self._random = core.random
         self._lease = lease
@@ -76,9 +76,11 @@ class Maintenance:
         return any(periodic.is_calling for periodic in self.periodics.values())
 
     @property
-    def problems(self) -> dict[str, str]:
+    def errors(self) -> dict[str, str]:
         """The last error of each failing task, by name."""
-        return {name: periodic.problem for name, periodic in self.periodics.items() if periodic.problem is not None}
+        return {
+            name: periodic.last_error for name, periodic in self.periodics.items() if periodic.last_error is not None
+        }
 
     def may_have_work(self, name: str) -> bool:
         """Return `False` if the last poll found no work for this task."""
@@ -87,7 +89,7 @@ class Maintenance:
     def run_soon(self, name: str) -> None:
         """Run a task now instead of after its interval."""
         if name in self.periodics:
-            self.periodics[name].hurry()
+            self.periodics[name].run_soon()
 
     def start(self, stack: AsyncExitStack) -> None:
         """Start the timers, and make `stack` stop them."""
@@ -113,7 +115,7 @@ class Maintenance:
     async def _run_on_demand(self, task: MaintenanceTask) -> bool | float | None:
         now = self._clock.monotonic()
         is_overdue = now - self._last_run.get(task.name, -math.inf) >= FALLBACK_INTERVAL
-        if not (self._lease.watches and (is_overdue or self.may_have_work(task.name))):
+        if not (self._lease.is_polling_leader and (is_overdue or self.may_have_work(task.name))):
             return None
         self._last_run[task.name] = now
         return await self._run(task)

@@ -7,8 +7,8 @@ import logging
 from collections.abc import Sequence
 
 from actorjobs._engine.pool import Pool
-from actorjobs._engine.services import Core
-from actorjobs._store.records import serving
+from actorjobs._engine.services import Services
+from actorjobs._store.records import active_metadata
 from actorjobs._worker.maintenance.task import MaintenanceTask
 
 logger = logging.getLogger("actorjobs.worker")
@@ -21,7 +21,7 @@ MOST_LOOKED_AT = 20
 class UnknownJobs:
     """Logs each job once."""
 
-    def __init__(self, core: Core, *, pools: Sequence[Pool]) -> None:
+    def __init__(self, core: Services, *, pools: Sequence[Pool]) -> None:
         self._store = core.store
         self._notifier = core.notifier
         self._pools = pools
@@ -40,10 +40,10 @@ class UnknownJobs:
         for pool in self._pools:
             if not self._notifier.is_overdue(pool.queue) or pool.load.is_full:
                 continue  # if it is full, much may wait here, and searching it would take long
-            runs = await self._store.runs.due_of_others(pool.queue, self._known, MOST_LOOKED_AT)
-            fleet = serving(await self._store.workers.list(), pool.queue) if runs else []
+            runs = await self._store.runs.due_with_unknown_jobs(pool.queue, self._known, MOST_LOOKED_AT)
+            fleet = active_metadata(await self._store.workers.list(), pool.queue) if runs else []
             for run in runs if fleet else ():
-                if run.job not in self._known and not any(serves.knows(run.job) for serves in fleet):
+                if run.job not in self._known and not any(metadata.has_job(run.job) for metadata in fleet):
                     self._known.add(run.job)
                     logger.warning(
                         "run %s waits in queue %s, because no worker knows its job %s: add the job to "

@@ -17,7 +17,7 @@ from actorjobs._runtime import Runtime
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.celery._plan import MessageRuns, plan_message
 from actorjobs.integrations.celery._transport import consumer as intake
-from actorjobs.integrations.celery._transport.consumer import Intake, Message
+from actorjobs.integrations.celery._transport.consumer import BridgeConsumer, Message
 from actorjobs.integrations.celery._transport.delayed import declare_delayed_delivery
 from actorjobs.integrations.celery._transport.message import accepted_content
 from actorjobs.telemetry._tracing.propagation import within_trace_of
@@ -52,7 +52,7 @@ class CeleryBridge:
         self._names = queues
         self._app = app
         take = partial(accept_message, runtime, accept=accepted_content(app))
-        self._queues = Intake(connection_to(url, app), queues=queues, take=take, prefetch=prefetch)
+        self._queues = BridgeConsumer(connection_to(url, app), queues=queues, take=take, prefetch=prefetch)
 
     async def __aenter__(self) -> Self:
         if self._app is not None:
@@ -72,7 +72,7 @@ async def accept_message(runtime: Runtime, message: Message, *, accept: Collecti
     delivery = message.delivery_info
     with within_trace_of(texts):
         # A guest returns messages all the time, and its store does not outlive it: each delivery is a new one.
-        suffix = delivery["id"] if delivery["is_guest"] else ""
+        suffix = delivery["id"] if delivery["is_canary"] else ""
         accepted = await _accept(runtime, *plan_message(runtime, message, accept, suffix=suffix))
         if accepted.existing and not delivery.get("redelivered"):
             # Either the store's first answer was lost, or the application has sent an equal message.
@@ -99,10 +99,12 @@ async def _accept(runtime: Runtime, plan: MessageRuns, key: str) -> Accepted:
         return (await runtime.accept_many(envelopes))[0]
 
 
-async def return_refused(queues: Sequence[str], *, url: str | None = None, app: Celery | None = None) -> dict[str, int]:
+async def requeue_rejected(
+    queues: Sequence[str], *, url: str | None = None, app: Celery | None = None
+) -> dict[str, int]:
     """Move the messages that were refused back to these queues, for instance after the missing job was deployed.
     Returns the number of each queue."""
-    return await asyncio.to_thread(intake.return_refused, connection_to(url, app), queues)
+    return await asyncio.to_thread(intake.requeue_rejected, connection_to(url, app), queues)
 
 
 def connection_to(url: str | None, app: Celery | None) -> Connection:

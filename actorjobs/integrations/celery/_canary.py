@@ -1,4 +1,4 @@
-"""`TrialBridge`: one task of Celery's is performed here, beside Celery's workers, and can go back at any moment."""
+"""`CanaryBridge`: one task of Celery's is performed here, beside Celery's workers, and can go back at any moment."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from celery.backends.rpc import RPCBackend
 
 from actorjobs._jobs import Definition, JobContext
 from actorjobs._jobs.context import ContextInternals
-from actorjobs._jobs.declare.discovery import definitions_in
+from actorjobs._jobs.declare.discovery import find_definitions
 from actorjobs._jobs.middleware import CallNext
 from actorjobs._model.run import Observation, Run, RunState
 from actorjobs._runtime import Runtime
@@ -29,11 +29,11 @@ from actorjobs.errors import BrokerUnavailable, Cancel, InvalidOption, PayloadIn
 from actorjobs.integrations.celery._bridge import accept_message
 from actorjobs.integrations.celery._canary_state import ACKS_LATE, NAMESPACE, STORE
 from actorjobs.integrations.celery._migration import Migration, migrate
-from actorjobs.integrations.celery._names import job_name, queue_of
+from actorjobs.integrations.celery._names import get_celery_queue, job_name
 from actorjobs.integrations.celery._tasks.backend import prepare_backend
 from actorjobs.integrations.celery._tasks.execute import calls_task
 from actorjobs.integrations.celery._tasks.results import CeleryObserver
-from actorjobs.integrations.celery._transport.consumer import Intake, LeftToOthers, Message
+from actorjobs.integrations.celery._transport.consumer import BridgeConsumer, Message, SkipMessage
 from actorjobs.integrations.celery._transport.delayed import has_quorum_queues
 from actorjobs.integrations.celery._transport.message import accepted_content
 
@@ -47,7 +47,7 @@ _STARTS: Final = re.compile("handles the signal (worker_init|worker_ready|celery
 _RETURNED: Final = "Celery's workers get it back"
 
 
-class TrialBridge:
+class CanaryBridge:
     """Performs the messages of one task while it is open, as one more consumer of its queue. All other messages, and
     what follows the task, are left to Celery's workers.
 
@@ -55,7 +55,7 @@ class TrialBridge:
     `acks_late` when it is over. At the end, the tasks that have begun are finished, and the other messages return.
     """
 
-    def __init__(self, app: Celery, *, place: str, task: str, folder: Path, force: bool = False) -> None:
+    def __init__(self, app: Celery, *, app_path: str, task: str, directory: Path, force: bool = False) -> None:
         """`place` is that of the application. The job's module and an empty store are made in `folder`.
         `InvalidOption` for quorum queues, if there can be no job, and without `force` if the application sets
         something up when a worker starts."""
@@ -64,8 +64,8 @@ class TrialBridge:
                 "a message may return to a quorum queue only a few times: give the task a queue of its own in "
                 "task_routes, and take that one with `actorjobs bridge celery`"
             )
-        written = migrate(app, place, is_django=False, with_types=False)
-        job = _imported_job(written, task, folder)
+        written = migrate(app, app_path, is_django=False, with_types=False)
+        job = _imported_job(written, task, directory)
         if not force and (starts := [note for note in written.notes if _STARTS.search(note)]):
             places = ", ".join(note.split(": ")[1] for note in starts)
             raise InvalidOption(
@@ -75,12 +75,12 @@ class TrialBridge:
         self._name = task
         self._task: Any = app.tasks[task]
         self.notes = [
-            f"this is one more worker of queue {queue_of(self._task)}: all of its tasks may start in another order",
+            f"this is one more worker of queue {get_celery_queue(self._task)}: all of its tasks may start in another order",
             *(note for note in written.notes if _WORKERS_ONLY.search(note)),
         ]
         """What a person has to know before it starts."""
         if self._task.acks_late:
-            (folder / ACKS_LATE).touch()
+            (directory / ACKS_LATE).touch()
         self._concurrency = _concurrency(app)
         self._in_hand = dict[str, Message]()
         """The messages that have a run, by the id of their delivery."""
@@ -89,7 +89,7 @@ class TrialBridge:
         self._closes = asyncio.Event()
         self._tell_celery = CeleryObserver(app)
         self.runtime = Runtime(
-            store=f"sqlite:///{folder / STORE}",
+            store=f"sqlite:///{directory / STORE}",
             broker=EMBEDDED,  # whatever the environment says: it must not take the messages of real workers
             namespace=NAMESPACE,
             jobs=[job],
@@ -98,12 +98,12 @@ class TrialBridge:
             observers=[self._observe],
         )
         """It has to be open while the bridge is."""
-        self._queue = Intake(
+        self._queue = BridgeConsumer(
             app.connection_for_read(),
-            queues=[queue_of(self._task)],
+            queues=[get_celery_queue(self._task)],
             take=self._take,
             prefetch=LOOKED_AT,
-            is_guest=True,
+            is_canary=True,
             priority=self._task.priority or 0,
         )
 
@@ -123,21 +123,21 @@ class TrialBridge:
             or message.headers.get("task") != self._name
             or message.headers.get("eta")
         ):
-            raise LeftToOthers
+            raise SkipMessage
         self._in_hand[message.delivery_info["id"]] = message
         try:
             if await asyncio.to_thread(self._is_revoked, message.headers.get("id")):
-                raise LeftToOthers
+                raise SkipMessage
             run = await self._ended(
                 await accept_message(self.runtime, message, accept=accepted_content(self._task.app))
             )
         except PayloadInvalid as error:
             logger.warning("left to Celery's workers: %s", error)
-            raise LeftToOthers from error
+            raise SkipMessage from error
         finally:
             del self._in_hand[message.delivery_info["id"]]
         if self._returns(run.id, run.state):
-            raise LeftToOthers
+            raise SkipMessage
 
     def _is_revoked(self, task_id: str) -> bool:
         """Celery's workers write it to the result backend when they hear of it. Without one, only they know."""
@@ -194,7 +194,7 @@ def _imported_job(written: Migration, task: str, folder: Path) -> Definition:
     module = folder / "actorjobs_trial.py"
     module.write_text(written.source, encoding="utf-8")
     sys.path.append(str(folder))  # of child processes, too
-    jobs = definitions_in(import_module(module.stem))
+    jobs = find_definitions(import_module(module.stem))
     name = job_name(task)
     job = next((one for one in jobs if name in (one.name, *one.aliases)), None)
     if job is None:

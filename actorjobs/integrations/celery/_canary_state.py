@@ -23,13 +23,13 @@ ACKS_LATE: Final = "acks-late"
 
 
 @contextmanager
-def trial_folder() -> Generator[Path]:
+def create_canary_directory() -> Generator[Path]:
     """A new folder. It is locked while this process lives, and deleted after the block."""
     with TemporaryDirectory(prefix=PREFIX, ignore_cleanup_errors=True) as folder, _locked(Path(folder)):
         yield Path(folder)
 
 
-async def cut_off_tasks() -> list[str]:
+async def find_interrupted_tasks() -> list[str]:
     """Lines about the tasks that killed trials of this user had in hand. Folders without such tasks are deleted."""
     lines = list[str]()
     for store in sorted(Path(gettempdir()).glob(f"{PREFIX}*/{STORE}")):  # noqa: ASYNC240  # nothing else runs yet

@@ -12,7 +12,7 @@ from pydantic_core import to_jsonable_python
 from actorjobs._jobs.payloads import ParametersPayload
 
 
-class Others(Enum):
+class Extras(Enum):
     """Marks the parameters for arguments that Celery's function does not name."""
 
     LISTED = "*args"
@@ -23,22 +23,22 @@ ModelFields: TypeAlias = Annotated[dict[str, Any], BeforeValidator(to_jsonable_p
 """The fields of a model as JSON. Unlike in a plain dict, decimals and dates may become text, because Celery's function
 makes the model of them."""
 
-OtherArguments: TypeAlias = Annotated[list[Any] | None, Others.LISTED]
+ExtraArgs: TypeAlias = Annotated[list[Any] | None, Extras.LISTED]
 """The `*args` of Celery's function."""
-OtherKeywords: TypeAlias = Annotated[dict[str, Any] | None, Others.NAMED]
+ExtraKwargs: TypeAlias = Annotated[dict[str, Any] | None, Extras.NAMED]
 """The `**kwargs` of Celery's function, or what the `__call__` of its class takes."""
 
 
-def with_others(
+def merge_extras(
     payload: ParametersPayload, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[Sequence[Any], Mapping[str, Any]]:
     """The arguments of a call, with those that the job does not name in the parameters for them."""
-    marked = {mark: name for name, marks in payload.marks.items() for mark in marks if isinstance(mark, Others)}
-    if named := marked.get(Others.NAMED):
+    marked = {mark: name for name, marks in payload.marks.items() for mark in marks if isinstance(mark, Extras)}
+    if named := marked.get(Extras.NAMED):
         own = {*payload.fields} - {*marked.values()}  # a keyword may be called "args" or "kwargs"
         unknown = {name: value for name, value in kwargs.items() if name not in own}
         kwargs = {name: value for name, value in kwargs.items() if name in own} | {named: unknown}
-    if listed := marked.get(Others.LISTED):
+    if listed := marked.get(Extras.LISTED):
         number = payload.fields.index(listed)
         kwargs = {**kwargs, listed: [*args[number:]]} if len(args) > number else kwargs
         args = args[:number]

@@ -24,7 +24,7 @@ def queue_name(queue: str) -> str:
     return job_name(queue).replace(":", "-")
 
 
-def route_of(task: Any) -> Mapping[str, Any]:
+def get_route(task: Any) -> Mapping[str, Any]:
     """The options with which this task is sent, unless a call has others."""
     route: Mapping[str, Any] = task.app.amqp.router.route(
         {"queue": getattr(task, "queue", None)}, task.name, (), {}, task
@@ -33,7 +33,7 @@ def route_of(task: Any) -> Mapping[str, Any]:
 
 
 @cache
-def queue_of(task: Any) -> str:
+def get_celery_queue(task: Any) -> str:
     """The queue of Celery's to which this task is sent."""
-    queue = route_of(task)["queue"]
+    queue = get_route(task)["queue"]
     return str(getattr(queue, "name", queue))

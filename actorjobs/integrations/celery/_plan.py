@@ -18,9 +18,9 @@ from actorjobs._model.run import After, Envelope
 from actorjobs._runtime import Runtime
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import ActorJobsError, PayloadInvalid, UnknownJob
-from actorjobs.integrations.celery._fields import with_others
-from actorjobs.integrations.celery._names import job_name, queue_name, queue_of
-from actorjobs.integrations.celery._tasks.execute import application_of, calls_task, has_time_limits
+from actorjobs.integrations.celery._fields import merge_extras
+from actorjobs.integrations.celery._names import get_celery_queue, job_name, queue_name
+from actorjobs.integrations.celery._tasks.execute import calls_task, get_celery_app, has_time_limits
 from actorjobs.integrations.celery._transport.consumer import Message
 from actorjobs.integrations.celery._transport.message import Call, read_message, read_signature, soft_limit
 
@@ -31,7 +31,7 @@ MOST_RUNS: Final = 1000
 
 
 @frozen
-class Planned:
+class PlannedRun:
     """A run, and the runs that start if it is given up."""
 
     run: Envelope
@@ -63,7 +63,7 @@ class MessageRuns:
         self._runtime = runtime
         self._key = key
         self._count = 0
-        self.runs: list[Planned] = []
+        self.runs: list[PlannedRun] = []
 
     def add(self, call: Call, before: Envelope | None = None) -> None:
         """Plan the run of a call and what follows it. `before` is the run that it waits for, and whose result it takes.
@@ -73,7 +73,7 @@ class MessageRuns:
         definition = self._definition(call)
         run = self._envelope(definition, call, before)
         if calls_task(definition):
-            self.runs.append(Planned(run=run, errbacks=()))  # and Celery publishes what follows
+            self.runs.append(PlannedRun(run=run, errbacks=()))  # and Celery publishes what follows
             return
         if call.needs_celery:
             raise PayloadInvalid(
@@ -81,7 +81,7 @@ class MessageRuns:
                 f"{definition.name} use call_task()"
             )
         errbacks = [self._errback(one, call) for one in call.errbacks]
-        self.runs.append(Planned(run=run, errbacks=[one for one in errbacks if one is not None]))
+        self.runs.append(PlannedRun(run=run, errbacks=[one for one in errbacks if one is not None]))
         for link in call.links:
             self.add(read_signature(link, call), run)
         if call.chain:
@@ -126,12 +126,12 @@ class MessageRuns:
         options = {**call.options, "idempotency_key": key, "on_failed_key": "return"}
         if calls_task(definition):
             passed = {"passed": [len(call.args) + takes_result, [*call.kwargs]]}
-            options["meta"] = {"celery": {**call.facts, **passed, **call.left_to_celery}}
-            if (app := application_of(definition)) is not None:
+            options["meta"] = {"celery": {**call.metadata, **passed, **call.celery_continuation}}
+            if (app := get_celery_app(definition)) is not None:
                 options["timeout"] = options["timeout"] if has_time_limits(app) else None
                 options |= self._chosen_queue(app.tasks.get(call.task), call)
         else:
-            options["timeout"] = soft_limit(call.facts) or options["timeout"]
+            options["timeout"] = soft_limit(call.metadata) or options["timeout"]
             options["priority"] = options["priority"] or None  # its own
         if before is None:
             return _with_arguments(definition, call.args, call.kwargs, options)
@@ -141,7 +141,7 @@ class MessageRuns:
 
     def _chosen_queue(self, task: Any, call: Call) -> Mapping[str, str]:
         """The option for a call that was sent to another queue than that of its task, if the runtime has one for it."""
-        if task is None or call.queue is None or call.queue == queue_of(task):
+        if task is None or call.queue is None or call.queue == get_celery_queue(task):
             return {}
         return {"queue": name} if (name := queue_name(call.queue)) in self._runtime.declared_queues else {}
 
@@ -152,7 +152,7 @@ def _with_arguments(
     """The run of a call with these arguments. A job that takes a model gets its fields from `kwargs`, or from a single
     dict."""
     if isinstance(definition.payload, ParametersPayload):
-        args, kwargs = with_others(definition.payload, args, kwargs)
+        args, kwargs = merge_extras(definition.payload, args, kwargs)
         kept = _kept(definition, {**dict(zip(definition.payload.fields, args, strict=False)), **kwargs})
         args = [kept.get(name, value) for name, value in zip_longest(definition.payload.fields[: len(args)], args)]
         kwargs = {name: kept.get(name, value) for name, value in kwargs.items()}
@@ -174,15 +174,15 @@ def _with_result(
         if args:
             raise PayloadInvalid(f"{definition.name} takes a model: it cannot follow a task with further arguments")
         step = Dispatchable[Any, Any](definition).options(**options).step(**kwargs)
-        takes: Any = step.takes if kwargs else ()
+        input_fields: Any = step.input_fields if kwargs else ()
     else:
         names = definition.payload.fields
         if len(args) >= len(names):
             raise PayloadInvalid(f"{definition.name} takes {len(names)} arguments, not a result and {len(args)} others")
         named = {**dict(zip(names[1:], args, strict=False)), **kwargs}
         step = ArgsDispatchable[..., Any](definition).options(**options).step(**{**named, **_kept(definition, named)})
-        takes = names[0]
-    return step.request.envelope.model_copy(update={"after": (After(id=before.id, takes=takes),)})
+        input_fields = names[0]
+    return step.request.envelope.model_copy(update={"after": (After(id=before.id, input_fields=input_fields),)})
 
 
 def _kept(definition: Definition, given: Mapping[str, Any]) -> Mapping[str, Any]:

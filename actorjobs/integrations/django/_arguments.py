@@ -9,7 +9,7 @@ from functools import partial
 from inspect import Parameter, signature
 from typing import Any
 
-from actorjobs._jobs.options.limits import Limit, names_in
+from actorjobs._jobs.options.limits import Limit, field_names
 from actorjobs._jobs.options.unique import Unique
 from actorjobs._support.validation import set_fields
 from actorjobs.errors import InvalidOption, PayloadInvalid
@@ -48,16 +48,16 @@ def _is_plain(value: object) -> bool:
     return value is None or type(value) in (str, int, float, bool)
 
 
-def unique_of_task(rule: Unique) -> Unique:
+def task_uniqueness(rule: Unique) -> Unique:
     """The rule for a payload that has all arguments in `kwargs`."""
     return Unique.from_json({**rule.to_json(), "by": rule.by and [f"kwargs.{name}" for name in rule.by]})
 
 
-def limit_of_task(limit: Limit, function: Function, takes_context: bool) -> Limit:
+def task_limit(limit: Limit, function: Function, takes_context: bool) -> Limit:
     """The limit, with its key, for a payload with `args` and `kwargs`."""
     if limit.by in (None, "tenant", ("tenant",)):
         return limit
-    choose = limit.by if callable(limit.by) else partial(_values, names_in(limit.by))
+    choose = limit.by if callable(limit.by) else partial(_values, field_names(limit.by))
 
     def by(payload: Mapping[str, Any]) -> object:
         return choose(by_name(function, takes_context, payload["args"], payload["kwargs"]))

@@ -10,7 +10,7 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.db import close_old_connections, connections, reset_queries
 
 
-class OwnConnections(ThreadSensitiveContext):
+class ScopedConnections(ThreadSensitiveContext):
     """For async code. Django would perform all its queries in one thread, and so on one connection. Here they have a
     thread of their own, from the first query on."""
 

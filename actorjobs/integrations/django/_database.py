@@ -10,7 +10,7 @@ from urllib.parse import quote, urlencode
 
 from django.db import connections, transaction
 
-from actorjobs._store.backends.external import BorrowedDatabase
+from actorjobs._store.backends.external import ExternalDatabase
 from actorjobs.errors import InvalidOption
 
 NOT_IN_ADDRESSES = frozenset(
@@ -22,7 +22,7 @@ NOT_IN_ADDRESSES = frozenset(
 """Options of PostgreSQL and MySQL that decide where a connection leads, and who can read it."""
 
 
-def address_of(alias: str) -> str:
+def database_url(alias: str) -> str:
     """The address at which a worker finds the database: see `ACTORJOBS_STORE_URL`. `InvalidOption` if its options lead
     to another place than the address."""
     connection = connections[alias]
@@ -45,10 +45,10 @@ def address_of(alias: str) -> str:
     return f"{connection.vendor}://{user}:{password}@{host}{port}/{quote(name, safe='')}{query}"
 
 
-def borrowed(alias: str) -> BorrowedDatabase:
+def external_database(alias: str) -> ExternalDatabase:
     """A store's database on the connections that Django has open."""
     connection: Any = connections[alias]
-    return BorrowedDatabase(
+    return ExternalDatabase(
         connection.vendor,
         connection.Database.__name__.partition(".")[0],
         str(connection.settings_dict["NAME"]),

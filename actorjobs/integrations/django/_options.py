@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 from typing_extensions import Unpack
 
 from actorjobs._jobs import JobOptions
-from actorjobs._jobs.definition import errors_of
+from actorjobs._jobs.definition import prefix_errors
 from actorjobs._jobs.options.spec import JOB_CHECKS, check_options
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.django._arguments import check_names
@@ -30,7 +30,7 @@ def job_options(**options: Unpack[JobOptions]) -> Callable[[F], F]:
         @job_options(retry=aj.Retry(attempts=5), timeout=30)
         def send_receipt(order_id): ...
 
-    `readable=`, and `by=` of `unique` and `limits`, name parameters of the task. `InvalidOption` if it is not directly
+    `plaintext_fields=`, and `by=` of `unique` and `limits`, name parameters of the task. `InvalidOption` if it is not directly
     above the function, and for options that cannot work.
     """
 
@@ -38,7 +38,7 @@ def job_options(**options: Unpack[JobOptions]) -> Callable[[F], F]:
         given: object = function
         if not isfunction(given):
             raise InvalidOption("write @job_options below @task, directly above the function")
-        with errors_of(f"{given.__module__}.{given.__qualname__}"):
+        with prefix_errors(f"{given.__module__}.{given.__qualname__}"):
             _check(function, options)
         setattr(function, OPTIONS, options)
         return function
@@ -53,8 +53,8 @@ def _check(function: Callable[..., Any], options: JobOptions) -> None:
             raise InvalidOption(f"Django has its own option for {ours}=: write @task({djangos}=...)")
     if unique := checked.get("unique"):
         check_names(function, "unique", unique.by or ())
-    if readable := checked.get("readable"):
-        check_names(function, "readable", [path.partition(".")[0] for path in readable])
+    if readable := checked.get("plaintext_fields"):
+        check_names(function, "plaintext_fields", [path.partition(".")[0] for path in readable])
     for limit in checked.get("limits", ()):
         if "tenant" in limit.fields and len(limit.fields) > 1:
             raise InvalidOption("limits: a task counts by 'tenant' or by parameters, not both at once: use a job")

@@ -6,11 +6,11 @@ from typing import Any
 
 from django.conf import settings
 
-from actorjobs._store.backends.external import answer
-from actorjobs._store.backends.registry import dialect_of
+from actorjobs._store.backends.external import resolve_sync
+from actorjobs._store.backends.registry import get_dialect
 from actorjobs._store.sql.migrate import check_schema, delete_all
 from actorjobs._support.clock import SystemClock
-from actorjobs.integrations.django._database import borrowed
+from actorjobs.integrations.django._database import external_database
 
 
 def database() -> str:
@@ -23,7 +23,7 @@ def follow(using: str, **kwargs: Any) -> None:
     """After `migrate`: bring our tables to the version that this code needs. After `flush`, which also ends each
     `TransactionTestCase`: empty them."""
     if using == database():
-        store = borrowed(using)
-        answer(check_schema(store, dialect_of(store.url, SystemClock()), migrate=True))
+        store = external_database(using)
+        resolve_sync(check_schema(store, get_dialect(store.url, SystemClock()), migrate=True))
         if "plan" not in kwargs:  # `migrate` has one
-            store.write_here(delete_all)
+            store.write_sync(delete_all)

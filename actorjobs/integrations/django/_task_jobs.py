@@ -34,7 +34,7 @@ from actorjobs.errors import (
     RetryLater,
     Snooze,
 )
-from actorjobs.integrations.django._arguments import limit_of_task, unique_of_task
+from actorjobs.integrations.django._arguments import task_limit, task_uniqueness
 from actorjobs.integrations.django._options import OPTIONS
 
 ANY_TASK = "django:task"
@@ -48,19 +48,19 @@ _definitions: dict[str, Definition] = {}
 """The jobs of tasks, by the name of the task."""
 
 
-class OwnBackend(BaseTaskBackend):
+class BaseBackend(BaseTaskBackend):
     """The base of `TaskBackend`, by which the runtime recognizes it in `settings.TASKS`.
 
     The backend imports the runtime, so the runtime cannot import the backend.
     """
 
 
-def jobs_of_tasks(modules: Sequence[ModuleType]) -> list[Definition]:
+def discover_task_jobs(modules: Sequence[ModuleType]) -> list[Definition]:
     """A job for each task that one of these modules defines, and one for all others."""
     found: list[Any] = [value for module in modules for value in vars(module).values() if isinstance(value, Task)]
     places = {module.__name__ for module in modules}
     tasks = {task.module_path: task for task in found if task.func.__module__ in places}
-    _definitions.update({name: job_of_task(task) for name, task in tasks.items() if _is_job_name(name)})
+    _definitions.update({name: task_to_job(task) for name, task in tasks.items() if _is_job_name(name)})
     foreign[Task] = _definition_of  # so child processes find a job where its task is
     return [job(ANY_TASK, retry=ONCE)(perform).definition, *_definitions.values()]
 
@@ -72,24 +72,24 @@ def _definition_of(task: Task[..., Any]) -> Definition:
     return found
 
 
-def queues_of_tasks() -> dict[str, Queue]:
+def task_queues() -> dict[str, Queue]:
     """The queues that `settings.TASKS` gives to our backends."""
-    ours = (backend for backend in task_backends.all(initialized_only=False) if isinstance(backend, OwnBackend))
+    ours = (backend for backend in task_backends.all(initialized_only=False) if isinstance(backend, BaseBackend))
     return {queue: Queue() for backend in ours for queue in sorted(backend.queues)}
 
 
-def job_of_task(task: Task[..., Any]) -> Definition:
+def task_to_job(task: Task[..., Any]) -> Definition:
     """A job with the name and options of this task."""
     chosen: JobOptions = getattr(task.func, OPTIONS, JobOptions())
     options: JobOptions = {"queue": task.queue_name, "retry": ONCE, **chosen}
     unique, limits = options.pop("unique", None), check_limits(options.pop("limits", None) or (), "limits")
-    options["readable"] = [f"kwargs.{name}" for name in chosen.get("readable", ())]
+    options["plaintext_fields"] = [f"kwargs.{name}" for name in chosen.get("plaintext_fields", ())]
     made = job(task.module_path, **options)(perform_async if iscoroutinefunction(task.func) else perform).definition
     return replace(
         made,
         script=f"{task.func.__module__}:{task.func.__qualname__}",
-        declared={**made.declared, "unique": unique_of_task(unique)} if unique else made.declared,
-        limits=tuple(limit_of_task(limit, task.func, task.takes_context) for limit in limits),
+        declared={**made.declared, "unique": task_uniqueness(unique)} if unique else made.declared,
+        limits=tuple(task_limit(limit, task.func, task.takes_context) for limit in limits),
     )
 
 

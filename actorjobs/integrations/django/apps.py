@@ -11,7 +11,7 @@ from actorjobs._engine.framework_hooks import around_calls, around_threads, firs
 from actorjobs._jobs.declare.schedule import foreign_envelopes
 from actorjobs._jobs.dispatch.routing import Dispatcher, dispatch_by_default
 from actorjobs._model.run import Envelope
-from actorjobs.integrations.django._connections import OwnConnections, fresh_connections
+from actorjobs.integrations.django._connections import ScopedConnections, fresh_connections
 from actorjobs.integrations.django._schema import follow
 
 
@@ -26,7 +26,7 @@ class ActorjobsConfig(AppConfig):
         """The jobs of all applications are imported with the first dispatch: they may need Django."""
         dispatch_by_default(_runtime)
         post_migrate.connect(follow, sender=self)
-        around_calls.append(OwnConnections)
+        around_calls.append(ScopedConnections)
         around_threads.append(fresh_connections)
         first_imports.append("actorjobs.integrations.django.main")
 

@@ -25,7 +25,7 @@ LONG_SECONDS: Final = (
 SLOT_STATE: Final = "actorjobs.slot.state"
 QUEUED_STATE: Final = "actorjobs.queue.state"
 SWEEP_NAME: Final = "actorjobs.sweep.name"
-WORKER_PART: Final = "actorjobs.worker.part"
+WORKER_COMPONENT: Final = "actorjobs.worker.component"
 SWEEP_OUTCOME: Final = "actorjobs.sweep.outcome"
 NOTIFICATION_OUTCOME: Final = "actorjobs.notification.outcome"
 OTHER: Final = "_other"
@@ -50,14 +50,14 @@ class Metric:
     name: str
     kind: InstrumentKind
     unit: str
-    about: str
+    description: str
     attributes: tuple[str, ...] = ()
     bounds: tuple[float, ...] = ()
     is_global: bool = False
     """One worker reports it for all. Do not add it up."""
 
     @property
-    def in_prometheus(self) -> str:
+    def prometheus_name(self) -> str:
         """The name in Prometheus. Histograms also have `_bucket`, `_sum` and `_count`."""
         name = self.name.replace(".", "_")
         unit = "_seconds" if self.unit == "s" else ""
@@ -94,7 +94,15 @@ def _metric(
     is_global: bool = False,
 ) -> Metric:
     _defined.append(
-        Metric(name=name, kind=kind, unit=unit, about=about, attributes=attributes, bounds=bounds, is_global=is_global)
+        Metric(
+            name=name,
+            kind=kind,
+            unit=unit,
+            description=about,
+            attributes=attributes,
+            bounds=bounds,
+            is_global=is_global,
+        )
     )
     return _defined[-1]
 
@@ -181,11 +189,11 @@ SLOTS = _sum(
 SLOTS_LIMIT = _sum("actorjobs.worker.slots.limit", "{slot}", "The concurrency of the pool", *_QUEUE)
 MAILBOX_SIZE = _sum("actorjobs.actor.mailbox.size", "{run}", "Claimed runs that wait for an actor", *_QUEUE)
 LOOP_LAG = _histogram("actorjobs.worker.loop.lag", "The delay of the event loop, measured every second")
-PROBLEMS = _gauge(
-    "actorjobs.worker.problems",
+WORKER_ERRORS = _gauge(
+    "actorjobs.worker.errors",
     "1",
     "1 for each part of a worker that fails (its heartbeat, a queue, a periodic function), else 0; its log says why",
-    WORKER_PART,
+    WORKER_COMPONENT,
 )
 SWEEPS = _counter(
     "actorjobs.sweeps",

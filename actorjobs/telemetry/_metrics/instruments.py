@@ -15,11 +15,11 @@ from weakref import WeakKeyDictionary
 
 from opentelemetry.metrics import CallbackOptions, Histogram, Meter, MeterProvider, Observation, get_meter_provider
 
-from actorjobs._support.version import installed_release
+from actorjobs._support.version import installed_version
 from actorjobs.telemetry._conventions import SCHEMA_URL, SCOPE
 from actorjobs.telemetry._metrics.catalog import METRICS, InstrumentKind, Metric
 
-__all__ = ["MeterProvider", "Meters", "Reading", "Values", "meters_of"]
+__all__ = ["MeterProvider", "Meters", "Reading", "Values", "get_meters"]
 
 MOST_SERIES: Final = 2000
 """The SDK's default limit of series for each metric. Further ones are reported together."""
@@ -92,7 +92,7 @@ class Meters:
             self._make(meter, metric)
 
     def _make(self, meter: Meter, metric: Metric) -> None:
-        name, about = metric.name, metric.about
+        name, about = metric.name, metric.description
         match metric.kind:
             case InstrumentKind.HISTOGRAM:
                 bounds: Any = {_BOUNDS: metric.bounds} if _TAKES_BOUNDS else {}
@@ -143,7 +143,7 @@ _lock = threading.Lock()
 _meters: WeakKeyDictionary[MeterProvider, Meters] = WeakKeyDictionary()
 
 
-def meters_of(provider: MeterProvider | None) -> Meters | None:
+def get_meters(provider: MeterProvider | None) -> Meters | None:
     """The instruments of this provider, or of the global one. None if no SDK records anything. A runtime asks when it
     is opened."""
     provider = provider or get_meter_provider()
@@ -158,6 +158,6 @@ def meters_of(provider: MeterProvider | None) -> Meters | None:
 
 def _version() -> str | None:
     try:
-        return installed_release()
+        return installed_version()
     except PackageNotFoundError:
         return None

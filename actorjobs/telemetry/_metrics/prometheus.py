@@ -6,7 +6,7 @@ import threading
 from typing import TYPE_CHECKING
 
 from actorjobs.errors import InvalidOption
-from actorjobs.telemetry._metrics.instruments import meters_of
+from actorjobs.telemetry._metrics.instruments import get_meters
 
 if TYPE_CHECKING:
     from wsgiref.simple_server import WSGIServer
@@ -31,7 +31,7 @@ class MetricsServer:
             from prometheus_client import start_http_server
         except ModuleNotFoundError as error:
             raise InvalidOption(f"metrics for Prometheus need {error.name}: install actorjobs[otel]") from None
-        if meters_of(None) is not None:
+        if get_meters(None) is not None:
             raise InvalidOption("this process has a meter provider: give that one a reader, and leave the port out")
         try:
             self._serving = start_http_server(self.port, self._host)

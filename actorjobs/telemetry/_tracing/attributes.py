@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias, cast
 from opentelemetry.trace import Span, StatusCode
 
 from actorjobs import _codec as codec
-from actorjobs._codec.redaction import Mask
+from actorjobs._codec.redaction import Redactor
 from actorjobs._jobs import DEFAULT_PRIORITY, Definition
 from actorjobs._model.claims import Claim
 from actorjobs._model.run import Envelope, ErrorInfo
@@ -23,12 +23,12 @@ MOST_KINDS: Final = 2048
 Attributes: TypeAlias = dict[str, str | int | float | bool]
 
 
-class Describing:
+class AttributeBuilder:
     """Creates the attributes. Those that all spans of a job share are created once."""
 
-    def __init__(self, destination: Destination, definition_of: Callable[[str], Definition | None]) -> None:
+    def __init__(self, destination: Destination, get_definition: Callable[[str], Definition | None]) -> None:
         self._destination = destination
-        self._definition_of = definition_of
+        self._definition_of = get_definition
         self.common = lru_cache(MOST_KINDS)(self._common)
         self._traced = lru_cache(MOST_KINDS)(self._traced_fields)
         self._hidden = lru_cache(MOST_KINDS)(self._hidden_fields)
@@ -119,7 +119,7 @@ def _extended(
 def _shown(fields: Sequence[str], payload: Any, hidden: frozenset[str]) -> Attributes:
     """The payload fields that are marked to be shown, without the secrets in them."""
     given = cast("Mapping[str, Any]", payload if isinstance(payload, dict) else {})
-    values = Mask(hidden, payload).content({name: given[name] for name in fields if name in given})
+    values = Redactor(hidden, payload).content({name: given[name] for name in fields if name in given})
     return {f"{names.PAYLOAD}{name}": _plain(values[name]) for name in fields if values.get(name) is not None}
 
 

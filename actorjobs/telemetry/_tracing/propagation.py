@@ -20,7 +20,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from actorjobs._jobs.dispatch.routing import dispatching_in
 from actorjobs._model import tracestate
-from actorjobs._model.run import Attempt, trace_id_of
+from actorjobs._model.run import Attempt, parse_trace_id
 from actorjobs.telemetry import _conventions as names
 
 logger = logging.getLogger("actorjobs.telemetry")
@@ -69,21 +69,21 @@ class Creation:
             self.around = trace.set_span_in_context(NonRecordingSpan(dispatch), self.around)
         if dispatch is not None and member.relation != "none":
             self.links.append(link(dispatch, names.LINK_CREATION))
-        self.links += links_of(member)
+        self.links += build_links(member)
 
 
-def carried() -> Mapping[str, str] | None:
+def inject_context() -> Mapping[str, str] | None:
     """The current context as W3C headers. None without one."""
     here = trace.get_current_span().get_span_context()
     if not here.is_valid:
         return None
-    parts = {"tracestate": tracestate.other_members(here.trace_state.to_header()), "baggage": baggage_here()}
+    parts = {"tracestate": tracestate.other_members(here.trace_state.to_header()), "baggage": current_baggage()}
     if (running := lineage.get()) is not None:
         parts[_LINEAGE_HEADER] = f"{running.depth} {running.job}"
-    return {"traceparent": traceparent_of(here), **{name: value for name, value in parts.items() if value}}
+    return {"traceparent": format_traceparent(here), **{name: value for name, value in parts.items() if value}}
 
 
-def carry_on(headers: Mapping[str, str]) -> None:
+def attach_context(headers: Mapping[str, str]) -> None:
     """Make a context from another process the current one, for the rest of this `contextvars` context."""
     creation = Creation(headers.get("traceparent"), headers.get("tracestate"), headers.get("baggage"))
     context.attach(creation.around)
@@ -132,12 +132,12 @@ def remote(traceparent: str | None, state: str | None = None) -> SpanContext | N
     return found if found.is_valid else None
 
 
-def traceparent_of(here: SpanContext) -> str:
+def format_traceparent(here: SpanContext) -> str:
     """The W3C `traceparent` of a span."""
     return f"00-{here.trace_id:032x}-{here.span_id:016x}-{here.trace_flags:02x}"
 
 
-def baggage_here() -> str | None:
+def current_baggage() -> str | None:
     """The current baggage as the global propagator writes it. None if there is none or too much."""
     if not baggage.get_all():
         return None
@@ -167,7 +167,7 @@ def link(to: SpanContext, kind: str) -> Link:
     return Link(to, {names.LINK_TYPE: kind})
 
 
-def links_of(member: tracestate.Member) -> list[Link]:
+def build_links(member: tracestate.Member) -> list[Link]:
     """The links of a run besides the one to its dispatch."""
     found = ((kind, remote(to)) for kind, to in member.links.items()) if member.links else ()
     return [link(to, kind) for kind, to in found if to is not None]
@@ -178,6 +178,6 @@ def link_to_attempt(attempt: Attempt | None, creation: str | None) -> Sequence[L
     it assumes the same as for the dispatch."""
     if attempt is None or attempt.span_id is None or attempt.trace_id is None:
         return ()
-    flags = creation[-2:] if creation and trace_id_of(creation) == attempt.trace_id else "01"
+    flags = creation[-2:] if creation and parse_trace_id(creation) == attempt.trace_id else "01"
     before = remote(f"00-{attempt.trace_id}-{attempt.span_id}-{flags}")
     return () if before is None else (link(before, names.LINK_PREVIOUS_ATTEMPT),)

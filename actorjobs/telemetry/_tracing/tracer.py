@@ -25,21 +25,21 @@ from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.run import Accepted, Attempt, Envelope, Outcome, new_traceparent
 from actorjobs._model.tracestate import Member, Relation
-from actorjobs._support.version import installed_release
+from actorjobs._support.version import installed_version
 from actorjobs.errors import FlowControl
 from actorjobs.telemetry import _conventions as names
 from actorjobs.telemetry._conventions import Destination
 from actorjobs.telemetry._tracing import propagation
-from actorjobs.telemetry._tracing.attributes import Attributes, Describing, record
+from actorjobs.telemetry._tracing.attributes import AttributeBuilder, Attributes, record
 from actorjobs.telemetry._tracing.propagation import (
     Creation,
     Lineage,
-    baggage_here,
+    build_links,
+    current_baggage,
+    format_traceparent,
     link,
     link_to_attempt,
-    links_of,
     remote,
-    traceparent_of,
 )
 
 logger = logging.getLogger("actorjobs.telemetry")
@@ -58,12 +58,12 @@ class Tracer:
     """Creates the spans of an open runtime. `is_on` is False when no SDK records them; then `attempt` need not be
     called."""
 
-    span_here = staticmethod(trace.get_current_span)
+    current_span = staticmethod(trace.get_current_span)
     no_span = trace.INVALID_SPAN
-    carried = staticmethod(propagation.carried)
-    carry_on = staticmethod(propagation.carry_on)
+    carried = staticmethod(propagation.inject_context)
+    attach_context = staticmethod(propagation.attach_context)
 
-    def __init__(self, tracer: trace.Tracer, describing: Describing, *, is_on: bool) -> None:
+    def __init__(self, tracer: trace.Tracer, describing: AttributeBuilder, *, is_on: bool) -> None:
         self.is_on = is_on
         self._tracer = tracer
         self._describing = describing
@@ -73,7 +73,7 @@ class Tracer:
     ) -> AbstractContextManager[Sequence[Envelope]]:
         """Trace the block as a dispatch. Store the envelopes that it gives: they have the trace of their attempts. A
         batch is one transaction. The caller's trace goes on even without an SDK."""
-        if self.is_on or self.span_here() is not self.no_span:
+        if self.is_on or self.current_span() is not self.no_span:
             kind = _Batch if is_batch and len(envelopes) > 1 else _Single
             try:
                 return kind(self._tracer, self._describing, envelopes)
@@ -81,14 +81,14 @@ class Tracer:
                 logger.exception("a dispatch cannot be traced")
         return nullcontext(envelopes)
 
-    def found_existing(self, answer: Accepted) -> None:
+    def mark_existing(self, answer: Accepted) -> None:
         """Say on the span of the present dispatch that its run existed before."""
         trace.get_current_span().set_attributes({names.RUN_ID: answer.run_id, names.RUN_EXISTING: True})
 
     def attempt(self, claim: Claim, *, actor: str | None, previous: Attempt | None = None) -> AttemptSpan:
         """Start the span of an attempt. `previous` is the attempt before, if there was one. Without an actor, the
         worker died: then the span begins at the time of the claim."""
-        continuations = claim.attempt - 1 - claim.failures - claim.losses
+        continuations = claim.attempt - 1 - claim.failures - claim.lost_attempts
         creation = Creation(claim.traceparent, claim.tracestate, claim.baggage, continuations=continuations)
         span: Span = trace.INVALID_SPAN
         try:
@@ -125,20 +125,20 @@ class Tracer:
 
 
 def open_tracing(
-    provider: Any, *, destination: Destination, definition_of: Callable[[str], Definition | None]
+    provider: Any, *, destination: Destination, get_definition: Callable[[str], Definition | None]
 ) -> Tracer:
     """The tracer for a runtime. `provider` is by default the global one. A provider that is installed later is used at
     the next opening."""
     provider = trace.get_tracer_provider() if provider is None else provider
-    tracer = provider.get_tracer(names.SCOPE, installed_release(), schema_url=names.SCHEMA_URL)
+    tracer = provider.get_tracer(names.SCOPE, installed_version(), schema_url=names.SCHEMA_URL)
     is_on = not isinstance(tracer, trace.NoOpTracer | trace.ProxyTracer)
-    return Tracer(tracer, Describing(destination, definition_of), is_on=is_on)
+    return Tracer(tracer, AttributeBuilder(destination, get_definition), is_on=is_on)
 
 
 def open_carrier() -> Tracer:
     """A tracer for child processes, which only passes contexts on. Their worker records the spans."""
     nowhere = Destination(system=names.EMBEDDED, name=str)
-    return Tracer(trace.NoOpTracer(), Describing(nowhere, lambda _job: None), is_on=False)
+    return Tracer(trace.NoOpTracer(), AttributeBuilder(nowhere, lambda _job: None), is_on=False)
 
 
 class AttemptSpan:
@@ -149,7 +149,7 @@ class AttemptSpan:
         self._span = span
         self._context = trace.set_span_in_context(span, around)
         here = span.get_span_context()
-        self.traceparent = traceparent_of(here) if here.is_valid else new_traceparent(creation)
+        self.traceparent = format_traceparent(here) if here.is_valid else new_traceparent(creation)
 
     def enter(self, variables: Variables) -> None:
         """Make it the current span in these context variables."""
@@ -211,7 +211,7 @@ class _DispatchSpan:
 class _Single(_DispatchSpan):
     """One dispatch. Its span is the parent of the attempts, or linked to them."""
 
-    def __init__(self, tracer: trace.Tracer, describing: Describing, envelopes: Sequence[Envelope]) -> None:
+    def __init__(self, tracer: trace.Tracer, describing: AttributeBuilder, envelopes: Sequence[Envelope]) -> None:
         span, envelope = _start(tracer, describing, envelopes[0], names.SEND)
         super().__init__(span, [envelope])
 
@@ -219,7 +219,7 @@ class _Single(_DispatchSpan):
 class _Batch(_DispatchSpan):
     """Dispatches in one transaction: a span `create` for each run, and a span `send` that links to them."""
 
-    def __init__(self, tracer: trace.Tracer, describing: Describing, envelopes: Sequence[Envelope]) -> None:
+    def __init__(self, tracer: trace.Tracer, describing: AttributeBuilder, envelopes: Sequence[Envelope]) -> None:
         is_bulk = len(envelopes) >= BULK
         created: list[tuple[Span, Envelope]] = []
         try:
@@ -243,11 +243,11 @@ class _Batch(_DispatchSpan):
 
 
 def _start(
-    tracer: trace.Tracer, describing: Describing, envelope: Envelope, operation: str, *, is_bulk: bool = False
+    tracer: trace.Tracer, describing: AttributeBuilder, envelope: Envelope, operation: str, *, is_bulk: bool = False
 ) -> tuple[Span, Envelope]:
     """The span of one dispatch, and the envelope with its context."""
     member = tracestate.read_member(envelope.tracestate)
-    links = links_of(member)
+    links = build_links(member)
     has_own_trace = "traceparent" in envelope.model_fields_set
     if has_own_trace and (own := remote(envelope.traceparent, envelope.tracestate)) is not None:
         links.append(link(own, names.LINK_CREATION))
@@ -284,10 +284,10 @@ def _traced(envelope: Envelope, here: SpanContext | None, relation: Relation, li
         changes["traceparent"] = new_traceparent()
     elif here is not None:
         if here.is_valid:
-            changes["traceparent"] = traceparent_of(here)
+            changes["traceparent"] = format_traceparent(here)
             state = here.trace_state.to_header() if here.trace_state else None
         if not envelope.baggage:
-            changes["baggage"] = baggage_here()
+            changes["baggage"] = current_baggage()
     is_plain = relation == "parent" and not links
     changes["tracestate"] = (
         tracestate.other_members(state) if is_plain else tracestate.with_member(state, Member(relation, links))

@@ -10,24 +10,24 @@ import orjson
 from pydantic import BaseModel, Field, ValidationError
 from starlette.responses import Response
 
-from actorjobs._admin.filters import LOWEST_RATE
-from actorjobs._admin.runs import MOST_PER_PAGE
+from actorjobs._admin.filters import MIN_RATE
+from actorjobs._admin.runs import MAX_PAGE_SIZE
 from actorjobs._model.run import HistoryEntry, Run
-from actorjobs._runtime.audited_dispatch import dispatch_on_record
-from actorjobs._store.records import ErrorGroup, LimitUse, QueueInfo, RunCounts
+from actorjobs._runtime.audited_dispatch import dispatch_with_audit
+from actorjobs._store.records import ErrorGroup, LimitUsage, QueueInfo, RunCounts
 from actorjobs.errors import InvalidOption
 from actorjobs.web import _actions as changes
-from actorjobs.web._actions import time_in
+from actorjobs.web._actions import parse_due_time
 from actorjobs.web._api.openapi import Body, Endpoint, openapi
 from actorjobs.web._auth.permissions import require
-from actorjobs.web._http import body_of, whole
-from actorjobs.web._pages.errors import causes_of
-from actorjobs.web._pages.fleet import need_queue
+from actorjobs.web._http import parse_int, read_body
+from actorjobs.web._pages.errors import load_error_groups
+from actorjobs.web._pages.fleet import require_queue
 from actorjobs.web._pages.forms import typed
 from actorjobs.web._pages.limits import change_limit
 from actorjobs.web._pages.runs import found
-from actorjobs.web._render.redaction import restored
-from actorjobs.web._request import Visit
+from actorjobs.web._render.redaction import restore_secrets
+from actorjobs.web._request import RequestContext
 from actorjobs.web._search import notes
 
 PREFIX: Final = "/api/v1"
@@ -78,12 +78,12 @@ class NewMessage(Body):
 class BulkChange(Body):
     """Changes all runs that match a search. Without a search, `everything` has to be true."""
 
-    verb: Verb
+    action: Verb
     q: str = Field("", description="A search, as in the dashboard: state:dead_lettered job:mail")
     everything: bool = Field(False, description="Change every run that this can be done to.")
     reason: str | None = None
     at: str | None = None
-    rate: float | None = Field(None, ge=LOWEST_RATE, description="Runs per second at most.")
+    rate: float | None = Field(None, ge=MIN_RATE, description="Runs per second at most.")
     dry_run: bool = False
 
 
@@ -117,15 +117,15 @@ class RunList(BaseModel):
     has found nothing, the notes say how its words were understood."""
 
     runs: list[Run]
-    verdicts: dict[str, str]
+    statuses: dict[str, str]
     cursor: str | None
     notes: list[str]
 
 
-class Explained(BaseModel):
+class ExplanationResponse(BaseModel):
     """Why a run is not running."""
 
-    verdict: str
+    status: str
     reasons: list[str]
 
 
@@ -142,19 +142,19 @@ class Progress(BaseModel):
     `problem` says why it ended early."""
 
     id: int
-    act: str
+    action: str
     target: str
-    so_far: int
+    processed: int
     total: int
-    is_over: bool
+    is_finished: bool
     runs: int | None
     skipped: int
     failed: dict[str, str]
-    problem: str | None
+    error: str | None
 
 
-async def _body(visit: Visit, kind: type[Any]) -> Any:
-    raw = await body_of(visit.request)
+async def _body(ctx: RequestContext, kind: type[Any]) -> Any:
+    raw = await read_body(ctx.request)
     try:
         return kind.model_validate_json(raw or b"{}")
     except ValidationError as error:
@@ -163,161 +163,161 @@ async def _body(visit: Visit, kind: type[Any]) -> Any:
         raise InvalidOption(f"{where}: {first['msg']}") from None
 
 
-async def runs(visit: Visit) -> Any:
+async def runs(ctx: RequestContext) -> Any:
     """A page of runs, newest first. Go on with its cursor until that is null."""
-    limit = whole(visit.query("limit", "50"))
-    if not 1 <= limit <= MOST_PER_PAGE:
-        raise InvalidOption(f"limit is a number from 1 to {MOST_PER_PAGE}")
-    shown, cursor = await found(visit, visit.query("q"), limit, visit.query("cursor") or None)
-    verdicts = await visit.runtime.runs.verdicts(shown)
-    return {"runs": shown, "verdicts": verdicts, "cursor": cursor, "notes": [] if shown else notes(visit.query("q"))}
+    limit = parse_int(ctx.query("limit", "50"))
+    if not 1 <= limit <= MAX_PAGE_SIZE:
+        raise InvalidOption(f"limit is a number from 1 to {MAX_PAGE_SIZE}")
+    shown, cursor = await found(ctx, ctx.query("q"), limit, ctx.query("cursor") or None)
+    statuses = await ctx.runtime.runs.statuses(shown)
+    return {"runs": shown, "statuses": statuses, "cursor": cursor, "notes": [] if shown else notes(ctx.query("q"))}
 
 
-async def counts(visit: Visit) -> Any:
+async def counts(ctx: RequestContext) -> Any:
     """How many of the newest runs that match have each state, queue, job and tenant. Words and fields of payloads are
     left out of the search."""
-    return await visit.search.counts(visit.query("q"))
+    return await ctx.search.counts(ctx.query("q"))
 
 
-async def run(visit: Visit) -> Any:
+async def run(ctx: RequestContext) -> Any:
     """One run."""
-    [shown] = await visit.redactor.shown([await visit.data.run(visit.request.path_params["id"])])
+    [shown] = await ctx.redactor.redact([await ctx.data.run(ctx.request.path_params["id"])])
     return shown
 
 
-async def history(visit: Visit) -> Any:
+async def history(ctx: RequestContext) -> Any:
     """Everything that happened to a run."""
-    require(visit.user, "payloads")
-    run = await visit.data.run(visit.request.path_params["id"])
-    mask = await visit.redactor.mask(run)
+    require(ctx.user, "payloads")
+    run = await ctx.data.run(ctx.request.path_params["id"])
+    mask = await ctx.redactor.for_run(run)
     return [
         replace(entry, detail={key: mask.text(str(value)) for key, value in entry.detail.items()})
-        for entry in await visit.runtime.runs.history(run.id)
+        for entry in await ctx.runtime.runs.history(run.id)
     ]
 
 
-async def explain(visit: Visit) -> Any:
+async def explain(ctx: RequestContext) -> Any:
     """Why a run is not running. The reasons are only for those who may read payloads."""
-    run = await visit.data.run(visit.request.path_params["id"])
-    mask, scope = await visit.redactor.mask(run), visit.user.scope
-    explained = await visit.runtime.runs.explain(run.id, only=None if scope.is_whole else scope.has)
-    reasons = explained.reasons if "payloads" in visit.user.may else ()
-    return {"verdict": explained.verdict, "reasons": [mask.text(reason) for reason in reasons]}
+    run = await ctx.data.run(ctx.request.path_params["id"])
+    mask, scope = await ctx.redactor.for_run(run), ctx.user.scope
+    explained = await ctx.runtime.runs.explain(run.id, only=None if scope.is_unrestricted else scope.contains)
+    reasons = explained.reasons if "payloads" in ctx.user.permissions else ()
+    return {"status": explained.status, "reasons": [mask.text(reason) for reason in reasons]}
 
 
-async def dispatch(visit: Visit) -> Any:
+async def dispatch(ctx: RequestContext) -> Any:
     """Dispatch a run."""
-    require(visit.user, "dispatch")
-    asked, scope = await _body(visit, Dispatch), visit.user.scope
+    require(ctx.user, "dispatch")
+    asked, scope = await _body(ctx, Dispatch), ctx.user.scope
     asked.tenant = asked.tenant or scope.tenant
     if scope.jobs is not None and asked.job not in scope.jobs:  # before errors tell which jobs there are
-        raise scope.refusal()
+        raise scope.denied_error()
     options = {name: getattr(asked, name) for name in ("queue", "delay", "priority", "tags", "tenant")}
-    options["idempotency_key"] = visit.request.headers.get("idempotency-key")
+    options["idempotency_key"] = ctx.request.headers.get("idempotency-key")
     given: Any = {name: value for name, value in options.items() if value is not None}
-    envelope = visit.runtime.envelope(asked.job, asked.payload, **given)
-    scope.check_dispatch(envelope, visit.runtime.definition(asked.job).queue)
-    [handle] = await dispatch_on_record(visit.runtime, [envelope])
+    envelope = ctx.runtime.envelope(asked.job, asked.payload, **given)
+    scope.check_dispatch(envelope, ctx.runtime.definition(asked.job).queue)
+    [handle] = await dispatch_with_audit(ctx.runtime, [envelope])
     return {"id": handle.id, "existing": handle.existing}
 
 
-async def change(visit: Visit) -> Any:
+async def change(ctx: RequestContext) -> Any:
     """Cancel, retry, reschedule or delete a run."""
-    verb = visit.request.path_params["verb"]
-    changes.need_verb(visit, verb)
-    run, asked = await visit.data.run(visit.request.path_params["id"]), await _body(visit, RunChange)
-    await changes.change_one(visit, verb, run, reason=asked.reason, at=asked.at)
-    return None if verb == "delete" else (await visit.redactor.shown([await visit.data.run(run.id)]))[0]
+    verb = ctx.request.path_params["verb"]
+    changes.require_action(ctx, verb)
+    run, asked = await ctx.data.run(ctx.request.path_params["id"]), await _body(ctx, RunChange)
+    await changes.change_one(ctx, verb, run, reason=asked.reason, at=asked.at)
+    return None if verb == "delete" else (await ctx.redactor.redact([await ctx.data.run(run.id)]))[0]
 
 
-async def replay(visit: Visit) -> Any:
+async def replay(ctx: RequestContext) -> Any:
     """Do the same again as a new run."""
-    require(visit.user, "retry")
-    run, asked = await visit.data.run(visit.request.path_params["id"]), await _body(visit, Replay)
+    require(ctx.user, "retry")
+    run, asked = await ctx.data.run(ctx.request.path_params["id"]), await _body(ctx, Replay)
     if asked.payload is None:
-        new = await visit.runtime.runs.replay_run(run.id, reason=asked.reason)
+        new = await ctx.runtime.runs.replay_run(run.id, reason=asked.reason)
     else:
-        changes.need_editing(visit)
-        [shown] = await visit.redactor.shown([run])
-        definition = visit.runtime.definition(run.job)
-        payload = restored(asked.payload, shown.payload, run.payload)
-        new = await changes.replay_edited(visit, run, lambda: typed(definition, payload), asked.reason)
+        changes.require_edit_permission(ctx)
+        [shown] = await ctx.redactor.redact([run])
+        definition = ctx.runtime.definition(run.job)
+        payload = restore_secrets(asked.payload, shown.payload, run.payload)
+        new = await changes.replay_edited(ctx, run, lambda: typed(definition, payload), asked.reason)
     return {"id": new, "existing": False}
 
 
-async def reveal(visit: Visit) -> Any:
+async def reveal(ctx: RequestContext) -> Any:
     """The run with its secrets. This is put on record."""
-    return await visit.redactor.revealed(visit.request.path_params["id"], (await _body(visit, Reveal)).reason)
+    return await ctx.redactor.reveal(ctx.request.path_params["id"], (await _body(ctx, Reveal)).reason)
 
 
-async def send(visit: Visit) -> Any:
+async def send(ctx: RequestContext) -> Any:
     """Send a message to a run."""
-    asked = await _body(visit, NewMessage)
-    await changes.send(visit, asked.name, asked.value, key=asked.key)
+    asked = await _body(ctx, NewMessage)
+    await changes.send(ctx, asked.name, asked.value, key=asked.key)
     return None
 
 
-async def bulk(visit: Visit) -> Any:
+async def bulk(ctx: RequestContext) -> Any:
     """Change all runs that match."""
-    asked = await _body(visit, BulkChange)
-    changes.need_verb(visit, asked.verb)
-    criteria = await visit.search.criteria_for_change(asked.q, everything=asked.everything)
+    asked = await _body(ctx, BulkChange)
+    changes.require_action(ctx, asked.verb)
+    criteria = await ctx.search.criteria_for_change(asked.q, everything=asked.everything)
     if asked.dry_run:
-        return {"matched": await changes.count(visit, asked.verb, criteria)}
+        return {"matched": await changes.count(ctx, asked.verb, criteria)}
     operation_id = await changes.start(
-        visit,
+        ctx,
         asked.verb,
         criteria=criteria,
         reason=asked.reason,
-        run_at=time_in(asked.at),
+        run_at=parse_due_time(asked.at),
         rate=asked.rate,
     )
     return {"operation": operation_id}
 
 
-async def operation(visit: Visit) -> Any:
+async def operation(ctx: RequestContext) -> Any:
     """The progress of a change of many runs."""
-    known = await visit.data.operation(whole(visit.request.path_params["id"]))
+    known = await ctx.data.operation(parse_int(ctx.request.path_params["id"]))
     return {name: getattr(known, name) for name in Progress.model_fields}
 
 
-async def queues(visit: Visit) -> Any:
+async def queues(ctx: RequestContext) -> Any:
     """All queues."""
-    return [one for one in await visit.runtime.queues.list() if visit.user.scope.has_queue(one.name)]
+    return [one for one in await ctx.runtime.queues.list() if ctx.user.scope.has_queue(one.name)]
 
 
-async def queue(visit: Visit) -> Any:
+async def queue(ctx: RequestContext) -> Any:
     """Pause, resume or scale a queue."""
-    name, asked = need_queue(visit), await _body(visit, QueueSettings)
+    name, asked = require_queue(ctx), await _body(ctx, QueueSettings)
     found = None
     if asked.is_paused is not None:
-        change = visit.runtime.queues.pause(name, reason=asked.reason) if asked.is_paused else None
-        found = await (change or visit.runtime.queues.resume(name))
+        change = ctx.runtime.queues.pause(name, reason=asked.reason) if asked.is_paused else None
+        found = await (change or ctx.runtime.queues.resume(name))
     if asked.concurrency is not None:
-        found = await visit.runtime.queues.scale(name, asked.concurrency or None)
+        found = await ctx.runtime.queues.scale(name, asked.concurrency or None)
     if found is None:
         raise InvalidOption("say what to change: is_paused or concurrency")
     return found
 
 
-async def limits(visit: Visit) -> Any:
+async def limits(ctx: RequestContext) -> Any:
     """Limits, and how much of them is used."""
-    return await visit.runtime.limits.list()
+    return await ctx.runtime.limits.list()
 
 
-async def limit(visit: Visit) -> Any:
+async def limit(ctx: RequestContext) -> Any:
     """Change a limit. With nothing but the key, what the application declares holds again."""
-    return await change_limit(visit, **(await _body(visit, LimitSettings)).model_dump())
+    return await change_limit(ctx, **(await _body(ctx, LimitSettings)).model_dump())
 
 
-async def errors(visit: Visit) -> Any:
+async def errors(ctx: RequestContext) -> Any:
     """Failing runs, grouped by cause."""
-    return await causes_of(visit)
+    return await load_error_groups(ctx)
 
 
-async def document(visit: Visit) -> Any:
+async def document(ctx: RequestContext) -> Any:
     """This document."""
-    return openapi(visit.render.url(PREFIX), ENDPOINTS)
+    return openapi(ctx.render.url(PREFIX), ENDPOINTS)
 
 
 _ID: Final = "/runs/{id}"
@@ -326,40 +326,40 @@ ENDPOINTS: Final[Sequence[Endpoint]] = (
         method="GET",
         path="/runs",
         handler=runs,
-        answers=RunList,
+        response_type=RunList,
         query={
             "q": ("string", "A search, as in the dashboard: state:dead_lettered job:mail"),
             "limit": ("integer", "From 1 to 1000."),
             "cursor": ("string", "Of the page before."),
         },
     ),
-    Endpoint(method="POST", path="/runs", handler=dispatch, answers=Created, body=Dispatch, is_repeatable=True),
+    Endpoint(method="POST", path="/runs", handler=dispatch, response_type=Created, body=Dispatch, is_idempotent=True),
     Endpoint(
         method="GET",
         path="/counts",
         handler=counts,
-        answers=RunCounts,
+        response_type=RunCounts,
         query={"q": ("string", "A search, as in the dashboard: state:dead_lettered job:mail")},
     ),
-    Endpoint(method="POST", path="/bulk", handler=bulk, answers=Started, body=BulkChange),
-    Endpoint(method="GET", path="/operations/{id}", handler=operation, answers=Progress),
-    Endpoint(method="GET", path=_ID, handler=run, answers=Run),
-    Endpoint(method="GET", path=_ID + "/history", handler=history, answers=list[HistoryEntry]),
-    Endpoint(method="GET", path=_ID + "/explain", handler=explain, answers=Explained),
-    Endpoint(method="POST", path=_ID + "/replay", handler=replay, answers=Created, body=Replay),
-    Endpoint(method="POST", path=_ID + "/messages", handler=send, answers=None, body=NewMessage),
-    Endpoint(method="POST", path=_ID + "/reveal", handler=reveal, answers=Run, body=Reveal),
-    Endpoint(method="POST", path=_ID + "/{verb}", handler=change, answers=Run | None, body=RunChange),
-    Endpoint(method="GET", path="/queues", handler=queues, answers=list[QueueInfo]),
-    Endpoint(method="PATCH", path="/queues/{name}", handler=queue, answers=QueueInfo, body=QueueSettings),
-    Endpoint(method="GET", path="/limits", handler=limits, answers=list[LimitUse]),
-    Endpoint(method="PUT", path="/limits", handler=limit, answers=LimitUse, body=LimitSettings),
-    Endpoint(method="GET", path="/errors", handler=errors, answers=list[ErrorGroup]),
-    Endpoint(method="GET", path="/openapi.json", handler=document, answers=dict[str, Any]),
+    Endpoint(method="POST", path="/bulk", handler=bulk, response_type=Started, body=BulkChange),
+    Endpoint(method="GET", path="/operations/{id}", handler=operation, response_type=Progress),
+    Endpoint(method="GET", path=_ID, handler=run, response_type=Run),
+    Endpoint(method="GET", path=_ID + "/history", handler=history, response_type=list[HistoryEntry]),
+    Endpoint(method="GET", path=_ID + "/explain", handler=explain, response_type=ExplanationResponse),
+    Endpoint(method="POST", path=_ID + "/replay", handler=replay, response_type=Created, body=Replay),
+    Endpoint(method="POST", path=_ID + "/messages", handler=send, response_type=None, body=NewMessage),
+    Endpoint(method="POST", path=_ID + "/reveal", handler=reveal, response_type=Run, body=Reveal),
+    Endpoint(method="POST", path=_ID + "/{verb}", handler=change, response_type=Run | None, body=RunChange),
+    Endpoint(method="GET", path="/queues", handler=queues, response_type=list[QueueInfo]),
+    Endpoint(method="PATCH", path="/queues/{name}", handler=queue, response_type=QueueInfo, body=QueueSettings),
+    Endpoint(method="GET", path="/limits", handler=limits, response_type=list[LimitUsage]),
+    Endpoint(method="PUT", path="/limits", handler=limit, response_type=LimitUsage, body=LimitSettings),
+    Endpoint(method="GET", path="/errors", handler=errors, response_type=list[ErrorGroup]),
+    Endpoint(method="GET", path="/openapi.json", handler=document, response_type=dict[str, Any]),
 )
 
 
-def answer(value: Any) -> Response:
+def json_response(value: Any) -> Response:
     """The answer as JSON."""
     return Response(orjson.dumps(value, default=_plain), media_type="application/json")
 
@@ -368,7 +368,7 @@ def _plain(value: Any) -> Any:
     return [*cast("Iterable[Any]", value)] if isinstance(value, tuple | set | frozenset) else str(value)
 
 
-def problem(status: int, detail: str) -> Response:
+def problem_response(status: int, detail: str) -> Response:
     """RFC 9457: what is wrong, for people and programs."""
     title = {401: "Unauthorized", 403: "Forbidden", 404: "Not Found", 409: "Conflict", 413: "Content Too Large"}
     body = {

@@ -9,9 +9,9 @@ from typing import Any, Literal, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter
 
-from actorjobs.web._request import Visit
+from actorjobs.web._request import RequestContext
 
-Handler: TypeAlias = Callable[[Visit], Awaitable[Any]]
+Handler: TypeAlias = Callable[[RequestContext], Awaitable[Any]]
 
 
 class Body(BaseModel):
@@ -27,10 +27,10 @@ class Endpoint:
     method: str
     path: str
     handler: Handler
-    answers: Any = None
+    response_type: Any = None
     """The type of the answer."""
     body: type[Body] | None = None
-    is_repeatable: bool = False
+    is_idempotent: bool = False
     """Whether the header `Idempotency-Key` makes repeating the request harmless."""
     query: Mapping[str, tuple[str, str]] | None = None
     """The type and the meaning of each parameter."""
@@ -40,7 +40,7 @@ def openapi(server: str, endpoints: Sequence[Endpoint]) -> dict[str, Any]:
     """The OpenAPI 3.1 document."""
     types: list[tuple[str, Literal["validation", "serialization"], TypeAdapter[Any]]] = []
     for one in endpoints:
-        types.append((f"answer {one.handler.__name__}", "serialization", TypeAdapter(one.answers)))
+        types.append((f"answer {one.handler.__name__}", "serialization", TypeAdapter(one.response_type)))
         if one.body is not None:
             types.append((f"body {one.handler.__name__}", "validation", TypeAdapter(one.body)))
     schemas, known = TypeAdapter.json_schemas(types, ref_template="#/components/schemas/{model}")
@@ -71,7 +71,7 @@ def _operation(endpoint: Endpoint, schemas: Mapping[str, Any]) -> dict[str, Any]
     parameters: list[dict[str, Any]] = [_path_parameter(name) for name in names]
     for name, (kind, about) in (endpoint.query or {}).items():
         parameters.append({"name": name, "in": "query", "description": about, "schema": {"type": kind}})
-    if endpoint.is_repeatable:
+    if endpoint.is_idempotent:
         parameters.append({"name": "Idempotency-Key", "in": "header", "schema": {"type": "string", "maxLength": 255}})
     own = endpoint.handler.__name__
     answer = {"application/json": {"schema": schemas[f"answer {own}"]}}

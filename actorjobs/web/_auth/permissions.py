@@ -21,16 +21,18 @@ from actorjobs.web._auth.scope import KINDS, Scope
 
 logger = logging.getLogger("actorjobs.dashboard")
 
-Right: TypeAlias = Literal["look", "payloads", "retry", "cancel", "queues", "delete", "dispatch", "audit", "secrets"]
+Permission: TypeAlias = Literal[
+    "view", "payloads", "retry", "cancel", "queues", "delete", "dispatch", "audit", "secrets"
+]
 """See `User`."""
 Role: TypeAlias = Literal["viewer", "support", "operator", "admin"]
 
-EVERYTHING: Final = frozenset[Right](get_args(Right))
-ROLES: Final[Mapping[Role, frozenset[Right]]] = {
-    "viewer": frozenset({"look"}),
-    "support": frozenset({"look", "payloads", "retry", "cancel"}),
-    "operator": EVERYTHING - {"secrets"},
-    "admin": EVERYTHING,
+ALL_PERMISSIONS: Final = frozenset[Permission](get_args(Permission))
+ROLES: Final[Mapping[Role, frozenset[Permission]]] = {
+    "viewer": frozenset({"view"}),
+    "support": frozenset({"view", "payloads", "retry", "cancel"}),
+    "operator": ALL_PERMISSIONS - {"secrets"},
+    "admin": ALL_PERMISSIONS,
 }
 SAME_SITE: Final = "actorjobs_same_site"
 """A cookie that browsers send only with requests that our own pages make."""
@@ -44,7 +46,7 @@ class User:
     """A person or a program, with its rights and the runs that they apply to."""
 
     name: str
-    may: frozenset[Right]
+    permissions: frozenset[Permission]
     scope: Scope
 
     def __init__(
@@ -52,7 +54,7 @@ class User:
         *,
         name: str,
         role: Role | EllipsisType = ...,
-        may: Collection[Right] | None = None,
+        permissions: Collection[Permission] | None = None,
         queues: Collection[str] | None = None,
         jobs: Collection[str] | None = None,
         tenants: Collection[str] | None = None,
@@ -67,18 +69,20 @@ class User:
 
         With `queues`, `jobs` or `tenants` the user sees only runs that are in each of these lists. `InvalidOption` for
         an unknown role or right."""
-        given: dict[str, Any] = {"name": name, "role": role, "may": may}  # they may come from a file
+        given: dict[str, Any] = {"name": name, "role": role, "permissions": permissions}  # they may come from a file
         if not name or not isinstance(given["name"], str):
             raise InvalidOption("a user has a name: the audit trail says who did what")
         if role is not ... and role not in [*ROLES]:
             raise InvalidOption(f"there is no role {role!r}: {', '.join(ROLES)}")
-        if not isinstance(given["may"], list | tuple | set | frozenset | None):
-            raise InvalidOption('may is a list of rights, like ["look", "retry"]')
-        if wrong := [right for right in may or () if right not in get_args(Right)]:
-            raise InvalidOption(f"there is no right {wrong[0]!r}: {', '.join(get_args(Right))}")
-        preset = ROLES[role] if role is not ... else ROLES["operator"] if may is None else frozenset[Right]()
+        if not isinstance(given["permissions"], list | tuple | set | frozenset | None):
+            raise InvalidOption('may is a list of rights, like ["view", "retry"]')
+        if wrong := [right for right in permissions or () if right not in get_args(Permission)]:
+            raise InvalidOption(f"there is no right {wrong[0]!r}: {', '.join(get_args(Permission))}")
+        preset = (
+            ROLES[role] if role is not ... else ROLES["operator"] if permissions is None else frozenset[Permission]()
+        )
         object.__setattr__(self, "name", name)
-        object.__setattr__(self, "may", preset.union(may or ()))
+        object.__setattr__(self, "permissions", preset.union(permissions or ()))
         object.__setattr__(self, "scope", Scope.of(queues=queues, jobs=jobs, tenants=tenants))
 
 
@@ -116,18 +120,18 @@ class Tokens:
         return tokens
 
     def __call__(self, request: Request) -> User | None:
-        token = bearer_of(request)
+        token = parse_bearer_token(request)
         return None if token is None else self.user(token)
 
     def user(self, token: str) -> User | None:
         """The user with this token."""
         return self._known().get(_digest(token.strip()))
 
-    def proof(self, token: str, session_id: str) -> str:
+    def token_mac(self, token: str, session_id: str) -> str:
         """What shows that a session was begun with this token, and tells nothing about either."""
         return _proof(_digest(token.strip()), session_id)
 
-    def proved(self, session_id: str, proof: str) -> User | None:
+    def verify_mac(self, session_id: str, proof: str) -> User | None:
         """The user whose token has this proof. None once the token is removed or changed."""
         wanted, known = proof.encode(errors="replace"), self._known().items()
         return next(
@@ -145,7 +149,7 @@ class Tokens:
         return self._users
 
 
-def bearer_of(request: Request) -> str | None:
+def parse_bearer_token(request: Request) -> str | None:
     """The token in the header `Authorization`."""
     scheme, _, token = request.headers.get("authorization", "").partition(" ")
     return token if scheme.lower() == "bearer" else None
@@ -162,7 +166,7 @@ def local_user(request: Request) -> User | None:
     return User(name="local") if host in _LOCAL and not is_forwarded else None
 
 
-async def user_of(authorize: Authorize, request: Request) -> User | None:
+async def resolve_user(authorize: Authorize, request: Request) -> User | None:
     """The answer of `authorize`, which may be a coroutine function."""
     answer = authorize(request)
     return await answer if inspect.isawaitable(answer) else answer
@@ -179,7 +183,7 @@ def is_same_origin(request: Request) -> bool:
 
 
 def _user(name: str, table: Mapping[str, Any]) -> User:
-    if unknown := sorted(table.keys() - {"token", "role", "may", *KINDS}):
+    if unknown := sorted(table.keys() - {"token", "role", "permissions", *KINDS}):
         raise InvalidOption(f"[{name}] has token, role, may, queues, jobs and tenants, not {unknown[0]!r}")
     try:
         return User(name=name, **{key: value for key, value in table.items() if key != "token"})
@@ -204,13 +208,13 @@ def _digest(token: str) -> bytes:
     return sha256(token.encode(errors="replace")).digest()
 
 
-def require(user: User, right: Right) -> None:
+def require(user: User, right: Permission) -> None:
     """Raise `PolicyDenied` unless the user has this permission."""
-    if right not in user.may:
+    if right not in user.permissions:
         raise PolicyDenied(f"{user.name} may not do this: it needs the right {right!r}")
 
 
 def require_path(user: User, path: str) -> None:
     """Raise `PolicyDenied` unless the route at `path` is limited to the user's scope."""
-    if not user.scope.opens(path):
-        raise user.scope.refusal()
+    if not user.scope.allows_path(path):
+        raise user.scope.denied_error()

@@ -14,7 +14,7 @@ from actorjobs.errors import InvalidOption, PolicyDenied
 KINDS: Final = ("queues", "jobs", "tenants")
 
 NARROWED: Final[Mapping[str, Collection[str]]] = {
-    **dict.fromkeys(("", "runs", "counts", "act", "bulk", "operations", "errors", "schedules", "live"), KINDS),
+    **dict.fromkeys(("", "runs", "counts", "bulk", "operations", "errors", "schedules", "live"), KINDS),
     "openapi.json": KINDS,
     "queues": ("queues",),
 }
@@ -44,7 +44,7 @@ class Scope:
         return {kind: names for kind in KINDS if (names := getattr(self, kind)) is not None}
 
     @property
-    def is_whole(self) -> bool:
+    def is_unrestricted(self) -> bool:
         """Whether it has all runs."""
         return not self._limits
 
@@ -53,39 +53,39 @@ class Scope:
         """Its tenant, if it has exactly one."""
         return self.tenants[0] if self.tenants is not None and len(self.tenants) == 1 else None
 
-    def has(self, what: Target) -> bool:
+    def contains(self, what: Target) -> bool:
         """Whether this run, envelope or schedule is inside."""
         own = {"queues": what.queue, "jobs": what.job, "tenants": what.tenant}
         return all(own[kind] in names for kind, names in self._limits.items())
 
     def check_dispatch(self, envelope: Envelope, usual_queue: str) -> None:
         """`PolicyDenied` unless the run is inside, and its job belongs there: else `queue` would start any job."""
-        if not self.has(envelope) or usual_queue not in (self.queues or [usual_queue]):
-            raise self.refusal()
+        if not self.contains(envelope) or usual_queue not in (self.queues or [usual_queue]):
+            raise self.denied_error()
         if self.queues is not None and may_replace(envelope):
             raise PolicyDenied(f"{envelope.job} may replace a run in any queue: that needs a user without `queues`")
 
     def has_queue(self, name: str) -> bool:
         """Whether all runs of this queue are inside."""
-        return self.opens("/queues") and (self.queues is None or name in self.queues)
+        return self.allows_path("/queues") and (self.queues is None or name in self.queues)
 
-    def opens(self, path: str) -> bool:
+    def allows_path(self, path: str) -> bool:
         """Whether the page or call at this address can be narrowed to it."""
         return all(kind in NARROWED.get(path.split("/")[1], ()) for kind in self._limits)
 
-    def narrowed(self, **criteria: Any) -> dict[str, Any]:
+    def restrict(self, **criteria: Any) -> dict[str, Any]:
         """The criteria of `runs.list` for those runs that match and are inside. `PolicyDenied` if they name another
         queue or tenant."""
         for kind, names in self._limits.items():
             one = criteria.get(kind.removesuffix("s"))
             if kind != "jobs" and one is not None and one not in names:  # a job may be the beginning of names
-                raise self.refusal()
+                raise self.denied_error()
             criteria[kind] = [name for name in names if name in criteria.get(kind, names)]
         if self.tenant is not None:  # the application's policy and the audit trail go by this one
             criteria["tenant"] = self.tenant
         return criteria
 
-    def refusal(self) -> PolicyDenied:
+    def denied_error(self) -> PolicyDenied:
         """The error for what is outside."""
         inside = " and ".join(f"{kind} {', '.join(names) or '(none)'}" for kind, names in self._limits.items())
         return PolicyDenied(f"you see the runs of the {inside}, and nothing else")

@@ -16,7 +16,7 @@ from starlette.requests import Request
 
 from actorjobs._model.principal import Via, acting_as
 from actorjobs._runtime import Runtime
-from actorjobs._store.admin.audit import short
+from actorjobs._store.admin.audit import truncate_name
 from actorjobs.errors import ActorJobsError
 from actorjobs.web._auth.permissions import Tokens, User
 
@@ -47,16 +47,16 @@ class Sessions:
             return None
         session_id = secrets.token_urlsafe(32)
         with acting_as(user.name, via="dashboard"):
-            await self._runtime.audit.note("sign in", f"from {address_of(request)}")
-        proof = self._tokens.proof(token, session_id)
-        await self._runtime.store.sessions.begin(_digest(session_id), short(user.name), proof, self._lifetime)
+            await self._runtime.audit.record("sign in", f"from {client_address(request)}")
+        proof = self._tokens.token_mac(token, session_id)
+        await self._runtime.store.sessions.begin(_digest(session_id), truncate_name(user.name), proof, self._lifetime)
         return session_id
 
     async def user(self, request: Request) -> User | None:
         """Who has the session of this request, with the rights that their token has now."""
         session_id = request.cookies.get(COOKIE)
         found = await self._runtime.store.sessions.find(_digest(session_id)) if session_id else None
-        return self._tokens.proved(session_id, found[1]) if session_id and found else None
+        return self._tokens.verify_mac(session_id, found[1]) if session_id and found else None
 
     async def end(self, request: Request) -> None:
         """End the session of this request, if it has one."""
@@ -64,10 +64,10 @@ class Sessions:
         if found := await self._runtime.store.sessions.find(digest):
             await self._runtime.store.sessions.end(digest)
             with acting_as(found[0] or "unknown", via="dashboard"):
-                await self._runtime.audit.done("sign out", f"from {address_of(request)}")
+                await self._runtime.audit.record_done("sign out", f"from {client_address(request)}")
 
 
-class WrongTokens:
+class LoginThrottle:
     """Answers each wrong token from an address later than the one before. A right token never comes here, so nobody can
     be locked out. Memory, open connections, log lines and entries of the audit trail are bounded."""
 
@@ -81,7 +81,7 @@ class WrongTokens:
         """Put it on record, and wait before it is refused."""
         if time.monotonic() - self._began > WINDOW_SECONDS:
             self._counts, self._began, self._entries = Counter[str](), time.monotonic(), 0
-        address = address_of(request)
+        address = client_address(request)
         if address not in self._counts and len(self._counts) >= MOST_ADDRESSES:
             address = "other addresses"
         self._counts[address] += 1
@@ -102,12 +102,12 @@ class WrongTokens:
         logger.warning("refused: %s", what)
         try:
             with acting_as("unknown", via=via):
-                await self._runtime.audit.note("refused", what)
+                await self._runtime.audit.record("refused", what)
         except ActorJobsError as error:
             logger.error("the refusal is not in the audit trail: %s", error)
 
 
-def address_of(request: Request) -> str:
+def client_address(request: Request) -> str:
     """Where the server says that the request comes from. A proxy may have told it, so it may be any text."""
     return "an unknown address" if request.client is None else ascii(request.client.host[:64])[1:-1]
 

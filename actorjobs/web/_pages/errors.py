@@ -13,10 +13,10 @@ from starlette.responses import Response
 from actorjobs._model.run import Run
 from actorjobs._store.records import ErrorGroup
 from actorjobs._store.search.error_groups import HALF_AN_HOUR
-from actorjobs._store.search.statistics import moments
-from actorjobs.web._pages.run_table import rows_of
+from actorjobs._store.search.statistics import bucket_starts
+from actorjobs.web._pages.run_table import build_rows
 from actorjobs.web._render import charts
-from actorjobs.web._request import Visit
+from actorjobs.web._request import RequestContext
 from actorjobs.web._search import term
 
 HALF_HOURS: Final = 48
@@ -24,13 +24,13 @@ NEW: Final = timedelta(hours=1)
 MOST_RUNS: Final = 20
 
 
-async def causes_of(visit: Visit) -> list[ErrorGroup]:
+async def load_error_groups(ctx: RequestContext) -> list[ErrorGroup]:
     """The errors by cause, with messages as this user may see them."""
-    shared, runtime = visit.site.shared, visit.runtime
-    groups = await visit.data.errors()
+    shared, runtime = ctx.state.cache, ctx.runtime
+    groups = await ctx.data.errors()
     ask = partial(runtime.store.runs.get_each, [one.example for one in groups])
-    examples = await shared.fresh(f"examples {visit.user.scope}", ask)
-    shown = {run.id: run for run in await visit.redactor.shown(run for run in examples if isinstance(run, Run))}
+    examples = await shared.fresh(f"examples {ctx.user.scope}", ask)
+    shown = {run.id: run for run in await ctx.redactor.redact(run for run in examples if isinstance(run, Run))}
     return [
         replace(group, error=run.errors[-1])
         for group in groups
@@ -38,19 +38,20 @@ async def causes_of(visit: Visit) -> list[ErrorGroup]:
     ]
 
 
-async def causes(visit: Visit) -> Response:
+async def causes(ctx: RequestContext) -> Response:
     """`/errors`"""
-    groups, now = await causes_of(visit), await visit.data.now()
-    scope = visit.user.scope
-    lately = await visit.site.shared.recent(f"lately {scope}", partial(visit.runtime.errors.lately, **scope.narrowed()))
-    times = moments(now, HALF_AN_HOUR, HALF_HOURS)
+    groups, now = await load_error_groups(ctx), await ctx.data.now()
+    scope = ctx.user.scope
+    lately = await ctx.state.cache.recent(
+        f"lately {scope}", partial(ctx.runtime.errors.recent_counts, **scope.restrict())
+    )
+    times = bucket_starts(now, HALF_AN_HOUR, HALF_HOURS)
     counts = {group.id: [lately.get(group.id, {}).get(at, 0) for at in times] for group in groups}
     whole = [sum(at) for at in zip(*counts.values(), strict=True)] or [0] * HALF_HOURS
     ticks = [
-        (100 * at / HALF_HOURS, visit.render.clock(times[at], is_short=True))
-        for at in range(0, HALF_HOURS, HALF_HOURS // 6)
+        (100 * at / HALF_HOURS, ctx.render.clock(times[at], short=True)) for at in range(0, HALF_HOURS, HALF_HOURS // 6)
     ]
-    return await visit.render.page(
+    return await ctx.render.page(
         "errors.html",
         groups=groups,
         new={group.id for group in groups if now - group.first_at < NEW},
@@ -64,16 +65,16 @@ def _chart(numbers: Sequence[int]) -> object:
     return charts.bars([0] * len(numbers), numbers, f"Last 24 hours: {sum(numbers)} runs", height=36)
 
 
-async def cause(visit: Visit) -> Response:
+async def cause(ctx: RequestContext) -> Response:
     """`/errors/{id}`"""
-    inside = visit.user.scope.narrowed()
-    group = await visit.runtime.errors.get(visit.request.path_params["id"], **inside)
-    example = await visit.data.run(group.example)
-    [told] = await visit.redactor.shown([example])
-    return await visit.render.page(
+    inside = ctx.user.scope.restrict()
+    group = await ctx.runtime.errors.get(ctx.request.path_params["id"], **inside)
+    example = await ctx.data.run(group.example)
+    [told] = await ctx.redactor.redact([example])
+    return await ctx.render.page(
         "error.html",
         group=group,
         error=told.errors[-1] if told.errors else group.error,
-        rows=await rows_of(visit, await visit.runtime.runs.list(**inside, error=group.id, limit=MOST_RUNS)),
+        rows=await build_rows(ctx, await ctx.runtime.runs.list(**inside, error=group.id, limit=MOST_RUNS)),
         search=term("error", group.id),
     )

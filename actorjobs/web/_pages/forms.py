@@ -34,12 +34,12 @@ class Field:
     options: Sequence[str] = ()
 
 
-def fields_of(
+def build_fields(
     definition: Definition | None, value: Any, form: Mapping[str, Sequence[str]] | None = None
 ) -> list[Field]:
     """An input for each property, with what `value` has there, or with what somebody has entered in `form`. One for the
     whole, if the job is not known here or its payload is no object with properties."""
-    schema = schema_of(definition) if definition is not None else {}
+    schema = payload_schema(definition) if definition is not None else {}
     properties = cast("dict[str, dict[str, Any]]", schema.get("properties") or {})
     entered = {name: texts[0] for name, texts in (form or {}).items()}
     if not properties or not isinstance(value, Mapping | None):
@@ -66,13 +66,13 @@ def fields_of(
     return found
 
 
-def schema_of(definition: Definition) -> dict[str, Any]:
+def payload_schema(definition: Definition) -> dict[str, Any]:
     """The JSON Schema of a job's payload, without defaults that are secret."""
     schema: dict[str, Any] = without_defaults(definition.payload.codec.json_schema(), definition.hidden_fields)
     return schema
 
 
-def payload_in(form: Mapping[str, Sequence[str]]) -> Any:
+def parse_payload(form: Mapping[str, Sequence[str]]) -> Any:
     """The JSON value that a form has. `PayloadInvalid` for what is no JSON."""
     if WHOLE in form:
         return codec.parse(first(form, WHOLE) or "null")

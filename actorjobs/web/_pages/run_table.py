@@ -7,16 +7,16 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, cast
 
-from actorjobs._admin.diagnostics.explain import first_line, span
-from actorjobs._codec.redaction import MASK
+from actorjobs._admin.diagnostics.explain import first_line, format_duration
+from actorjobs._codec.redaction import REDACTED
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import Run, RunState
 from actorjobs.web._render.redaction import value_at
-from actorjobs.web._request import Visit
+from actorjobs.web._request import RequestContext
 
 MOST_PAIRS: Final = 3
-LONGEST_VALUE: Final = 40
-UNSAID: Final = frozenset({"in line", "not due", "running"})
+MAX_VALUE_LENGTH: Final = 40
+UNSAID: Final = frozenset({"queued", "not due", "running"})
 """Verdicts that the state tells, too."""
 
 
@@ -37,17 +37,17 @@ class Row:
     at: datetime
 
 
-async def rows_of(visit: Visit, runs: Iterable[Run], *, is_shown: bool = False) -> list[Row]:
-    """The rows of these runs, as this user may see them. `is_shown`: they are as `Visit.shown` returns them."""
+async def build_rows(ctx: RequestContext, runs: Iterable[Run], *, is_shown: bool = False) -> list[Row]:
+    """The rows of these runs, as this user may see them. `is_shown`: they are as `RequestContext.shown` returns them."""
     found = [*runs]
-    told = found if is_shown else await visit.redactor.shown(found, in_short=True)
-    verdicts = await visit.runtime.runs.verdicts(found)
-    settings = {one.name: one for one in await visit.data.queues()} if WAITING & {run.state for run in found} else {}
-    now, names = await visit.data.now(), await visit.data.names()
+    told = found if is_shown else await ctx.redactor.redact(found, truncate=True)
+    statuses = await ctx.runtime.runs.statuses(found)
+    settings = {one.name: one for one in await ctx.data.queues()} if WAITING & {run.state for run in found} else {}
+    now, names = await ctx.data.now(), await ctx.data.names()
     rows: list[Row] = []
     for run in told:
         queue = settings.get(run.queue)
-        reason = queue.reason if queue is not None and verdicts[run.id] == "paused" else None
+        reason = queue.reason if queue is not None and statuses[run.id] == "paused" else None
         is_over = run.state in TERMINAL
         began = run.attempted_at
         worked = None if began is None or run.state in WAITING else (run.finished_at if is_over else now) or now
@@ -58,20 +58,20 @@ async def rows_of(visit: Visit, runs: Iterable[Run], *, is_shown: bool = False) 
                 job=run.job,
                 queue=run.queue,
                 tenant=run.tenant,
-                pairs=pairs(run.payload, names.shows(run.job)),
-                why=_why(run, verdicts[run.id], reason, visit),
+                pairs=pairs(run.payload, names.display_fields(run.job)),
+                why=_why(run, statuses[run.id], reason, ctx),
                 progress=run.progress if run.state is RunState.RUNNING else None,
                 tries=f"{run.failures} of {run.max_attempts}" if run.failures else "",
-                took="" if began is None or worked is None else span(worked - began),
+                took="" if began is None or worked is None else format_duration(worked - began),
                 at=run.inserted_at,
             )
         )
     return rows
 
 
-def _why(run: Run, verdict: str, reason: str | None, visit: Visit) -> str:
+def _why(run: Run, status: str, reason: str | None, ctx: RequestContext) -> str:
     """In a few words, why the run has failed or does not run."""
-    may_read = "payloads" in visit.user.may
+    may_read = "payloads" in ctx.user.permissions
     error = run.errors[-1] if run.errors else None
     failed = "" if error is None else first_line(error.message) or error.name
     match run.state:
@@ -85,11 +85,11 @@ def _why(run: Run, verdict: str, reason: str | None, visit: Visit) -> str:
             return "did not start in time"
         case _:
             pass
-    if verdict not in UNSAID:
-        return f"{verdict}: {first_line(reason)}" if reason else verdict
+    if status not in UNSAID:
+        return f"{status}: {first_line(reason)}" if reason else status
     if run.state is RunState.RETRYING:
-        return f"again at {visit.render.clock(run.available_at)}" + (f": {failed}" if failed else "")
-    return f"due at {visit.render.clock(run.available_at)}" if run.state is RunState.SCHEDULED else ""
+        return f"again at {ctx.render.clock(run.available_at)}" + (f": {failed}" if failed else "")
+    return f"due at {ctx.render.clock(run.available_at)}" if run.state is RunState.SCHEDULED else ""
 
 
 def pairs(payload: Any, wanted: Sequence[str] = ()) -> list[tuple[str, str]]:
@@ -104,8 +104,8 @@ def pairs(payload: Any, wanted: Sequence[str] = ()) -> list[tuple[str, str]]:
         found = [*given.items(), *(pair for one in inner for pair in one.items())]
     told: list[tuple[str, str]] = []
     for path, value in found:
-        if isinstance(value, str | int | float) and value not in ("", MASK):
-            name, text = name_of(path, value), _short(value)
+        if isinstance(value, str | int | float) and value not in ("", REDACTED):
+            name, text = field_label(path, value), _short(value)
             if name == "of" and told:  # part 39 of 240
                 told[-1] = (told[-1][0], f"{told[-1][1]} of {text}")
             else:
@@ -113,7 +113,7 @@ def pairs(payload: Any, wanted: Sequence[str] = ()) -> list[tuple[str, str]]:
     return told[:MOST_PAIRS]
 
 
-def name_of(path: str, value: Any) -> str:
+def field_label(path: str, value: Any) -> str:
     """`order_id` is called order, and an address needs no name."""
     if isinstance(value, str) and "@" in value:
         return ""
@@ -122,4 +122,4 @@ def name_of(path: str, value: Any) -> str:
 
 def _short(value: Any) -> str:
     text = {True: "yes", False: "no"}[value] if isinstance(value, bool) else first_line(str(value))
-    return text if len(text) <= LONGEST_VALUE else text[: LONGEST_VALUE - 1] + "…"
+    return text if len(text) <= MAX_VALUE_LENGTH else text[: MAX_VALUE_LENGTH - 1] + "…"

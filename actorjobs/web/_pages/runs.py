@@ -15,24 +15,24 @@ from starlette.responses import Response
 
 from actorjobs._admin.diagnostics.explain import LAST_ERROR
 from actorjobs._admin.filters import parse_rate
-from actorjobs._admin.runs import MOST_PER_PAGE, filtered
-from actorjobs._codec.redaction import OBJECTS, Mask
+from actorjobs._admin.runs import MAX_PAGE_SIZE, filter_page
+from actorjobs._codec.redaction import OBJECTS, Redactor
 from actorjobs._jobs.steps.names import awaited_messages
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState, accepted_at, is_run_id
 from actorjobs._store.records import RunCounts, RunPage
-from actorjobs._store.search.terms import words_of
+from actorjobs._store.search.terms import parse_words
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict
 from actorjobs.web import _actions as changes
-from actorjobs.web._actions import time_in, verbs_for
-from actorjobs.web._http import first, whole
-from actorjobs.web._pages.forms import fields_of, payload_in, typed
-from actorjobs.web._pages.run_table import pairs, rows_of
+from actorjobs.web._actions import allowed_actions, parse_due_time
+from actorjobs.web._http import first, parse_int
+from actorjobs.web._pages.forms import build_fields, parse_payload, typed
+from actorjobs.web._pages.run_table import build_rows, pairs
 from actorjobs.web._render.formatting import localized, plural
-from actorjobs.web._render.redaction import restored
+from actorjobs.web._render.redaction import restore_secrets
 from actorjobs.web._render.timeline import timeline
-from actorjobs.web._request import Visit
-from actorjobs.web._search import FIRST_SEARCH_SECONDS, notes, parse_search, run_id_in, term_in, with_term
+from actorjobs.web._request import RequestContext
+from actorjobs.web._search import FIRST_SEARCH_SECONDS, get_term, notes, parse_run_id, parse_search, with_term
 
 PER_PAGE: Final = 50
 MOST_VALUES: Final = 12
@@ -55,43 +55,43 @@ SHOWN: Final = ("result", "checkpoint", "meta")
 """What is shown as JSON beside the payload."""
 
 
-async def listed(visit: Visit) -> Response:
+async def listed(ctx: RequestContext) -> Response:
     """`/runs`"""
-    text, problem = visit.query("q"), None
-    if (run_id := run_id_in(text)) is not None:
-        return visit.render.to(f"/runs/{run_id}")
+    text, problem = ctx.query("q"), None
+    if (run_id := parse_run_id(text)) is not None:
+        return ctx.render.to(f"/runs/{run_id}")
     runs: list[Run] = []
-    cursor = visit.query("cursor") or None
+    cursor = ctx.query("cursor") or None
     after: str | None = None
     counts: RunCounts | None = None
     try:
         (runs, after), counts = await asyncio.gather(
-            found(visit, text, PER_PAGE, cursor, in_short=True), _counts(visit, text)
+            found(ctx, text, PER_PAGE, cursor, truncate=True), _counts(ctx, text)
         )
     except InvalidOption as error:
         problem = str(error)
-    words = [] if problem else words_of(parse_search(text).get("search"))
+    words = [] if problem else parse_words(parse_search(text).get("search"))
     is_all = cursor is after is None
-    if counts is None and is_all and runs and not term_in(text, "state"):
+    if counts is None and is_all and runs and not get_term(text, "state"):
         counts = _counted(runs)
-    return await visit.render.page(
+    return await ctx.render.page(
         "runs.html",
         status=422 if problem else 200,
         title=_title([word.text for word in words], len(runs) if is_all else None),
-        rows=await rows_of(visit, runs, is_shown=True),
+        rows=await build_rows(ctx, runs, is_shown=True),
         q=text,
-        words=[word.value for word in words],
+        syntax=[word.value for word in words],
         counts=counts,
-        state=term_in(text, "state"),
+        state=get_term(text, "state"),
         states=[(state, with_term(text, "state", state)) for state in STATES],
         every=with_term(text, "state", None),
         filters=_filters(text, counts),
-        verbs=verbs_for(visit.user),
+        verbs=allowed_actions(ctx.user),
         can_change_all=all(word.is_field for word in words),
         notes=[] if runs or problem else notes(text),
         cursor=cursor,
         after=after,
-        problem=problem,
+        last_error=problem,
         # The id of a damaged row tells no time.
         searched_to=accepted_at(after) if after and is_run_id(after) and len(runs) < PER_PAGE else None,
     )
@@ -104,14 +104,12 @@ def _title(words: Sequence[str], number: int | None) -> str:
     return f"{'Runs' if number is None else plural(number, 'run') if number else 'No run'} with {named}"
 
 
-async def _counts(visit: Visit, text: str) -> RunCounts | None:
+async def _counts(ctx: RequestContext, text: str) -> RunCounts | None:
     """How many runs match, in any state. None for a search in payloads: that number would tell what is secret."""
     all_states = with_term(text, "state", None)
     if not {"search", "payload"}.isdisjoint(parse_search(all_states)):
         return None
-    return await visit.site.shared.fresh(
-        f"counts {visit.user.scope} {all_states}", partial(visit.search.counts, all_states)
-    )
+    return await ctx.state.cache.fresh(f"counts {ctx.user.scope} {all_states}", partial(ctx.search.counts, all_states))
 
 
 def _counted(runs: Sequence[Run]) -> RunCounts:
@@ -125,7 +123,7 @@ def _counted(runs: Sequence[Run]) -> RunCounts:
             [run.tenant for run in runs if run.tenant],
         )
     )
-    return RunCounts(states=states, queues=queues, jobs=jobs, tenants=tenants, is_whole=True)
+    return RunCounts(states=states, queues=queues, jobs=jobs, tenants=tenants, is_exact=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,10 +144,10 @@ def _filters(text: str, counts: RunCounts | None) -> list[Menu]:
     return [
         Menu(
             label=name.capitalize(),
-            chosen=term_in(text, name),
+            chosen=get_term(text, name),
             without=with_term(text, name, None),
             values=[
-                (value, number if counts is not None and counts.is_whole else None, with_term(text, name, value))
+                (value, number if counts is not None and counts.is_exact else None, with_term(text, name, value))
                 for value, number in [*values.items()][:MOST_VALUES]
             ],
         )
@@ -159,62 +157,62 @@ def _filters(text: str, counts: RunCounts | None) -> list[Menu]:
 
 
 async def found(
-    visit: Visit, text: str, limit: int, cursor: str | None, *, in_short: bool = False
+    ctx: RequestContext, text: str, limit: int, cursor: str | None, *, truncate: bool = False
 ) -> tuple[list[Run], str | None]:
     """A page of a search as this user may see it, and the next cursor."""
-    criteria = await visit.search.criteria(text)
+    criteria = await ctx.search.criteria(text)
     told = {name: value for name, value in criteria.items() if name in ("search", "payload")}
     seconds = FIRST_SEARCH_SECONDS if cursor is None else None
 
     async def load(number: int, after: str | None) -> RunPage:
-        number = min(max(number, PER_PAGE), MOST_PER_PAGE)  # so that one more query does not tell of a secret, either
-        return await visit.runtime.runs.list(**criteria, limit=number, cursor=after, search_seconds=seconds)
+        number = min(max(number, PER_PAGE), MAX_PAGE_SIZE)  # so that one more query does not tell of a secret, either
+        return await ctx.runtime.runs.list(**criteria, limit=number, cursor=after, search_seconds=seconds)
 
     async def keep(runs: Sequence[Run]) -> Sequence[Run]:
-        return await visit.redactor.shown(runs, in_short=in_short, found_by=told)
+        return await ctx.redactor.redact(runs, truncate=truncate, found_by=told)
 
     if told:
-        page = await filtered(load, keep, limit, cursor)
+        page = await filter_page(load, keep, limit, cursor)
         return [*page.runs], page.cursor
-    page = await visit.runtime.runs.list(**criteria, limit=limit, cursor=cursor, search_seconds=seconds)
-    return await visit.redactor.shown(page, in_short=in_short), page.cursor
+    page = await ctx.runtime.runs.list(**criteria, limit=limit, cursor=cursor, search_seconds=seconds)
+    return await ctx.redactor.redact(page, truncate=truncate), page.cursor
 
 
-async def shown(visit: Visit) -> Response:
+async def shown(ctx: RequestContext) -> Response:
     """`/runs/{id}`"""
-    run = await visit.data.run(visit.request.path_params["id"])
-    runs, scope = visit.runtime.runs, visit.user.scope
+    run = await ctx.data.run(ctx.request.path_params["id"])
+    runs, scope = ctx.runtime.runs, ctx.user.scope
     attempts, steps, history, explained, children = await asyncio.gather(
         runs.attempts(run.id),
         runs.steps(run.id),
         runs.history(run.id),
-        runs.explain(run.id, only=None if scope.is_whole else scope.has),
-        runs.list(**scope.narrowed(parent=run.id, since=run.inserted_at), limit=MOST_CHILDREN),
+        runs.explain(run.id, only=None if scope.is_unrestricted else scope.contains),
+        runs.list(**scope.restrict(parent=run.id, since=run.inserted_at), limit=MOST_CHILDREN),
     )
-    now, mask, may_read = await visit.data.now(), await visit.redactor.mask(run), "payloads" in visit.user.may
-    [told] = await visit.redactor.shown([run])
+    now, mask, may_read = await ctx.data.now(), await ctx.redactor.for_run(run), "payloads" in ctx.user.permissions
+    [told] = await ctx.redactor.redact([run])
     attempts = [replace(one, error=error) for one, error in zip(attempts, _errors(attempts, told), strict=True)]
     # Some reasons name commands, and the last error has a place of its own.
     reasons = [mask.text(one) for one in explained.reasons if may_read and not one.startswith(("`", LAST_ERROR))]
-    return await visit.render.page(
+    return await ctx.render.page(
         "run.html",
         run=told,
-        pairs=pairs(told.payload, (await visit.data.names()).shows(run.job)) if may_read else [],
+        pairs=pairs(told.payload, (await ctx.data.names()).display_fields(run.job)) if may_read else [],
         attempts=attempts,
         error=told.errors[-1] if told.errors and run.state is not RunState.SUCCEEDED else None,
-        messages=awaited_messages(steps) if run.state not in TERMINAL and "dispatch" in visit.user.may else [],
+        messages=awaited_messages(steps) if run.state not in TERMINAL and "dispatch" in ctx.user.permissions else [],
         history=[(entry, _details(entry, mask) if may_read else "") for entry in history],
-        verdict=explained.verdict,
+        run_status=explained.status,
         over_at=_over_at(told),
-        reasons=[localized(reason, now, visit.render.zone) for reason in reasons],
-        timeline=timeline(told, attempts, steps, children.runs, history, now, visit.render.clock),
-        children=await rows_of(visit, children),
+        reasons=[localized(reason, now, ctx.render.zone) for reason in reasons],
+        timeline=timeline(told, attempts, steps, children.runs, history, now, ctx.render.clock),
+        children=await build_rows(ctx, children),
         has_more_children=len(children) == MOST_CHILDREN,
         worked=sum(((one.ended_at or now) - one.started_at for one in attempts if one.started_at), timedelta()),
         contents={name: value for name in SHOWN if (value := getattr(told, name)) not in (None, {})},
-        is_known=visit.runtime.find(run.job) is not None,
-        verbs=verbs_for(visit.user, run.state),
-        can_reveal=may_read and "secrets" in visit.user.may and _contents(told) != _contents(run),
+        is_known=ctx.runtime.find(run.job) is not None,
+        verbs=allowed_actions(ctx.user, run.state),
+        can_reveal=may_read and "secrets" in ctx.user.permissions and _contents(told) != _contents(run),
     )
 
 
@@ -232,27 +230,27 @@ def _errors(attempts: Sequence[Attempt], run: Run) -> list[ErrorInfo | None]:
     return [by_attempt.get(attempt.number) for attempt in attempts]
 
 
-def _details(entry: HistoryEntry, mask: Mask) -> str:
+def _details(entry: HistoryEntry, mask: Redactor) -> str:
     return mask.text(
         "; ".join(f"{key}: {str(value)[:MOST_DETAILS]}" for key, value in entry.detail.items() if value is not None)
     )
 
 
-async def changed(visit: Visit) -> Response:
+async def changed(ctx: RequestContext) -> Response:
     """`POST /runs/{id}/{verb}`"""
-    verb = visit.request.path_params["verb"]
-    changes.need_verb(visit, verb)
-    run, form = await visit.data.run(visit.request.path_params["id"]), await visit.form()
+    verb = ctx.request.path_params["verb"]
+    changes.require_action(ctx, verb)
+    run, form = await ctx.data.run(ctx.request.path_params["id"]), await ctx.form()
     if verb == "replay":
         check_unreplayed(run, form)
-    new = await changes.change_one(visit, verb, run, reason=first(form, "reason"), at=first(form, "at"))
-    return visit.render.to("/runs" if verb == "delete" else f"/runs/{new if verb == 'replay' else run.id}")
+    new = await changes.change_one(ctx, verb, run, reason=first(form, "reason"), at=first(form, "at"))
+    return ctx.render.to("/runs" if verb == "delete" else f"/runs/{new if verb == 'replay' else run.id}")
 
 
-async def revealed(visit: Visit) -> Response:
+async def revealed(ctx: RequestContext) -> Response:
     """`POST /runs/{id}/reveal`"""
-    run = await visit.redactor.revealed(visit.request.path_params["id"], first(await visit.form(), "reason"))
-    return await visit.render.page("secrets.html", run=run, contents=_contents(run))
+    run = await ctx.redactor.reveal(ctx.request.path_params["id"], first(await ctx.form(), "reason"))
+    return await ctx.render.page("secrets.html", run=run, contents=_contents(run))
 
 
 def _contents(run: Run) -> dict[str, object]:
@@ -262,42 +260,45 @@ def _contents(run: Run) -> dict[str, object]:
     return {name: value for name, value in parts.items() if value not in (None, {}, [])}
 
 
-async def answered(visit: Visit) -> Response:
+async def answered(ctx: RequestContext) -> Response:
     """`POST /runs/{id}/messages`: what the run waits for, as JSON or as plain text."""
-    form = await visit.form()
+    form = await ctx.form()
     text = first(form, "value") or ""
     try:
         value = orjson.loads(text or "null")
     except orjson.JSONDecodeError:
         value = text
-    run = await changes.send(visit, first(form, "name") or "", value)
-    return visit.render.to(f"/runs/{run.id}")
+    run = await changes.send(ctx, first(form, "name") or "", value)
+    return ctx.render.to(f"/runs/{run.id}")
 
 
-async def replayed(visit: Visit) -> Response:
+async def replayed(ctx: RequestContext) -> Response:
     """`/runs/{id}/edit`: replay with another payload."""
-    changes.need_editing(visit)
-    run = await visit.data.run(visit.request.path_params["id"])
-    definition = visit.runtime.definition(run.job)
-    [told] = await visit.redactor.shown([run])
-    form = await visit.form() if visit.request.method == "POST" else None
+    changes.require_edit_permission(ctx)
+    run = await ctx.data.run(ctx.request.path_params["id"])
+    definition = ctx.runtime.definition(run.job)
+    [told] = await ctx.redactor.redact([run])
+    form = await ctx.form() if ctx.request.method == "POST" else None
     problem, reason = None, first(form or {}, "reason")
     if form is not None:
         check_unreplayed(run, form)
         try:
             new = await changes.replay_edited(
-                visit, run, lambda: typed(definition, restored(payload_in(form), told.payload, run.payload)), reason
+                ctx,
+                run,
+                lambda: typed(definition, restore_secrets(parse_payload(form), told.payload, run.payload)),
+                reason,
             )
-            return visit.render.to(f"/runs/{new}")
+            return ctx.render.to(f"/runs/{new}")
         except PayloadInvalid as error:
             problem = str(error)
-    return await visit.render.page(
+    return await ctx.render.page(
         "edit.html",
         status=422 if problem else 200,
         run=run,
-        fields=fields_of(definition, told.payload, form),
+        fields=build_fields(definition, told.payload, form),
         reason=reason or "",
-        problem=problem,
+        last_error=problem,
     )
 
 
@@ -309,48 +310,48 @@ def check_unreplayed(run: Run, form: Mapping[str, Sequence[str]]) -> None:
         )
 
 
-async def asked(visit: Visit) -> Response:
-    """`/act`: say what will be done to how many runs, ask why, and do it."""
-    form = await visit.form() if visit.request.method == "POST" else _query(visit)
+async def asked(ctx: RequestContext) -> Response:
+    """`/runs/bulk`: say what will be done to how many runs, ask why, and do it."""
+    form = await ctx.form() if ctx.request.method == "POST" else _query(ctx)
     verb, text, ids = first(form, "verb") or "", first(form, "q") or "", list(form.get("id", ()))[:MOST_IDS]
-    changes.need_verb(visit, verb)
+    changes.require_action(ctx, verb)
     is_for_all = first(form, "scope") == "all"
     if not is_for_all and not ids:
         raise InvalidOption("no run was selected: select some, or choose all that match")
     # The page that asks says what it is about. The form that it sends has to say it, too.
-    everything = visit.request.method != "POST" or first(form, "everything") is not None
-    criteria = await visit.search.criteria_for_change(text, everything=everything) if is_for_all else None
-    if visit.request.method == "POST":
+    everything = ctx.request.method != "POST" or first(form, "everything") is not None
+    criteria = await ctx.search.criteria_for_change(text, everything=everything) if is_for_all else None
+    if ctx.request.method == "POST":
         operation_id = await changes.start(
-            visit,
+            ctx,
             verb,
             criteria=criteria,
             ids=ids,
             reason=first(form, "reason"),
-            run_at=time_in(first(form, "at")),
+            run_at=parse_due_time(first(form, "at")),
             rate=parse_rate(first(form, "rate")),
         )
-        return visit.render.to(f"/operations/{operation_id}")
-    number = len(ids) if criteria is None else await changes.count(visit, verb, criteria)
-    return await visit.render.page(
-        "act.html", verb=verb, q=text, ids=ids, is_for_all=is_for_all, number=number, at=first(form, "at") or ""
+        return ctx.render.to(f"/operations/{operation_id}")
+    number = len(ids) if criteria is None else await changes.count(ctx, verb, criteria)
+    return await ctx.render.page(
+        "bulk.html", verb=verb, q=text, ids=ids, is_for_all=is_for_all, number=number, at=first(form, "at") or ""
     )
 
 
-async def operation(visit: Visit) -> Response:
+async def operation(ctx: RequestContext) -> Response:
     """`/operations/{id}`"""
-    found = await visit.data.operation(whole(visit.request.path_params["id"]))
-    return await visit.render.page("operation.html", operation=found, may_stop=found.act in verbs_for(visit.user))
+    found = await ctx.data.operation(parse_int(ctx.request.path_params["id"]))
+    return await ctx.render.page("operation.html", operation=found, may_stop=found.action in allowed_actions(ctx.user))
 
 
-async def stopped(visit: Visit) -> Response:
+async def stopped(ctx: RequestContext) -> Response:
     """`POST /operations/{id}/stop`"""
-    found = await visit.data.operation(whole(visit.request.path_params["id"]))
-    changes.need_verb(visit, found.act)
-    await visit.runtime.store.operations.stop(found.id, visit.user.name)
-    await visit.runtime.audit.done("stop", f"{found.act} of {found.target}")
-    return visit.render.to(f"/operations/{found.id}")
+    found = await ctx.data.operation(parse_int(ctx.request.path_params["id"]))
+    changes.require_action(ctx, found.action)
+    await ctx.runtime.store.operations.stop(found.id, ctx.user.name)
+    await ctx.runtime.audit.record_done("stop", f"{found.action} of {found.target}")
+    return ctx.render.to(f"/operations/{found.id}")
 
 
-def _query(visit: Visit) -> dict[str, list[str]]:
-    return {name: visit.request.query_params.getlist(name) for name in visit.request.query_params}
+def _query(ctx: RequestContext) -> dict[str, list[str]]:
+    return {name: ctx.request.query_params.getlist(name) for name in ctx.request.query_params}

@@ -93,7 +93,7 @@ def hour(
     ).format(words, FLOOR + 22, *(" ".join(map(str, one)) for one in (labels, good, bad, waiting)), drawn)
 
 
-def lane(parts: Sequence[tuple[str, float, float]], folds: Sequence[tuple[float, float]]) -> Markup:
+def track(parts: Sequence[tuple[str, float, float]], folds: Sequence[tuple[float, float]]) -> Markup:
     """One line of a timeline. Parts are (kind, from, to) in percent of the width, and so are the waits behind them that
     are drawn shorter than they were."""
     drawn = Markup("")

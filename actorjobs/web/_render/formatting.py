@@ -11,7 +11,7 @@ from typing import Any, Final, cast
 import orjson
 from markupsafe import Markup, escape
 
-from actorjobs._admin.diagnostics.explain import span
+from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._model.cron import load_zone
 from actorjobs._support import text as support
 from actorjobs.errors import InvalidOption
@@ -22,7 +22,7 @@ HALF_A_YEAR: Final = 180
 _TIME = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC")
 
 
-def zone_of(name: str) -> tzinfo:
+def parse_time_zone(name: str) -> tzinfo:
     """The time zone that a browser names. UTC for one that is not known here."""
     with suppress(InvalidOption):
         return load_zone(name)
@@ -34,14 +34,14 @@ def ago(at: datetime | None, now: datetime) -> str:
     if at is None:
         return ""
     seconds = (now - at).total_seconds()
-    return f"{span(seconds)} ago" if seconds >= 0 else f"in {span(-seconds)}"
+    return f"{format_duration(seconds)} ago" if seconds >= 0 else f"in {format_duration(-seconds)}"
 
 
-def clock(at: datetime, now: datetime, zone: tzinfo, *, is_short: bool = False) -> str:
-    """The time of today, or the day with its time. Without seconds if it `is_short`."""
+def clock(at: datetime, now: datetime, zone: tzinfo, *, short: bool = False) -> str:
+    """The time of today, or the day with its time. Without seconds if it `short`."""
     here, today = at.astimezone(zone), now.astimezone(zone)
     if here.date() == today.date():
-        return f"{here:%H:%M}" if is_short else f"{here:%H:%M:%S}"
+        return f"{here:%H:%M}" if short else f"{here:%H:%M:%S}"
     return f"{here.day} {here:%b %H:%M}" if abs(today - here).days < HALF_A_YEAR else f"{here.day} {here:%b %Y}"
 
 

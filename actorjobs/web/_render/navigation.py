@@ -29,7 +29,7 @@ async def menu(user: User, data: Queries) -> Sequence[Sequence[Entry]]:
     scope, runs = user.scope, Entry(place="/runs", label="Runs", icon="runs")
     dead = paused = schedules = batches = 0
     with suppress(ActorJobsError):  # the page itself says what is wrong
-        if scope.is_whole:  # these numbers are of all runs
+        if scope.is_unrestricted:  # these numbers are of all runs
             dead = sum(one.dead_lettered for one in (await data.backlog()).queues.values())
             paused = sum(one.is_paused for one in await data.queues())
             schedules = sum(one.is_paused for one in await data.schedules())
@@ -51,11 +51,11 @@ async def menu(user: User, data: Queries) -> Sequence[Sequence[Entry]]:
                 place="/schedules", label="Schedules", icon="schedules", number=_some(schedules, " paused"), kind="warn"
             ),
             Entry(place="/batches", label="Batches", icon="batches", number=_some(batches)),
-            Entry(place="/acts", label="Log", icon="log"),
+            Entry(place="/audit", label="Log", icon="log"),
         ],
     ]
-    hidden = {"/": not scope.is_whole, "/acts": "audit" not in user.may}
-    shown = ([one for one in group if scope.opens(one.place) and not hidden.get(one.place)] for group in groups)
+    hidden = {"/": not scope.is_unrestricted, "/audit": "audit" not in user.permissions}
+    shown = ([one for one in group if scope.allows_path(one.place) and not hidden.get(one.place)] for group in groups)
     return [group for group in shown if group]
 
 

@@ -12,19 +12,19 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from actorjobs.web._auth.permissions import SAME_SITE, User
 from actorjobs.web._data import Queries
-from actorjobs.web._http import first, own_address
-from actorjobs.web._render.formatting import clock, zone_of
+from actorjobs.web._http import first, safe_redirect_path
+from actorjobs.web._render.formatting import clock, parse_time_zone
 from actorjobs.web._render.navigation import menu
-from actorjobs.web._site import Site
+from actorjobs.web._state import AppState
 
-FORMS: Final = frozenset({"edit.html", "act.html", "job.html", "secrets.html"})
+FORMS: Final = frozenset({"edit.html", "bulk.html", "job.html", "secrets.html"})
 """Pages with forms, which live updates must not replace."""
 
 
 class Renderer:
     """The responses to one request, in the browser's time zone and theme."""
 
-    def __init__(self, site: Site, request: Request, data: Queries, user: User, *, has_session: bool) -> None:
+    def __init__(self, site: AppState, request: Request, data: Queries, user: User, *, has_session: bool) -> None:
         self._site = site
         self._request = request
         self._data = data
@@ -34,11 +34,11 @@ class Renderer:
     @property
     def zone(self) -> tzinfo:
         """The browser's time zone, from its cookie."""
-        return zone_of(unquote(self._request.cookies.get("actorjobs_zone", "")))
+        return parse_time_zone(unquote(self._request.cookies.get("actorjobs_zone", "")))
 
-    def clock(self, at: datetime, *, is_short: bool = False) -> str:
-        """Format a time in the browser's time zone, without seconds if `is_short`."""
-        return clock(at, datetime.now(UTC), self.zone, is_short=is_short)
+    def clock(self, at: datetime, *, short: bool = False) -> str:
+        """Format a time in the browser's time zone, without seconds if `short`."""
+        return clock(at, datetime.now(UTC), self.zone, short=short)
 
     def url(self, path: str, **query: str | None) -> str:
         """Return the URL of a path, including the dashboard's mount prefix."""
@@ -52,7 +52,7 @@ class Renderer:
 
     def back(self, form: Mapping[str, Sequence[str]], path: str) -> Response:
         """Redirect to the page in the form's `back` field, or else to `path`."""
-        return RedirectResponse(own_address(self._request, first(form, "back")) or self.url(path), 303)
+        return RedirectResponse(safe_redirect_path(self._request, first(form, "back")) or self.url(path), 303)
 
     async def page(self, template: str, *, status: int = 200, **context: Any) -> Response:
         """Render a template with the variables that all pages share."""

@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 
 from markupsafe import Markup
 
-from actorjobs._admin.diagnostics.explain import span
+from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._jobs.steps.names import RUN_WAIT, SLEEP, is_wait, message_name
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Attempt, HistoryEntry, Outcome, Run, RunState, StepRecord
@@ -87,7 +87,9 @@ def timeline(
         if ticks[-1][0] + LEAST_BETWEEN_TICKS <= scale(at) <= 100 - LEAST_BETWEEN_TICKS:
             ticks.append((scale(at), clock(at)))
     return Timeline(
-        lines=[(line, charts.lane([(kind, scale(a), scale(b)) for kind, a, b in line.parts], folds)) for line in lines],
+        lines=[
+            (line, charts.track([(kind, scale(a), scale(b)) for kind, a, b in line.parts], folds)) for line in lines
+        ],
         axis=charts.axis(ticks),
         is_folded=bool(folds),
     )
@@ -151,7 +153,7 @@ def _wait(why: tuple[str, str, str], began: datetime, ended: datetime) -> Iterat
     icon, label, note = why
     if ended > began:
         parts = [("wait", began, ended)]
-        yield Line(kind="wait", icon=icon, label=label, note=note, parts=parts, took=span(ended - began))
+        yield Line(kind="wait", icon=icon, label=label, note=note, parts=parts, took=format_duration(ended - began))
 
 
 def _why_it_waited(attempt: Attempt, steps: Sequence[StepRecord], began: datetime) -> tuple[str, str, str]:
@@ -189,7 +191,7 @@ def _attempt(attempt: Attempt, began: datetime, ended: datetime) -> Line:
         label=f"Attempt {attempt.number}",
         note=note,
         parts=[("attempt", began, ended)],
-        took=span(ended - began),
+        took=format_duration(ended - began),
     )
 
 
@@ -215,13 +217,15 @@ def _inside(
         if step.at is not None and began <= step.at <= ended:
             is_bad = step.error is not None
             kind, icon, note = ("bad", "dead_lettered", "caught") if is_bad else ("good", "succeeded", "")
-            parts, took = [(kind, at, step.at)], span(step.at - at)
+            parts, took = [(kind, at, step.at)], format_duration(step.at - at)
             found.append((at, Line(kind=kind, icon=icon, label=step.name, note=note, parts=parts, took=took, depth=1)))
             at = step.at
     if own and attempt.error is not None and attempt.error.frames and ended > at:
         # A step that makes the attempt fail is not on record: its function is where the error came from.
         name, parts = attempt.error.frames[-1].function, [("bad", at, ended)]
-        line = Line(kind="bad", icon="dead_lettered", label=name, parts=parts, took=span(ended - at), depth=1)
+        line = Line(
+            kind="bad", icon="dead_lettered", label=name, parts=parts, took=format_duration(ended - at), depth=1
+        )
         found.append((at, replace(line, note=attempt.error.name)))
     found += [(one.inserted_at, _child(one, now)) for one in children if began <= one.inserted_at <= ended]
     found.sort(key=lambda one: one[0])
@@ -236,7 +240,7 @@ def _child(run: Run, now: datetime) -> Line:
     parts = [("wait", run.inserted_at, began or ended)]
     if began is not None:
         parts.append((part, began, ended))
-    took = span(ended - (began or run.inserted_at))
+    took = format_duration(ended - (began or run.inserted_at))
     return Line(
         kind=kind, icon=run.state, label=run.job, note="its own run", parts=parts, took=took, depth=1, run_id=run.id
     )

@@ -14,7 +14,7 @@ import pytest
 
 from tests.cli.conftest import Here, Shell
 from tests.support.processes import children_of, is_alive
-from tests.support.waiting import PATIENCE_SECONDS
+from tests.support.waiting import TIMEOUT_SECONDS
 
 QUEUE = """
 @aj.job("test:{name}", queue="{name}")
@@ -45,7 +45,7 @@ class Reloading:
 
     def wait_for(self, words: str, times: int = 1) -> None:
         with self._more:
-            found = self._more.wait_for(lambda: self._said.count(words) >= times, PATIENCE_SECONDS)
+            found = self._more.wait_for(lambda: self._said.count(words) >= times, TIMEOUT_SECONDS)
             assert found, f"{words!r} was not said {times} times:\n{self._said}"
 
     def says(self, words: str) -> bool:
@@ -59,8 +59,8 @@ class Reloading:
         self.process.send_signal(number)
 
     def status(self) -> int:
-        status = self.process.wait(PATIENCE_SECONDS)
-        self._reader.join(PATIENCE_SECONDS)
+        status = self.process.wait(TIMEOUT_SECONDS)
+        self._reader.join(TIMEOUT_SECONDS)
         return status
 
     def child(self) -> int:
@@ -89,7 +89,7 @@ def reloading(shell: Shell) -> Iterator[Reloading]:
 
 
 def wait_until(check: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while not check():
         assert time.monotonic() < deadline, "it did not happen in time"
         time.sleep(0.05)

@@ -19,7 +19,7 @@ import pytest
 from kombu import Connection, Queue
 
 from tests.support.processes import children_of
-from tests.support.waiting import PATIENCE_SECONDS
+from tests.support.waiting import TIMEOUT_SECONDS
 
 PROJECT = Path(__file__).parent / "project"
 
@@ -41,7 +41,7 @@ def kill_all(process: Process) -> None:
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
-    process.wait(PATIENCE_SECONDS)
+    process.wait(TIMEOUT_SECONDS)
 
 
 class Shop:
@@ -79,7 +79,7 @@ class Shop:
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", lines, env=self.environment, stdout=subprocess.PIPE
         )
-        output, _ = await asyncio.wait_for(process.communicate(), PATIENCE_SECONDS)
+        output, _ = await asyncio.wait_for(process.communicate(), TIMEOUT_SECONDS)
         assert process.returncode == 0
         sent: dict[str, str] = json.loads(output)
         return sent

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.support.waiting import PATIENCE_SECONDS
+from tests.support.waiting import TIMEOUT_SECONDS
 
 # In a process of its own: `call_task` changes Celery for good.
 PROGRAM = """
@@ -51,7 +51,7 @@ print(*log[:2], sep=", ")
 @pytest.mark.long
 def test_no_thread_makes_its_backend_before_the_first_one_is_there(sqlite_url: str) -> None:
     command = [sys.executable, "-c", PROGRAM, sqlite_url]
-    assert subprocess.check_output(command, text=True, timeout=PATIENCE_SECONDS) == "begins, is made\n"
+    assert subprocess.check_output(command, text=True, timeout=TIMEOUT_SECONDS) == "begins, is made\n"
 
 
 @pytest.mark.long

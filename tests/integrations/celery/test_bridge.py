@@ -13,12 +13,12 @@ import pytest
 from kombu import Connection, Queue
 
 import actorjobs as aj
-from actorjobs.integrations.celery import Celery, CeleryBridge, ModelFields, call_errback, return_refused
-from actorjobs.integrations.celery._transport.consumer import Intake
+from actorjobs.integrations.celery import Celery, CeleryBridge, ModelFields, call_errback, requeue_rejected
+from actorjobs.integrations.celery._transport.consumer import BridgeConsumer
 from tests.integrations.celery.conftest import Shop
 from tests.integrations.celery.jobs import JOBS, Missing
 from tests.support.rabbitmq.proxy import Proxy
-from tests.support.waiting import PATIENCE_SECONDS, until
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 UUID_TEXT = "7d6b9a8e-3c2b-4e0e-9b0a-6f7a0f6b7c11"
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -34,7 +34,7 @@ async def bridged(shop: Shop, store: str, *, jobs: Sequence[Any] = JOBS) -> Asyn
 
 async def ended(runtime: aj.Runtime, count: int) -> dict[str, aj.Run]:
     """The runs by the id of their Celery message, once so many are over."""
-    async with asyncio.timeout(PATIENCE_SECONDS):
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         while True:
             runs = (await runtime.runs.list()).runs
             if sum(run.finished_at is not None for run in runs) >= count:
@@ -242,7 +242,7 @@ async def test_on_redis_what_came_on_a_lost_connection_comes_again_at_once(
         await until(lambda: len(taken) > 1)
 
     async with Proxy(shop.url) as proxy:
-        intake = Intake(Connection(proxy.url), queues=[shop.queue], take=take, prefetch=10)
+        intake = BridgeConsumer(Connection(proxy.url), queues=[shop.queue], take=take, prefetch=10)
         await intake.open()
         await until(lambda: taken)
         proxy.refuse()  # also to kombu, which tries to give the message back when it closes the connection
@@ -287,7 +287,7 @@ async def test_what_cannot_be_taken_waits_for_a_person(
     ):
         assert words in caplog.text
     caplog.clear()
-    assert await return_refused([shop.queue], url=shop.url) == {shop.queue: 7}
+    assert await requeue_rejected([shop.queue], url=shop.url) == {shop.queue: 7}
     async with bridged(shop, sqlite_url, jobs=[*JOBS, total]) as runtime:
         [run] = (await ended(runtime, 1)).values()
         await until(lambda: caplog.text.count("was moved to queue") == 6)

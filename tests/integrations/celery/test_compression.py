@@ -12,7 +12,7 @@ from kombu import Connection, Producer, Queue
 from kombu.compression import compress, encoders
 
 import actorjobs as aj
-from actorjobs.integrations.celery import CeleryBridge, return_refused
+from actorjobs.integrations.celery import CeleryBridge, requeue_rejected
 from actorjobs.integrations.celery._transport.compression import MOST_BYTES, unpacked
 from tests.support.waiting import until
 
@@ -25,9 +25,9 @@ def test_each_compression_of_kombu_is_unpacked_up_to_the_limit(name: str) -> Non
     assert unpacked(packed(MOST_BYTES), name) == bytes(MOST_BYTES)
     with pytest.raises(aj.PayloadInvalid, match="more than 2 MiB"):
         unpacked(packed(MOST_BYTES + 1), name)
-    for damaged in (packed(1000)[:-2], b"\xff" * 50):
+    for corrupt in (packed(1000)[:-2], b"\xff" * 50):
         with pytest.raises(aj.PayloadInvalid, match="cannot be unpacked"):
-            unpacked(damaged, name)
+            unpacked(corrupt, name)
 
 
 def test_an_unknown_compression_is_refused() -> None:
@@ -65,7 +65,7 @@ async def test_a_message_that_grows_a_thousandfold_is_refused_with_one_line(
                     kind: dict[str, Any] = {"content_type": "application/json", "content_encoding": "utf-8"}
                     Producer(channel).publish(body, routing_key=name, headers=headers, **kind)
                 await until(lambda: taken and lines())
-            assert await return_refused([name], url=url) == {name: 1}
+            assert await requeue_rejected([name], url=url) == {name: 1}
             assert tracemalloc.get_traced_memory()[1] < size / 2
             [line] = lines()
             assert "more than 2 MiB" in line

@@ -13,8 +13,8 @@ from kombu import Connection, Producer, Queue
 
 from actorjobs.errors import BrokerUnavailable, StoreUnavailable
 from actorjobs.integrations.celery._transport import redis as redis_lists
-from actorjobs.integrations.celery._transport.consumer import Intake, Take
-from tests.support.waiting import PATIENCE_SECONDS, until
+from actorjobs.integrations.celery._transport.consumer import BridgeConsumer, Take
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 BROKERS = pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 
@@ -29,8 +29,8 @@ def queue(request: pytest.FixtureRequest, broker: str) -> Iterator[Any]:
             connection.default_channel.queue_delete(name)
 
 
-def consuming(queue: Any, take: Take) -> Intake:
-    return Intake(queue.channel.connection.client, queues=[queue.name], take=take, prefetch=2)
+def consuming(queue: Any, take: Take) -> BridgeConsumer:
+    return BridgeConsumer(queue.channel.connection.client, queues=[queue.name], take=take, prefetch=2)
 
 
 def publish(queue: Any, *bodies: str) -> None:
@@ -119,9 +119,9 @@ async def test_on_redis_a_message_that_never_reaches_its_consumer_comes_again(
         channel.connection._callbacks[queue.name] = die
         asyncio.get_running_loop().call_later(0.5, publish, queue, "one") if waits else publish(queue, "one")
         with pytest.raises(SystemError):
-            await asyncio.to_thread(redis_lists.receive, {queue.name: channel}, PATIENCE_SECONDS, 0, "me")
+            await asyncio.to_thread(redis_lists.receive, {queue.name: channel}, TIMEOUT_SECONDS, 0, "me")
     other = Connection(valkey_server, transport_options={**own, "visibility_timeout": 0.001})
-    intake = Intake(other, queues=[queue.name], take=take, prefetch=1)
+    intake = BridgeConsumer(other, queues=[queue.name], take=take, prefetch=1)
     await intake.open()
     await until(lambda: "one" in taken)
     await intake.close()
@@ -137,7 +137,7 @@ async def test_on_redis_a_bridge_that_is_cut_off_as_a_message_arrives_leaves_it_
         channel.basic_qos(prefetch_count=1)
         with channel.conn_or_acquire() as own:
             number = str(own.client_id())
-        receive = asyncio.to_thread(redis_lists.receive, {queue.name: channel}, PATIENCE_SECONDS, 0, "me")
+        receive = asyncio.to_thread(redis_lists.receive, {queue.name: channel}, TIMEOUT_SECONDS, 0, "me")
         receiving = asyncio.create_task(receive)
         await until(lambda: "b" in client.client_list(client_id=[number])[0]["flags"])  # it is blocked
         client.pipeline(transaction=False).lpush(queue.name, "one").client_kill_filter(_id=number).execute()
@@ -165,7 +165,7 @@ async def test_a_wrong_password_is_a_matter_for_people(rabbitmq_server: str) -> 
     async def take(message: Any) -> None: ...
 
     host = rabbitmq_server.rpartition("@")[2]
-    intake = Intake(Connection(f"amqp://stranger:wrong@{host}"), queues=["celery"], take=take, prefetch=1)
+    intake = BridgeConsumer(Connection(f"amqp://stranger:wrong@{host}"), queues=["celery"], take=take, prefetch=1)
     with pytest.raises(BrokerUnavailable, match="refuses this user"):
         await intake.open()
     assert not [one for one in threading.enumerate() if one.name == "actorjobs-celery"]  # it does not go on trying

@@ -15,7 +15,7 @@ import pytest
 from actorjobs import RunState
 from actorjobs.integrations.celery._migration.types import TypeWriter
 from tests.integrations.celery.conftest import PROJECT
-from tests.support.waiting import PATIENCE_SECONDS
+from tests.support.waiting import TIMEOUT_SECONDS
 
 Run = Callable[..., str]
 
@@ -34,7 +34,7 @@ def run(tmp_path: Path, sqlite_url: str) -> Run:
             env=os.environ | variables,
             capture_output=True,
             text=True,
-            timeout=PATIENCE_SECONDS,
+            timeout=TIMEOUT_SECONDS,
             check=False,
         )
         assert done.returncode == status, done.stdout + done.stderr
@@ -124,7 +124,7 @@ print(json.dumps(options))
 def test_how_workers_stop_and_renew_their_children_is_carried_over(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOP_SETTINGS", '{"worker_max_tasks_per_child": 3, "worker_max_memory_per_child": 200000}')
     source = run("actorjobs", "migrate", "celery", "shop")
-    for words in ("isolation=aj.Process(renew_after=3),", "grace=24 * 3600,", "not replaced when it has grown"):
+    for words in ("isolation=aj.Process(recycle_after=3),", "grace=24 * 3600,", "not replaced when it has grown"):
         assert words in source
 
 

@@ -17,7 +17,7 @@ from actorjobs.integrations.celery import Celery, forward
 from tests.integrations.celery.conftest import Shop
 from tests.integrations.celery.jobs import JOBS
 from tests.integrations.celery.test_bridge import bridged, ended
-from tests.support.waiting import PATIENCE_SECONDS, becomes, until
+from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
 pytestmark = pytest.mark.long
 
@@ -48,7 +48,7 @@ async def test_a_bridge_that_is_killed_loses_nothing_and_doubles_nothing(shop: S
             await accepted(bridge, MESSAGES)
             await becomes(is_empty)
             bridge.send_signal(signal.SIGTERM)
-            assert bridge.wait(PATIENCE_SECONDS) == 0
+            assert bridge.wait(TIMEOUT_SECONDS) == 0
             if await is_empty():
                 break
         numbers = Counter(run.payload["x"] for run in (await runtime.runs.list(limit=2 * MESSAGES)).runs)
@@ -87,7 +87,7 @@ async def test_a_retry_of_a_celery_worker_goes_on_as_a_run(shop: Shop, sqlite_ur
     sent = await shop.produce(f"sent['id'] = fetch.delay('{tmp_path}/missing')")
     await until(lambda: "fetch again" in shop.log)
     worker.send_signal(signal.SIGTERM)
-    assert worker.wait(PATIENCE_SECONDS) == 0
+    assert worker.wait(TIMEOUT_SECONDS) == 0
     async with bridged(shop, sqlite_url) as runtime:
 
         async def retries() -> list[aj.Run]:
@@ -107,9 +107,7 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         shop.start_worker()
     else:
         moved = str(tmp_path / "moved.py")
-        assert (
-            shop.start("actorjobs", "migrate", "celery", "shop.celery:app", "--to", moved).wait(PATIENCE_SECONDS) == 0
-        )
+        assert shop.start("actorjobs", "migrate", "celery", "shop.celery:app", "--to", moved).wait(TIMEOUT_SECONDS) == 0
         shop.environment["PYTHONPATH"] += f"{os.pathsep}{tmp_path}"
         shop.environment["ACTORJOBS_STORE_URL"] = sqlite_url
         shop.start("actorjobs", "worker", "moved:runtime")
@@ -172,7 +170,7 @@ async def test_a_call_that_chooses_a_queue_is_performed_there_and_without_types_
 ) -> None:
     migration = shop.start("actorjobs", "migrate", "celery", "shop", "--no-types", f"--to={tmp_path}/moved.py")
     await shop.produce(f"add.apply_async(('1', '2'), queue='{shop.queue}.mails')")
-    assert migration.wait(PATIENCE_SECONDS) == 0
+    assert migration.wait(TIMEOUT_SECONDS) == 0
     assert "does not work" not in (tmp_path / "moved.py").read_text(encoding="utf-8")
     shop.environment["PYTHONPATH"] += f"{os.pathsep}{tmp_path}"
     shop.environment["ACTORJOBS_STORE_URL"] = sqlite_url

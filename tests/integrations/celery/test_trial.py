@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from actorjobs.integrations.celery._canary_state import PREFIX, STORE, cut_off_tasks, trial_folder
+from actorjobs.integrations.celery._canary_state import PREFIX, STORE, create_canary_directory, find_interrupted_tasks
 from tests.integrations.celery.conftest import Shop, kill_all
 from tests.support.processes import children_of, is_alive
 from tests.support.rabbitmq.proxy import Proxy
-from tests.support.waiting import PATIENCE_SECONDS, becomes, until
+from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
 pytestmark = pytest.mark.long
 
@@ -51,14 +51,14 @@ async def test_nothing_is_lost_or_doubled_when_it_ends(
     assert not [line for line in shop.log if line.startswith("greet")]
     [second] = children_of(trial.pid)
     trial.send_signal(stop)
-    assert trial.wait(PATIENCE_SECONDS) == (0 if stop is signal.SIGTERM else -stop)
+    assert trial.wait(TIMEOUT_SECONDS) == (0 if stop is signal.SIGTERM else -stop)
     await until(lambda: not is_alive(second))
     worker = shop.start_worker()
     expected = [f"add {number} 1" for number in range(COUNT)] + [f"greet {number + 1}" for number in range(COUNT)]
     await until(lambda: {*expected} <= {*shop.log})
     await has_waiting(shop, 0)
     worker.terminate()
-    worker.wait(PATIENCE_SECONDS)
+    worker.wait(TIMEOUT_SECONDS)
     assert sorted(shop.log) == sorted(expected)
     assert ("shop.tasks.add: " in output.read_text(encoding="utf-8")) == (stop is signal.SIGTERM)
     assert not [name for name in os.listdir(tmp_path) if name.startswith(PREFIX)]
@@ -82,7 +82,7 @@ async def test_a_task_that_has_begun_outlives_the_command_and_holds_up_no_others
     [second] = children_of(trial.pid)
     for stop in stops:
         trial.send_signal(stop)
-    trial.communicate(timeout=PATIENCE_SECONDS)  # nobody reads what the task prints from now on
+    trial.communicate(timeout=TIMEOUT_SECONDS)  # nobody reads what the task prints from now on
     await shop.produce("for number in range(3): add.delay(number)")
     await has_waiting(shop, 4)
     assert is_alive(second)
@@ -100,14 +100,14 @@ async def test_a_sigterm_to_all_of_its_processes_cuts_off_nothing(shop: Shop) ->
     for pid in (*children_of(second), second, trial.pid):
         os.kill(pid, signal.SIGTERM)
     shop.allow("go")
-    assert trial.wait(PATIENCE_SECONDS) == 0
+    assert trial.wait(TIMEOUT_SECONDS) == 0
     assert shop.log == ["hold 1", "held 1"]
 
 
 async def test_an_application_that_prepares_its_workers_needs_force(shop: Shop) -> None:
     await shop.produce("from shop.habits import hold; hold.delay(1)")
     trial = shop.start(*HOLD, stderr=subprocess.PIPE, SHOP_INIT="yes")
-    said = trial.communicate(timeout=PATIENCE_SECONDS)[1].decode()
+    said = trial.communicate(timeout=TIMEOUT_SECONDS)[1].decode()
     assert (trial.returncode, shop.log) == (2, [])
     assert re.search(r"shop/habits.py:\d+ are not called here.*--force", said)
     shop.start(*HOLD, "--force", SHOP_INIT="yes")
@@ -123,7 +123,7 @@ async def test_a_message_is_not_acknowledged_while_a_child_process_starts(shop: 
         kill_all(trial)
     else:
         trial.terminate()
-        assert trial.wait(PATIENCE_SECONDS) == 0
+        assert trial.wait(TIMEOUT_SECONDS) == 0
     await has_waiting(shop, 2)
     assert {*shop.log} == {"a child starts"}
     assert await asyncio.to_thread(cut_off_in, tmp_path) == ""
@@ -142,14 +142,14 @@ async def test_a_task_does_not_begin_if_the_broker_has_taken_its_message_back(sh
         shop.allow("start")
         await until(lambda: "on which its message came was lost" in output.read_text(encoding="utf-8"))
         trial.terminate()
-        assert trial.wait(PATIENCE_SECONDS) == 0
+        assert trial.wait(TIMEOUT_SECONDS) == 0
     await has_waiting(shop, 1)
     assert shop.log == ["a child starts"]
 
 
 def cut_off_in(folder: Path) -> str:
     """What the next trial would say."""
-    code = f"import asyncio, {cut_off_tasks.__module__} as one; print(*asyncio.run(one.cut_off_tasks()), end='')"
+    code = f"import asyncio, {find_interrupted_tasks.__module__} as one; print(*asyncio.run(one.find_interrupted_tasks()), end='')"
     return subprocess.check_output([sys.executable, "-c", code], env=os.environ | {"TMPDIR": str(folder)}, text=True)
 
 
@@ -176,10 +176,10 @@ async def test_a_folder_stays_while_its_trial_lives_and_goes_if_nothing_was_cut_
     sqlite_template: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    with trial_folder() as living:
+    with create_canary_directory() as living:
         shutil.copy(sqlite_template, living / STORE)
         shutil.copytree(living, f"{living}-killed")
-        assert await cut_off_tasks() == []
+        assert await find_interrupted_tasks() == []
         assert os.listdir(tmp_path) == [living.name]
 
 
@@ -196,7 +196,7 @@ async def test_what_it_cannot_perform_stays_with_the_workers(shop: Shop, tmp_pat
     )
     await until(lambda: shop.log)
     trial.terminate()
-    assert trial.wait(PATIENCE_SECONDS) == 0
+    assert trial.wait(TIMEOUT_SECONDS) == 0
     await has_waiting(shop, 2)
     assert shop.log == ["add 1 2"]
     assert await shop.count(f"{shop.queue}.refused") is None
@@ -214,7 +214,7 @@ async def test_what_it_cannot_do_is_said(shop: Shop, tmp_path: Path, task: str, 
     output = tmp_path / "output"
     with output.open("wb") as file:
         trial = shop.start("actorjobs", "try", "celery", "shop", f"--task=shop.tasks.{task}", stderr=file)
-    assert trial.wait(PATIENCE_SECONDS) == 2
+    assert trial.wait(TIMEOUT_SECONDS) == 2
     assert words in output.read_text(encoding="utf-8")
 
 
@@ -223,7 +223,7 @@ async def test_a_retry_goes_to_celerys_workers(shop: Shop) -> None:
     trial = shop.start("actorjobs", "try", "celery", "shop", "--task=shop.habits.ring", "--port=0")
     await until(lambda: shop.log)
     trial.terminate()
-    assert trial.wait(PATIENCE_SECONDS) == 0
+    assert trial.wait(TIMEOUT_SECONDS) == 0
     shop.start_worker()
     await until(lambda: len(shop.log) > 1)
     assert shop.log == ["ring 0 eager=False", "ring 1 eager=False"]

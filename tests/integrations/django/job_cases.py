@@ -19,7 +19,6 @@ from actorjobs.integrations.django.runtime import runtime
 from actorjobs.testing import InlineDispatcher
 from tests.integrations.django.shop.jobs import (
     EIGHT,
-    add_up,
     count,
     count_isolated,
     count_logged,
@@ -32,6 +31,7 @@ from tests.integrations.django.shop.jobs import (
     meet,
     order,
     undo,
+    upsert_counters,
     walk,
     was_canceled,
 )
@@ -40,7 +40,7 @@ from tests.integrations.django.shop.models import Order
 
 def state_of(run_id: str) -> RunState | None:
     try:
-        return runtime.guest.read(run_id)[0].state
+        return runtime.sync_client.read(run_id)[0].state
     except RunNotFound:
         return None
 
@@ -72,7 +72,7 @@ class InTransactions(TransactionTestCase):
 
     def test_a_worker_performs_them(self) -> None:
         Order.objects.bulk_create([Order(total=3), Order(total=4)])
-        runs = [job.dispatch_sync() for job in (add_up, count, isolated)]
+        runs = [job.dispatch_sync() for job in (upsert_counters, count, isolated)]
         with start_blocking_portal() as portal, portal.wrap_async_context_manager(runtime):
             results = [portal.call(runtime.runs.wait, run.id, 20).result for run in runs]
         assert results == [7, 2, 2]
@@ -102,7 +102,7 @@ class InTransactions(TransactionTestCase):
         keyed = double.options(idempotency_key="zone", key_expires_in=3600)
         first, second = keyed.dispatch_sync(1), keyed.dispatch_sync(1)
         assert (second.id, second.existing) == (first.id, True)
-        assert runtime.guest.read(first.id)[0].inserted_at.tzinfo is not None
+        assert runtime.sync_client.read(first.id)[0].inserted_at.tzinfo is not None
         connections.close_all()
 
 
@@ -170,9 +170,9 @@ class InTests(TestCase):
     async def test_a_run_uses_the_connection_of_the_test(self) -> None:
         await order(3)
         with InlineDispatcher():
-            assert await (await add_up.dispatch()).result() == 3
+            assert await (await upsert_counters.dispatch()).result() == 3
         await order(4)
-        assert await add_up() == 7
+        assert await upsert_counters() == 7
 
     def test_no_command_reaches_the_real_database(self) -> None:
         with pytest.raises(CommandError, match="real database"):

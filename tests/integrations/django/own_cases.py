@@ -17,7 +17,7 @@ from tasks import test_dummy_backend, test_immediate_backend, test_tasks
 
 from actorjobs.integrations.django.backend import TaskBackend
 from actorjobs.integrations.django.runtime import runtime
-from tests.support.waiting import PATIENCE_SECONDS
+from tests.support.waiting import TIMEOUT_SECONDS
 
 HERE = __name__
 
@@ -56,7 +56,7 @@ class Waiting(TaskBackend):
 
     def enqueue(self, *args: Any, **kwargs: Any) -> TaskResult:
         result = super().enqueue(*args, **kwargs)
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while not result.is_finished:
             assert time.monotonic() < deadline, result
             time.sleep(0.01)

@@ -15,7 +15,7 @@ from django.test import TransactionTestCase, override_settings
 from django.utils import timezone
 
 import actorjobs as aj
-from actorjobs._jobs.declare.schedule import run_for
+from actorjobs._jobs.declare.schedule import envelope_for_tick
 from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.integrations.django import job_options
 from actorjobs.integrations.django._task_jobs import ANY_TASK
@@ -79,7 +79,7 @@ class Tasks(TransactionTestCase):
         assert [added.return_value, numbered.return_value, found.return_value] == [3, 1, -7]
         assert (failed.status, failed.attempts) == (TaskResultStatus.FAILED, 2)
         assert [error.exception_class for error in failed.errors] == [Declined] * 2
-        jobs = [runtime.guest.read(result.id)[0].job for result in (added, found)]
+        jobs = [runtime.sync_client.read(result.id)[0].job for result in (added, found)]
         assert jobs == [add.module_path, ANY_TASK]
 
     def test_the_signal_comes_when_the_run_is_over(self) -> None:
@@ -97,7 +97,7 @@ class Tasks(TransactionTestCase):
             for result in results:
                 portal.call(runtime.runs.wait, result.id, 300)
             assert has_begun.wait(300)
-            portal.call(runtime.hurry)  # a deploy
+            portal.call(runtime.force_stop)  # a deploy
             portal.call(runtime.close)
         statuses = sorted((one.task.name, one.status) for one in finished)
         assert statuses == [("fail", "FAILED"), ("give_up", "FAILED"), ("snooze_once", "SUCCESSFUL")]
@@ -111,11 +111,11 @@ class Tasks(TransactionTestCase):
     def test_priority_queue_and_time(self) -> None:
         later = timezone.now() + timedelta(hours=1)
         result = add.using(priority=-30, queue_name="queue_1", run_after=later).enqueue(1, 2)
-        run, _ = runtime.guest.read(result.id)
+        run, _ = runtime.sync_client.read(result.id)
         assert (run.priority, run.queue, run.available_at) == (2, "queue_1", later)
         assert add.get_result(result.id).task == result.task
         priorities = [
-            runtime.guest.read(add.using(priority=wanted).enqueue(1, 2).id)[0].priority
+            runtime.sync_client.read(add.using(priority=wanted).enqueue(1, 2).id)[0].priority
             for wanted in (-100, -1, 0, 1, 100)
         ]
         assert priorities == [0, 3, 4, 5, 9]
@@ -126,7 +126,7 @@ class Tasks(TransactionTestCase):
             connection.close()
             before = timezone.now()
             later = add.using(run_after=before + timedelta(days=1)).enqueue(1, 2)
-            assert runtime.guest.read(later.id)[0].available_at == timezone.make_aware(later.task.run_after)
+            assert runtime.sync_client.read(later.id)[0].available_at == timezone.make_aware(later.task.run_after)
             result = add.enqueue(1, 2)
             performed(result)
             slack = timedelta(hours=1)  # the database has its own clock; the zone would make it nine hours
@@ -170,7 +170,9 @@ class Tasks(TransactionTestCase):
 
     def test_a_task_in_a_schedule(self) -> None:
         schedule = aj.Schedule("sums", job=add.using(priority=100), payload={"a": 1, "b": 2}, every=3600)
-        [accepted] = runtime.guest.accept([run_for(timezone.now(), schedule.name, schedule.timing, schedule.envelope)])
+        [accepted] = runtime.sync_client.accept(
+            [envelope_for_tick(timezone.now(), schedule.name, schedule.timing, schedule.envelope)]
+        )
         result = add.get_result(accepted.run_id)
         performed(result)
         assert (result.return_value, result.task.priority) == (3, 100)

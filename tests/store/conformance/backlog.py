@@ -6,7 +6,7 @@ import pytest
 
 from actorjobs._model.run import RunState
 from actorjobs._store import Store
-from actorjobs._store.records import Backlog, Queued
+from actorjobs._store.records import Backlog, QueueCounts
 from tests.store.conformance.support import (
     QUEUE,
     StoreSetting,
@@ -31,13 +31,13 @@ class Counting(StoreSetting):
         await travel(20.0)
         backlog = await store.queues.backlog()
         assert dict(backlog.queues) == {
-            "idle": Queued(),
-            "of-queued": Queued(ready=1, oldest_age=20.0),
-            "of-retrying": Queued(retrying=1),
-            "of-running": Queued(running=1),
-            "of-scheduled": Queued(scheduled=1),
-            "of-dead_lettered": Queued(dead_lettered=1),
-            QUEUE: Queued(ready=2, oldest_age=20.0, scheduled=1),
+            "idle": QueueCounts(),
+            "of-queued": QueueCounts(ready=1, oldest_age=20.0),
+            "of-retrying": QueueCounts(retrying=1),
+            "of-running": QueueCounts(running=1),
+            "of-scheduled": QueueCounts(scheduled=1),
+            "of-dead_lettered": QueueCounts(dead_lettered=1),
+            QUEUE: QueueCounts(ready=2, oldest_age=20.0, scheduled=1),
         }
 
     @pytest.mark.core
@@ -56,7 +56,7 @@ class Counting(StoreSetting):
         retrying = await brought_to(store, RunState.RETRYING)  # due in a minute
         await travel(70.0)
         queues = (await store.queues.backlog()).queues
-        assert queues[QUEUE] == Queued(ready=1, oldest_age=40.0)
-        assert queues[retrying.queue] == Queued(ready=1, oldest_age=10.0, again=1)
+        assert queues[QUEUE] == QueueCounts(ready=1, oldest_age=40.0)
+        assert queues[retrying.queue] == QueueCounts(ready=1, oldest_age=10.0, again=1)
         ages = {queue.name: (queue.ready, queue.oldest_age) for queue in await store.queues.list()}
         assert ages == {QUEUE: (1, 40.0), retrying.queue: (1, 10.0)}

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 import pytest
 
 from actorjobs._model.claims import Claim, ClaimRequest, Fence
-from actorjobs._model.lifecycle import LOSSES_UNTIL_POISON_CANDIDATE
+from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._store import Store
 from actorjobs._store.workflows.steps import Message
@@ -85,7 +85,7 @@ class Delivering(StoreSetting):
             constructor_args='{"locale":"de"}',
             attempt=1,
             failures=0,
-            losses=0,
+            lost_attempts=0,
             max_attempts=7,
             timeout=12.5,
             retry='{"attempts":7}',
@@ -285,7 +285,7 @@ class Delivering(StoreSetting):
             [ClaimRequest(queue=QUEUE, jobs={JOB: 1}, limit=10, poison_candidates=True)], OWNER
         )
         [claim] = answer.claims
-        assert (claim.run_id, claim.losses) == (suspect, LOSSES_UNTIL_POISON_CANDIDATE)
+        assert (claim.run_id, claim.lost_attempts) == (suspect, POISON_CANDIDATE_THRESHOLD)
         assert not answer.has_poison_candidates
         [answer] = await store.attempts.claim_due([ANY], OWNER)
         assert not answer.has_poison_candidates
@@ -312,7 +312,7 @@ class Delivering(StoreSetting):
     async def _suspect(self, store: Store, travel: Travel) -> str:
         """A run that was lost with its worker as often as makes it a suspect."""
         [new] = await accepted(store, envelope())
-        for _ in range(LOSSES_UNTIL_POISON_CANDIDATE):
+        for _ in range(POISON_CANDIDATE_THRESHOLD):
             [claim] = await take(store)
             await end(store, claim, Outcome.LOST)
         return new
@@ -399,7 +399,7 @@ class Delivering(StoreSetting):
         claims = await take(store, limit=3)
         await end(store, claims[1])
         notes = [(claim.fence, "checkpoint", f'{{"page":{n}}}') for n, claim in enumerate(claims)]
-        assert await store.attempts.save_notes([*notes, (claims[0].fence, "progress", "{}")]) == [
+        assert await store.attempts.save_progress_updates([*notes, (claims[0].fence, "progress", "{}")]) == [
             True,
             False,
             True,
@@ -412,7 +412,7 @@ class Delivering(StoreSetting):
     async def test_what_is_refused_is_not_taken_for_locked(self, store: Store) -> None:
         await accepted(store, envelope())
         [claim] = await take(store)
-        assert await store.attempts.settle([ending(replace(claim, owner="other"))], skips_locked=True) == [None]
+        assert await store.attempts.settle([ending(replace(claim, owner="other"))], skip_locked=True) == [None]
         [answer] = await store.steps.send([Message(run_id=run_id(), name="m", value="1")])
         assert isinstance(answer, RunNotFound)
 

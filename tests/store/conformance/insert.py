@@ -291,7 +291,7 @@ class Accepting(StoreSetting):
             errors=(),
             attempt=0,
             failures=0,
-            losses=0,
+            lost_attempts=0,
             max_attempts=7,
             timeout=12.5,
             inserted_at=run.inserted_at,

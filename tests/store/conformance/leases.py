@@ -33,7 +33,7 @@ from tests.store.conformance.support import (
 
 class Owning(StoreSetting):
     async def test_a_worker_that_joins_is_listed(self, store: Store, twin: Store, foreign: Store, clock: Clock) -> None:
-        joined = await store.workers.join(
+        joined = await store.workers.register(
             worker(host=NASTY, boot_id="b" * 36, pid=2**31 - 1, lock_path=f"/tmp/{NASTY}")
         )
         assert abs(joined - clock.now()) < timedelta(0 if clock.is_virtual else 1, 1)
@@ -44,56 +44,56 @@ class Owning(StoreSetting):
             pid=2**31 - 1,
             lock_path=f"/tmp/{NASTY}",
             started_at=joined,
-            beat_at=joined,
+            last_heartbeat_at=joined,
         )
         assert await foreign.workers.list() == []
 
     async def test_workers_are_listed_by_age(self, store: Store, travel: Travel) -> None:
         for owner in ("c", "a", "b"):
-            await store.workers.join(worker(owner))
+            await store.workers.register(worker(owner))
             await travel(1)
         assert [one.id for one in await store.workers.list()] == ["c", "a", "b"]
 
     @pytest.mark.core
     async def test_a_beat_renews_the_lease(self, store: Store, travel: Travel, clock: Clock) -> None:
-        joined = await store.workers.join(worker())
+        joined = await store.workers.register(worker())
         await travel(5)
-        assert await store.workers.beat(OWNER) == 0
+        assert await store.workers.heartbeat(OWNER) == 0
         [listed] = await store.workers.list()
-        assert (listed.started_at, listed.beat_at, listed.loop_lag) == (joined, clock.now(), 0)
+        assert (listed.started_at, listed.last_heartbeat_at, listed.loop_lag) == (joined, clock.now(), 0)
 
     async def test_a_beat_tells_how_late_the_event_loop_was(self, store: Store) -> None:
-        await store.workers.join(worker())
+        await store.workers.register(worker())
         for lag in (1.25, 0.0):
-            await store.workers.beat(OWNER, loop_lag=lag)
+            await store.workers.heartbeat(OWNER, loop_lag=lag)
             assert [one.loop_lag for one in await store.workers.list()] == [lag]
 
     async def test_nobody_beats_for_a_stranger(self, store: Store) -> None:
-        assert await store.workers.beat("nobody") is None
+        assert await store.workers.heartbeat("nobody") is None
         assert await store.workers.list() == []
 
     async def test_a_worker_that_leaves_is_gone(self, store: Store) -> None:
-        await store.workers.join(worker())
-        await store.workers.join(worker("worker-2"))
-        await store.workers.leave(OWNER)
-        await store.workers.leave("nobody")
+        await store.workers.register(worker())
+        await store.workers.register(worker("worker-2"))
+        await store.workers.unregister(OWNER)
+        await store.workers.unregister("nobody")
         assert [one.id for one in await store.workers.list()] == ["worker-2"]
-        assert await store.workers.beat(OWNER) is None
+        assert await store.workers.heartbeat(OWNER) is None
 
     async def test_every_beat_is_another_one_even_if_the_clock_stands_still(self, store: Store) -> None:
-        await store.workers.join(worker())
-        beats = [(await store.workers.list())[0].beat_at]
+        await store.workers.register(worker())
+        beats = [(await store.workers.list())[0].last_heartbeat_at]
         for _ in range(4):
-            await store.workers.beat(OWNER)
-            beats.append((await store.workers.list())[0].beat_at)
+            await store.workers.heartbeat(OWNER)
+            beats.append((await store.workers.list())[0].last_heartbeat_at)
         assert all(before != after for before, after in itertools.pairwise(beats))
 
     @pytest.mark.core
     async def test_who_has_not_beaten_since_is_declared_dead_once(self, store: Store, twin: Store) -> None:
         for owner in ("silent", "beating", "also-silent", "not-asked-for"):
-            await store.workers.join(worker(owner))
+            await store.workers.register(worker(owner))
         seen = [one for one in await twin.workers.list() if one.id != "not-asked-for"]
-        await store.workers.beat("beating")
+        await store.workers.heartbeat("beating")
         assert list(await twin.workers.declare_dead(seen)) == ["also-silent", "silent"]
         assert list(await store.workers.declare_dead(seen)) == []
         assert list(await store.workers.declare_dead([])) == []
@@ -105,36 +105,36 @@ class Owning(StoreSetting):
         }
 
     async def test_the_oldest_living_workers_know_that(self, store: Store, foreign: Store, travel: Travel) -> None:
-        await foreign.workers.join(worker("theirs"))
+        await foreign.workers.register(worker("theirs"))
         for owner in "edcba":
-            await store.workers.join(worker(owner))
+            await store.workers.register(worker(owner))
             await travel(1)
 
-        async def elders(owners: str) -> list[int | None]:
-            return [await store.workers.beat(owner) for owner in owners]
+        async def rank(owners: str) -> list[int | None]:
+            return [await store.workers.heartbeat(owner) for owner in owners]
 
-        assert await elders("edcba") == [0, 1, 2, 3, 3]
-        await store.workers.beat("d", loop_lag=60)
-        assert await elders("ecba") == [0, 1, 2, 3]
+        assert await rank("edcba") == [0, 1, 2, 3, 3]
+        await store.workers.heartbeat("d", loop_lag=60)
+        assert await rank("ecba") == [0, 1, 2, 3]
         await store.workers.declare_dead([one for one in await store.workers.list() if one.id == "e"])
-        assert await elders("ecba") == [None, 0, 1, 2]
+        assert await rank("ecba") == [None, 0, 1, 2]
         await travel(30)
-        assert await elders("abc") == [0, 0, 0]
+        assert await rank("abc") == [0, 0, 0]
 
     async def test_the_dead_do_not_beat_again(self, store: Store) -> None:
-        await store.workers.join(worker())
+        await store.workers.register(worker())
         await store.workers.declare_dead(await store.workers.list())
-        assert await store.workers.beat(OWNER) is None
+        assert await store.workers.heartbeat(OWNER) is None
         assert [one.is_dead for one in await store.workers.list()] == [True]
 
     async def test_another_namespaces_workers_are_not_ours_to_declare(self, store: Store, foreign: Store) -> None:
-        await foreign.workers.join(worker("theirs"))
+        await foreign.workers.register(worker("theirs"))
         assert list(await store.workers.declare_dead([*await foreign.workers.list(), worker("nobody")])) == []
-        assert await foreign.workers.beat("theirs") is not None
+        assert await foreign.workers.heartbeat("theirs") is not None
 
     async def test_two_that_declare_at_once_declare_once(self, store: Store, twin: Store) -> None:
         for number in range(10):
-            await store.workers.join(worker(f"worker-{number}"))
+            await store.workers.register(worker(f"worker-{number}"))
         seen = await store.workers.list()
         declared = await asyncio.gather(*(one.workers.declare_dead(seen) for one in (store, twin, store, twin)))
         assert sorted(owner for owners in declared for owner in owners) == sorted(f"worker-{n}" for n in range(10))
@@ -144,9 +144,9 @@ class Owning(StoreSetting):
     ) -> None:
         await taken(store, "owner-of-a-run")
         for owner in ("owner-of-a-run", "owner-of-nothing"):
-            await store.workers.join(worker(owner))
+            await store.workers.register(worker(owner))
         await store.workers.declare_dead(await store.workers.list())
-        await store.workers.join(worker("alive"))
+        await store.workers.register(worker("alive"))
         await travel(86400 * 0.9)
         await store.retention.purge({}, 10)
         assert len(await store.workers.list()) == 3
@@ -155,20 +155,23 @@ class Owning(StoreSetting):
         assert {one.id for one in await store.workers.list()} == {"owner-of-a-run", "alive"}
 
     async def test_blame_is_shown(self, store: Store, twin: Store) -> None:
-        await store.workers.join(worker())
-        await store.workers.join(worker("worker-2"))
+        await store.workers.register(worker())
+        await store.workers.register(worker("worker-2"))
         claim = await taken(store)
-        await store.workers.blame(OWNER, claim.run_id)
-        await store.workers.blame("nobody", claim.run_id)
-        assert {one.id: one.blamed for one in await twin.workers.list()} == {OWNER: claim.run_id, "worker-2": None}
+        await store.workers.set_blocking_run(OWNER, claim.run_id)
+        await store.workers.set_blocking_run("nobody", claim.run_id)
+        assert {one.id: one.blocking_run_id for one in await twin.workers.list()} == {
+            OWNER: claim.run_id,
+            "worker-2": None,
+        }
 
     # lost runs
 
     @pytest.mark.core
     async def test_runs_of_the_dead_are_lost(self, store: Store, twin: Store, foreign: Store) -> None:
-        await store.workers.join(worker())
-        await store.workers.join(worker("worker-2"))
-        await foreign.workers.join(worker("theirs"))
+        await store.workers.register(worker())
+        await store.workers.register(worker("worker-2"))
+        await foreign.workers.register(worker("theirs"))
         lost = await taken(store, max_attempts=3)
         await taken(store, "worker-2")
         await taken(foreign, "theirs")
@@ -179,9 +182,9 @@ class Owning(StoreSetting):
         assert list(await twin.attempts.lost(10)) == [replace(lost, payload="null")]
 
     async def test_runs_of_those_who_left_are_lost(self, store: Store) -> None:
-        await store.workers.join(worker())
+        await store.workers.register(worker())
         claim = await taken(store)
-        await store.workers.leave(OWNER)
+        await store.workers.unregister(OWNER)
         assert [run.fence for run in await store.attempts.lost(10)] == [claim.fence]
 
     async def test_runs_of_those_who_never_joined_are_lost(self, store: Store) -> None:
@@ -203,7 +206,7 @@ class Owning(StoreSetting):
             await end(store, claim, outcome)
         [claim] = await take(store, queue="q")
         assert list(await store.attempts.lost(10)) == [replace(claim, payload="null")]
-        assert (claim.failures, claim.losses, claim.max_attempts) == (1, 1, 7)
+        assert (claim.failures, claim.lost_attempts, claim.max_attempts) == (1, 1, 7)
 
     @pytest.mark.core
     async def test_two_that_rescue_at_once_rescue_once(self, store: Store, twin: Store) -> None:
@@ -216,7 +219,7 @@ class Owning(StoreSetting):
         assert {state for states in answers for state in states} == {RunState.RETRYING}
         for claim in claims:
             run = await store.runs.get(claim.run_id)
-            assert (run.state, run.losses, run.attempt) == (RunState.RETRYING, 1, 1)
+            assert (run.state, run.lost_attempts, run.attempt) == (RunState.RETRYING, 1, 1)
             assert len(await store.runs.attempts(claim.run_id)) == 1
         assert list(await store.attempts.lost(100)) == []
 

@@ -24,13 +24,13 @@ from tests.store.conformance.support import (
     Travel,
     accepted,
     brought_to,
-    claim_of,
     end,
     ending,
     envelope,
     expire,
     later,
     noted,
+    row_to_claim,
     run_id,
     settle,
     take,
@@ -110,8 +110,8 @@ class Managing(StoreSetting):
 
     async def _settle(self, store: Store, run: Run, transition: Transition) -> RunState | None:
         target = TABLE[RunState.RUNNING, transition]
-        decision = Decision(transition=transition, state=target, delay=1.0, failures=run.failures, losses=0)
-        claim = claim_of(run.id, attempt=run.attempt, owner=run.claimed_by or OWNER)
+        decision = Decision(transition=transition, state=target, delay=1.0, failures=run.failures, lost_attempts=0)
+        claim = row_to_claim(run.id, attempt=run.attempt, owner=run.claimed_by or OWNER)
         settlement = Settlement(claim=claim, outcome=ENDINGS[transition], decision=decision)
         [state] = await settle(store, settlement)
         return state
@@ -215,10 +215,10 @@ class Managing(StoreSetting):
     async def test_reopening_clears_cancel_request_losses_and_hold(self, store: Store) -> None:
         claim = await taken(store, queue="q")
         await store.runs.cancel(claim.run_id, "stop", None)
-        assert (await end(store, claim, Outcome.LOST)).losses == 1
+        assert (await end(store, claim, Outcome.LOST)).lost_attempts == 1
         await self.limit(store, claim.run_id, "limited")
         run = await store.runs.reopen(claim.run_id, None, None)
-        assert (run.losses, run.limits, run.cancel_requested_at, run.reason) == (0, (), None, None)
+        assert (run.lost_attempts, run.limits, run.cancel_requested_at, run.reason) == (0, (), None, None)
         [again] = await take(store, queue="q")
         assert (await end(store, again)).state is RunState.SUCCEEDED
 
@@ -338,7 +338,7 @@ class Managing(StoreSetting):
             last = (await store.runs.history(run.id))[-1]
             assert (last.event, last.detail["by"]) == ("rescheduled", "ann")
             assert len(await take(store, queue=run.queue)) == 1
-        assert (await store.runs.get(held)).waits_for_others
+        assert (await store.runs.get(held)).is_blocked
 
     async def test_a_unique_run_keeps_its_place_when_it_is_moved(self, store: Store) -> None:
         unique: dict[str, Any] = {"unique": Unique().to_json(), "queue": "q"}

@@ -9,7 +9,7 @@ import pytest
 from actorjobs._model.run import RunState
 from actorjobs._store import Store
 from actorjobs._store.backends import mysql
-from actorjobs._store.records import QueueInfo, Serves
+from actorjobs._store.records import QueueInfo, WorkerMetadata
 from tests.store.conformance.support import (
     JOB,
     NASTY,
@@ -77,21 +77,21 @@ class Wishing(StoreSetting):
         mine, left, other = await taken(store), await taken(store), await taken(store, "worker-2")
         for claim in (mine, other):
             await twin.runs.cancel(claim.run_id, NASTY, "ann")
-        look = await store.queues.look(OWNER, [])
+        look = await store.queues.poll(OWNER, [])
         assert dict(look.queues) == {
             "a": QueueInfo(name="a", is_paused=True, reason="maintenance"),
             "b": QueueInfo(name="b", concurrency=4),
         }
         assert dict(look.cancel) == {mine.run_id: NASTY}
         await store.runs.cancel(left.run_id, None, None)
-        assert dict((await store.queues.look(OWNER, [])).cancel) == {mine.run_id: NASTY, left.run_id: None}
+        assert dict((await store.queues.poll(OWNER, [])).cancel) == {mine.run_id: NASTY, left.run_id: None}
         await end(store, mine)
-        assert dict((await store.queues.look(OWNER, [])).cancel) == {left.run_id: None}
+        assert dict((await store.queues.poll(OWNER, [])).cancel) == {left.run_id: None}
 
     async def test_a_look_tells_what_its_queues_have(self, store: Store) -> None:
         queues = [QUEUE, "later", "empty"]
         await store.queues.declare([*queues, "other"])
-        look = await store.queues.look(OWNER, queues)
+        look = await store.queues.poll(OWNER, queues)
         assert (look.due, look.limited, look.sweeps) == ({}, set(), set())
         later, due, *_ = await accepted(
             store,
@@ -100,13 +100,13 @@ class Wishing(StoreSetting):
             envelope(delay=1800, priority=9),
             envelope(queue="other"),
         )
-        look = await store.queues.look(OWNER, queues)
+        look = await store.queues.poll(OWNER, queues)
         assert {queue: round(seconds / 600) for queue, seconds in look.due.items()} == {QUEUE: 0, "later": 6}
         [claim] = await take(store)
         assert claim.run_id == due
         await store.runs.cancel(later, None, None)
         await accepted(store, envelope(queue="other", expires_in=0))
-        look = await store.queues.look(OWNER, queues)
+        look = await store.queues.poll(OWNER, queues)
         assert ([*look.due], look.sweeps) == ([QUEUE], {"expiry", "reconcile"})
 
     async def test_others_are_noticed(self, store: Store, twin: Store) -> None:
@@ -136,7 +136,9 @@ class Wishing(StoreSetting):
         assert "password" not in store.url
 
     async def test_workers_tell_what_they_serve(self, store: Store, twin: Store) -> None:
-        await store.workers.join(worker())
-        serves = Serves(jobs={JOB: 3, "suite:new": 1}, queues={"q": 1}, holds={"q": "no connection"})
-        await store.workers.serve(OWNER, serves)
-        assert [one.serves for one in await twin.workers.list()] == [serves]
+        await store.workers.register(worker())
+        metadata = WorkerMetadata(
+            jobs={JOB: 3, "suite:new": 1}, queues={"q": 1}, unavailable_queues={"q": "no connection"}
+        )
+        await store.workers.update_metadata(OWNER, metadata)
+        assert [one.metadata for one in await twin.workers.list()] == [metadata]

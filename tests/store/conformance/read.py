@@ -255,11 +255,11 @@ class Reading(StoreSetting):
             queues={QUEUE: 3, "slow": 2},
             jobs={JOB: 4, "suite:other": 1},
             tenants={"acme": 4},
-            is_whole=True,
+            is_exact=True,
         )
         assert (await store.runs.counts(RunFilter(tag="t"), most=100)).queues == {QUEUE: 3}
         newest = await store.runs.counts(EVERYTHING, most=2)
-        assert (newest.jobs, newest.is_whole) == ({"suite:other": 1, JOB: 1}, False)
+        assert (newest.jobs, newest.is_exact) == ({"suite:other": 1, JOB: 1}, False)
 
     @pytest.mark.core
     async def test_ids_are_found_by_their_end(self, store: Store, foreign: Store) -> None:
@@ -267,9 +267,9 @@ class Reading(StoreSetting):
         ids = [f"01a00000-000{number}{same}" for number in range(3)]
         await accepted(store, *(envelope(id=id) for id in ids[:2]), envelope())
         await accepted(foreign, envelope(id=ids[2]))
-        assert await store.runs.ending("cdef", most=5, seconds=60) == (ids[1::-1], True)
-        assert await store.runs.ending(same, most=1, seconds=60) == ([ids[1]], False)
-        assert await store.runs.ending(f"0{same}", most=5, seconds=60) == ([ids[0]], True)
+        assert await store.runs.find_by_suffix("cdef", most=5, seconds=60) == (ids[1::-1], True)
+        assert await store.runs.find_by_suffix(same, most=1, seconds=60) == ([ids[1]], False)
+        assert await store.runs.find_by_suffix(f"0{same}", most=5, seconds=60) == ([ids[0]], True)
 
     async def test_words_that_nobody_has_match_nothing(self, store: Store) -> None:
         await accepted(store, envelope(tags=("t",), tenant="acme"))
@@ -332,7 +332,7 @@ class Reading(StoreSetting):
             seen: list[str] = []
             cursor = None
             while len(seen) < 100:
-                page = await store.runs.list(where, limit=5, cursor=cursor, is_oldest_first=True)
+                page = await store.runs.list(where, limit=5, cursor=cursor, oldest_first=True)
                 seen += [run.id for run in page]
                 cursor = page.cursor
                 if cursor is None:
@@ -347,9 +347,9 @@ class Reading(StoreSetting):
         for states in (*itertools.combinations(RunState, 1), *itertools.combinations(RunState, 2)):
             where = RunFilter(state=states)
             wanted = sorted(id for id, state in new.items() if state in states)
-            for is_oldest_first in (True, False):
-                page = await store.runs.list(where, limit=50, cursor=None, is_oldest_first=is_oldest_first)
-                assert [run.id for run in page] == (wanted if is_oldest_first else wanted[::-1])
+            for oldest_first in (True, False):
+                page = await store.runs.list(where, limit=50, cursor=None, oldest_first=oldest_first)
+                assert [run.id for run in page] == (wanted if oldest_first else wanted[::-1])
                 assert page.cursor is None
             counts = await store.runs.count_by_state(where)
             assert {state: count for state, count in counts.items() if count} == dict.fromkeys(states, 2)
@@ -361,31 +361,31 @@ class Reading(StoreSetting):
         await accepted(store, envelope(priority=9, queue="q", delay=60), envelope(priority=9, queue="other"))
         await accepted(store, envelope(priority=0, queue="q"))
         for id, ahead in ((urgent, 0), (early, 1), (late, 2)):
-            assert await store.runs.ahead(await store.runs.get(id), 100) == ahead
-        assert await store.runs.ahead(await store.runs.get(late), 1) == 1
+            assert await store.runs.count_ahead(await store.runs.get(id), 100) == ahead
+        assert await store.runs.count_ahead(await store.runs.get(late), 1) == 1
         await take(store, queue="q", limit=1)
-        assert await store.runs.ahead(await store.runs.get(late), 100) == 1
+        assert await store.runs.count_ahead(await store.runs.get(late), 100) == 1
 
     async def test_marks_tell_that_something_has_happened(self, store: Store, foreign: Store) -> None:
         await brought_to(foreign, RunState.QUEUED)
         runs = {state: await brought_to(store, state) for state in RunState}
         old = runs[RunState.SUCCEEDED].id
         newest = await accepted(store, *(envelope() for _ in range(3)))
-        seen = {mark.run_id: mark for mark in await store.runs.marks([old, run_id(), "garbage"], 100)}
+        seen = {mark.run_id: mark for mark in await store.runs.summaries([old, run_id(), "garbage"], 100)}
         assert seen.keys() == {*newest, *(run.id for run in runs.values())}
         assert {seen[run.id].state for run in runs.values()} == set(RunState)
-        few = {mark.run_id for mark in await store.runs.marks([old], 1)}
+        few = {mark.run_id for mark in await store.runs.summaries([old], 1)}
         assert {old, newest[-1], runs[RunState.RUNNING].id} <= few
         assert len(few) <= 4
         for change in (store.runs.cancel, store.runs.reopen, store.runs.cancel):
             await change(newest[0], None, None)
-            [now] = [mark for mark in await store.runs.marks([], 100) if mark.run_id == newest[0]]
+            [now] = [mark for mark in await store.runs.summaries([], 100) if mark.run_id == newest[0]]
             assert now != seen[newest[0]]
             seen[newest[0]] = now
         running = runs[RunState.RUNNING].id
         await store.runs.cancel(running, None, None)
-        [asked] = [mark for mark in await store.runs.marks([running], 1) if mark.run_id == running]
-        assert (asked.is_asked, seen[running].is_asked) == (True, False)
+        [asked] = [mark for mark in await store.runs.summaries([running], 1) if mark.run_id == running]
+        assert (asked.is_cancel_requested, seen[running].is_cancel_requested) == (True, False)
 
     async def test_the_time_of_the_store(self, store: Store, travel: Travel, clock: Clock) -> None:
         assert await store.now() == clock.now()

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from actorjobs._model.claims import released
+from actorjobs._model.claims import release_claim
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Outcome, RunState
 from actorjobs._store import Store
@@ -78,7 +78,7 @@ class Sweeping(StoreSetting):
 
     async def test_what_was_only_claimed_may_expire(self, store: Store, travel: Travel) -> None:
         claim = await taken(store, expires_in=60)
-        await store.attempts.settle([released(claim)])
+        await store.attempts.settle([release_claim(claim)])
         await travel(60)
         assert await expire(store, 10) == [claim.run_id]
 

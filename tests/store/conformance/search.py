@@ -8,9 +8,9 @@ import pytest
 
 from actorjobs._model.run import ErrorInfo, Outcome, RunFilter, RunState
 from actorjobs._store import Store
-from actorjobs._store.admin.audit import new_act
-from actorjobs._store.records import Counted, Waiting
-from actorjobs._store.schema.tables import STEPS
+from actorjobs._store.admin.audit import new_audit_entry
+from actorjobs._store.records import AttemptStats, BacklogSample
+from actorjobs._store.schema.tables import DURATION_BUCKETS
 from actorjobs._store.search.statistics import HOUR, MINUTE, floor
 from tests.store.conformance.support import (
     JOB,
@@ -80,8 +80,8 @@ class Insight(StoreSetting):
 
     @pytest.mark.core
     async def test_counts_add_up_by_minute_and_hour(self, store: Store, twin: Store, travel: Travel) -> None:
-        steps = [0] * (len(STEPS) + 1)
-        one = Counted(succeeded=2, failed=1, dead_lettered=1, within=[3, *steps[1:]])
+        steps = [0] * (len(DURATION_BUCKETS) + 1)
+        one = AttemptStats(succeeded=2, failed=1, dead_lettered=1, within=[3, *steps[1:]])
         began = await store.now()
         await store.statistics.add({(QUEUE, JOB): one})
         await twin.statistics.add({(QUEUE, JOB): one, (QUEUE, "other"): one})
@@ -99,7 +99,7 @@ class Insight(StoreSetting):
 
     async def test_old_statistics_are_deleted(self, store: Store, travel: Travel) -> None:
         began = await store.now()
-        await store.statistics.add({(QUEUE, JOB): Counted(succeeded=1, within=[0] * (len(STEPS) + 1))})
+        await store.statistics.add({(QUEUE, JOB): AttemptStats(succeeded=1, within=[0] * (len(DURATION_BUCKETS) + 1))})
         await travel(4 * 3600.0)
         await store.retention.purge(dict.fromkeys(RunState), 10)
         assert await store.statistics.since(began, MINUTE) == []
@@ -110,15 +110,15 @@ class Insight(StoreSetting):
         self, store: Store, twin: Store, foreign: Store, travel: Travel
     ) -> None:
         began = await store.now()
-        assert await store.statistics.note_waiting({QUEUE: 3, "empty": 0}) == began
-        await twin.statistics.note_waiting({QUEUE: 4})  # at the same time as the other
-        await foreign.statistics.note_waiting({QUEUE: 5})
+        assert await store.statistics.record_backlog({QUEUE: 3, "empty": 0}) == began
+        await twin.statistics.record_backlog({QUEUE: 4})  # at the same time as the other
+        await foreign.statistics.record_backlog({QUEUE: 5})
         await travel(60.0)
-        await twin.statistics.note_waiting({QUEUE: 6, "other": 1})
+        await twin.statistics.record_backlog({QUEUE: 6, "other": 1})
         minute = floor(began, MINUTE)
         later = minute + timedelta(minutes=1)
         whole, first, *rest = await store.statistics.waiting(began)
-        assert (whole, first) == tuple(Waiting(at=minute, queue=queue, waiting=3) for queue in ("", QUEUE))
+        assert (whole, first) == tuple(BacklogSample(at=minute, queue=queue, waiting=3) for queue in ("", QUEUE))
         found = {(one.at, one.queue, one.waiting) for one in rest}
         assert found == {(later, "", 7), (later, QUEUE, 6), (later, "other", 1)}
         assert [*await store.statistics.waiting(later)] == rest
@@ -129,34 +129,46 @@ class Insight(StoreSetting):
     @pytest.mark.core
     async def test_an_operation_is_seen_and_stopped_everywhere(self, store: Store, twin: Store, foreign: Store) -> None:
         act = await store.operations.begin("cancel", "job:mail", scope="acme")
-        assert await store.operations.go_on(act, 62, 100) is None
+        assert await store.operations.report_progress(act, 62, 100) is None
         known = await twin.operations.get(act)
         assert known is not None
-        assert (known.scope, known.so_far, known.total, known.is_over, known.problem) == ("acme", 62, 100, False, None)
+        assert (known.scope, known.processed, known.total, known.is_finished, known.error) == (
+            "acme",
+            62,
+            100,
+            False,
+            None,
+        )
         assert await foreign.operations.get(act) is None
         await foreign.operations.stop(act, "eve")
-        assert await store.operations.go_on(act, 70, 100) is None
+        assert await store.operations.report_progress(act, 70, 100) is None
         await twin.operations.stop(act, "bob")
-        assert await store.operations.go_on(act, 80, 100) == "bob"
+        assert await store.operations.report_progress(act, 80, 100) == "bob"
         await store.operations.finish(
-            act, runs=78, so_far=80, total=100, failed=[("a", "no"), ("b", "x" * 999)], problem="?"
+            act, runs=78, processed=80, total=100, failed=[("a", "no"), ("b", "x" * 999)], error="?"
         )
         ended = await twin.operations.get(act)
         assert ended is not None
-        assert (ended.is_over, ended.runs, ended.so_far, ended.problem, ended.stopped_by) == (True, 78, 80, "?", "bob")
+        assert (ended.is_finished, ended.runs, ended.processed, ended.error, ended.stopped_by) == (
+            True,
+            78,
+            80,
+            "?",
+            "bob",
+        )
         assert (ended.failed["a"], len(ended.failed["b"])) == ("no", 300)
 
     async def test_an_operation_ends_with_its_process(self, store: Store, twin: Store, travel: Travel) -> None:
         act = await store.operations.begin("cancel", "job:mail")
-        await store.operations.go_on(act, 1062, 2000)
+        await store.operations.report_progress(act, 1062, 2000)
         await travel(60.0)
         known = await twin.operations.get(act)
         assert known is not None
-        assert (known.is_over, known.problem) == (True, "its process ended after 1,062 of 2,000 runs: start it again")
-        await store.operations.go_on(act, 1063, 2000)  # it was only slow
+        assert (known.is_finished, known.error) == (True, "its process ended after 1,062 of 2,000 runs: start it again")
+        await store.operations.report_progress(act, 1063, 2000)  # it was only slow
         known = await twin.operations.get(act)
         assert known is not None
-        assert not known.is_over
+        assert not known.is_finished
 
     async def test_failures_are_counted_by_the_half_hour(self, store: Store) -> None:
         now = await store.now()
@@ -165,13 +177,13 @@ class Insight(StoreSetting):
             digits = f"{int((half + timedelta(minutes=minutes)).timestamp() * 1000):012x}"
             await failed(store, failure("no"), id=f"{digits[:8]}-{digits[8:]}{run_id()[13:-1]}{number}")
         [group] = await store.errors.list()
-        assert (await store.errors.lately())[group.id] == {half: 3, half + timedelta(minutes=30): 2}
+        assert (await store.errors.recent_counts())[group.id] == {half: 3, half + timedelta(minutes=30): 2}
 
     async def test_acts_are_on_record(self, store: Store, foreign: Store) -> None:
-        await store.acts.add([new_act("ann", "pause", "queue mail", reason="the server is down")])
-        await store.acts.add([new_act("bob", "retry", "job:mail", runs=3)])
-        await foreign.acts.add([new_act("eve", "retry", "job:mail")])
-        assert [(act.by, act.act, act.target, act.runs, act.reason) for act in await store.acts.list(5)] == [
+        await store.audit.add([new_audit_entry("ann", "pause", "queue mail", reason="the server is down")])
+        await store.audit.add([new_audit_entry("bob", "retry", "job:mail", runs=3)])
+        await foreign.audit.add([new_audit_entry("eve", "retry", "job:mail")])
+        assert [(act.principal, act.action, act.target, act.runs, act.reason) for act in await store.audit.list(5)] == [
             ("bob", "retry", "job:mail", 3, None),
             ("ann", "pause", "queue mail", None, "the server is down"),
         ]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from actorjobs._model.claims import Claim
-from actorjobs._model.lifecycle import LOSSES_UNTIL_POISON, RESCUE_BACKOFF_SECONDS
+from actorjobs._model.lifecycle import POISON_THRESHOLD, RESCUE_BACKOFF_SECONDS
 from actorjobs._model.run import Attempt, ErrorInfo, Outcome, Run, RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock
@@ -80,7 +80,7 @@ class Settling(StoreSetting):
         assert list(await settle(store, ending(claim, outcome, started_after=0.25, **how))) == [state]
         run = await store.runs.get(claim.run_id)
         assert (run.state, run.failures, run.reason) == (state, failures, reason)
-        assert run.losses == (1 if outcome is Outcome.LOST else 0)
+        assert run.lost_attempts == (1 if outcome is Outcome.LOST else 0)
         assert (run.attempt, run.claimed_by, run.claimed_at) == (1, OWNER, claim.claimed_at)
         assert run.attempted_at == later(claim.claimed_at, 0.25)
         if state in FINISHED_AT:
@@ -103,11 +103,11 @@ class Settling(StoreSetting):
         self, store: Store, travel: Travel, clock: Clock
     ) -> None:
         [new] = await accepted(store, envelope())
-        for losses in range(1, LOSSES_UNTIL_POISON):
+        for lost_attempts in range(1, POISON_THRESHOLD):
             [claim] = await take(store) or await take(store, poison_candidates=True)
             run = await end(store, claim, Outcome.LOST)
-            backoff = 0 if losses == 1 else RESCUE_BACKOFF_SECONDS * 2 ** (losses - 2)
-            assert (run.state, run.losses, run.failures) == (RunState.RETRYING, losses, 0)
+            backoff = 0 if lost_attempts == 1 else RESCUE_BACKOFF_SECONDS * 2 ** (lost_attempts - 2)
+            assert (run.state, run.lost_attempts, run.failures) == (RunState.RETRYING, lost_attempts, 0)
             assert run.available_at == later(clock.now(), backoff)
             await travel(backoff)
         [claim] = await take(store, poison_candidates=True)
@@ -119,13 +119,13 @@ class Settling(StoreSetting):
         [claim] = await take(store)
         await end(store, claim, Outcome.LOST)
         [claim] = await take(store)
-        assert claim.losses == 1
-        assert (await end(store, claim, Outcome.INTERRUPTED)).losses == 0
+        assert claim.lost_attempts == 1
+        assert (await end(store, claim, Outcome.INTERRUPTED)).lost_attempts == 0
 
     async def test_a_loss_that_does_not_count_costs_nothing(self, store: Store) -> None:
         claim = await taken(store)
         run = await end(store, claim, Outcome.LOST, counts=False)
-        assert (run.state, run.losses) == (RunState.RETRYING, 0)
+        assert (run.state, run.lost_attempts) == (RunState.RETRYING, 0)
 
     async def test_a_result_is_kept(self, store: Store) -> None:
         for result in (None, "null", "{}", '["🦆", 9007199254740993]', '"' + "x" * 200_000 + '"'):
@@ -257,7 +257,7 @@ class Settling(StoreSetting):
         states = list(await store.attempts.settle(group))
         assert states == ([None, None, RunState.SUCCEEDED] if is_first else [RunState.SUCCEEDED, None, None])
         run = await store.runs.get(new.run_id)
-        assert (run.result, run.failures, run.losses) == ("new", 0, 0)
+        assert (run.result, run.failures, run.lost_attempts) == ("new", 0, 0)
         assert [attempt.number for attempt in await store.runs.attempts(run.id)] == [1, 2]
 
     async def test_of_two_ends_of_an_attempt_in_one_group_the_first_counts(self, store: Store) -> None:

@@ -276,7 +276,9 @@ class StoreMachine:
         if not self._claims:
             return verb("attempts.running", self._random.choice(OWNERS))
         fence = self._random.choice(self._claims).fence
-        return verb("attempts.save_notes", [(fence, self._random.choice(["progress", "checkpoint"]), '{"page":7}')])
+        return verb(
+            "attempts.save_progress_updates", [(fence, self._random.choice(["progress", "checkpoint"]), '{"page":7}')]
+        )
 
     def _look_after_workers(self) -> Verb:
         owner = self._random.choice(OWNERS)
@@ -284,7 +286,7 @@ class StoreMachine:
         return self._random.choice(
             [
                 verb("workers.join", worker(fresh)),
-                verb("workers.beat", owner),
+                verb("workers.heartbeat", owner),
                 verb("workers.leave", owner),
                 verb("workers.blame", owner, self._some_id()),
                 verb("workers.list"),
@@ -379,6 +381,6 @@ class Matching(StoreSetting):
             pairs.append((reference, store))
         for owner in OWNERS:
             for store in pairs[0]:
-                await store.workers.join(worker(owner))
+                await store.workers.register(worker(owner))
         await travel(1)
         return pairs

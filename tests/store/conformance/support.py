@@ -135,7 +135,7 @@ async def take(store: Store, owner: str = OWNER, **fields: Any) -> list[Claim]:
 
 async def noted(store: Store, fence: Fence, column: Literal["progress", "checkpoint"], text: str) -> bool:
     """Save this of a running attempt. False if the fence no longer holds."""
-    [is_saved] = await store.attempts.save_notes([(fence, column, text)])
+    [is_saved] = await store.attempts.save_progress_updates([(fence, column, text)])
     assert isinstance(is_saved, bool)
     return is_saved
 
@@ -163,12 +163,12 @@ def ending(
     return Settlement(claim=claim, outcome=outcome, decision=decide(claim, result), **fields)
 
 
-def claim_of(run_id: str, **fields: Any) -> Claim:
+def row_to_claim(run_id: str, **fields: Any) -> Claim:
     """A claim made by hand."""
     facts: dict[str, Any] = {"run_id": run_id, "seq": 1, "owner": OWNER, "job": JOB, "version": 1, "queue": QUEUE}
     facts |= {"tenant": None, "priority": 4, "payload": "null", "constructor_args": None, "attempt": 1, "failures": 0}
     facts |= {
-        "losses": 0,
+        "lost_attempts": 0,
         "max_attempts": 5,
         "timeout": None,
         "retry": None,

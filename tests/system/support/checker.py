@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import actorjobs as aj
-from actorjobs._model.lifecycle import LOSSES_UNTIL_POISON
+from actorjobs._model.lifecycle import POISON_THRESHOLD
 
 TERMINAL = {aj.RunState.SUCCEEDED, aj.RunState.DEAD_LETTERED, aj.RunState.CANCELED, aj.RunState.EXPIRED}
 CLOCK_SLACK_SECONDS = 0.05
@@ -73,10 +73,12 @@ def violations(
         found += _of_run(runs[run_id], attempts[run_id], seen, about)
     found += [f"{run_id}: performed, but nobody asked for it" for run_id in effects if run_id not in told]
     # Chance may hit an innocent run five times. But by then it is a poison candidate, of which a process has only one.
-    blamed = Counter(
+    blocking_run_id = Counter(
         one.worker for run in runs.values() if run.reason == "poison" for one in _lost(attempts[run.id])[-3:]
     )
-    found += [f"the death of {worker} was blamed on {count} runs" for worker, count in blamed.items() if count > 1]
+    found += [
+        f"the death of {worker} was blamed on {count} runs" for worker, count in blocking_run_id.items() if count > 1
+    ]
     return found
 
 
@@ -86,7 +88,7 @@ def _lost(attempts: Sequence[aj.Attempt]) -> list[aj.Attempt]:
 
 def _of_run(run: aj.Run, attempts: Sequence[aj.Attempt], seen: dict[int, Effects], about: Told) -> Iterable[str]:
     if run.state not in TERMINAL:
-        yield f"{run.id}: {run.state} at the end (losses {run.losses})"
+        yield f"{run.id}: {run.state} at the end (losses {run.lost_attempts})"
         return
     numbers = [attempt.number for attempt in attempts]
     if numbers != list(range(1, len(numbers) + 1)) or run.attempt != len(numbers):
@@ -120,7 +122,7 @@ def _of_outcomes(run: aj.Run, attempts: Sequence[aj.Attempt], seen: dict[int, Ef
         yield f"{run.id}: {run.state} with succeeded attempts {won}"
     if won and (run.result != f"{run.id}/{won[0]}" or not seen.get(won[0], Effects()).ended):
         yield f"{run.id}: result {run.result!r} is not what attempt {won[0]} returned"
-    if run.reason == "poison" and len(_lost(attempts)) < LOSSES_UNTIL_POISON:
+    if run.reason == "poison" and len(_lost(attempts)) < POISON_THRESHOLD:
         yield f"{run.id}: dead-lettered as poison after {[a.outcome for a in attempts]}"
     if about.kind == "killer" and (run.state, run.reason) != (aj.RunState.DEAD_LETTERED, "poison"):
         yield f"{run.id}: a killer ended as {run.state} ({run.reason})"

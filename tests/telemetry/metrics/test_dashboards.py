@@ -17,7 +17,7 @@ from tests.telemetry.support import promql
 from tests.telemetry.support.prometheus import Programs
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
-FOLDER = DEPLOY / "grafana" / "dashboards"
+DIRECTORY = DEPLOY / "grafana" / "dashboards"
 NAMES = ("broker", "job", "overview", "workers")
 RULES = DEPLOY / "prometheus" / "rules.yaml"
 
@@ -36,7 +36,7 @@ def generator() -> ModuleType:
 
 
 def dashboard(name: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads((FOLDER / f"{name}.json").read_text())
+    found: dict[str, Any] = json.loads((DIRECTORY / f"{name}.json").read_text())
     return found
 
 
@@ -60,7 +60,7 @@ def expressions(name: str) -> list[str]:
 def test_what_is_generated_is_what_is_here(generator: ModuleType) -> None:
     for path, text in generator.files().items():
         assert path.read_text() == text, f"{path.name} is not as `make docs` writes it"
-    assert sorted(path.stem for path in FOLDER.iterdir()) == list(NAMES)
+    assert sorted(path.stem for path in DIRECTORY.iterdir()) == list(NAMES)
 
 
 def test_the_generator_refuses_what_no_metric_has(generator: ModuleType) -> None:

@@ -22,7 +22,7 @@ from opentelemetry.sdk.metrics import MeterProvider
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry._metrics import prometheus as metrics_prometheus
 from actorjobs.telemetry._metrics.catalog import METRICS, RETRIES
-from actorjobs.telemetry._metrics.instruments import meters_of
+from actorjobs.telemetry._metrics.instruments import get_meters
 from tests.brokers.topologies import forget
 from tests.support.ports import free_port
 from tests.telemetry.metrics.test_dashboards import NAMES, RULES, expressions, in_force
@@ -117,7 +117,7 @@ def test_every_panel_has_data(fleet: Fleet, prometheus_programs: Programs, tmp_p
         assert wait_for(all_have_data, 300), f"no data: {empty}\n{(tmp_path / 'workers.log').read_text()[-3000:]}"
 
         # What is shown is what happens: nothing stays where it began but what nobody provoked.
-        names = {metric.in_prometheus for metric in METRICS if metric.kind == "counter"} - SELDOM
+        names = {metric.prometheus_name for metric in METRICS if metric.kind == "counter"} - SELDOM
         grown = {name for name in names if float(prometheus.query(f"sum ({name})")[0]["value"][1]) > 0}
         assert grown == names
         assert float(prometheus.query("count (up == 1)")[0]["value"][1]) == 2
@@ -125,7 +125,7 @@ def test_every_panel_has_data(fleet: Fleet, prometheus_programs: Programs, tmp_p
         assert wait_for(lambda: len(prometheus.query(telling)) == 1, 300)  # one tells for both
         assert float(prometheus.query("sum (actorjobs_worker_slots_limit)")[0]["value"][1]) == 2 * (5 + 3)
         assert wait_for(lambda: "ActorjobsDeadLetters" in prometheus.alerts(), 300)
-        wrong = {"ActorjobsBrokerLost", "ActorjobsBrokerBlocked", "ActorjobsNobodyTells"}
+        wrong = {"ActorjobsBrokerDisconnected", "ActorjobsBrokerBlocked", "ActorjobsMetricsAbsent"}
         assert wait_for(lambda: not wrong & prometheus.alerts(), 300)  # it may have begun before all told something
 
     [telling] = [port for port in fleet.ports if answers(port)]
@@ -157,7 +157,7 @@ def test_a_server_serves_until_it_is_stopped() -> None:
     server = metrics_prometheus.MetricsServer(port=free_port(), host="127.0.0.1")
     reader = server.start()
     provider = MeterProvider(metric_readers=[reader])
-    meters = meters_of(provider)
+    meters = get_meters(provider)
     assert meters is not None
     meters.count(RETRIES, ("work", "test:work"), 3)
     url = f"http://127.0.0.1:{server.port}/metrics"
@@ -176,7 +176,7 @@ def test_names_are_those_that_the_exporter_makes() -> None:
     from prometheus_client import generate_latest
 
     reader: MetricReader = PrometheusMetricReader()
-    meters = meters_of(provider := MeterProvider(metric_readers=[reader]))
+    meters = get_meters(provider := MeterProvider(metric_readers=[reader]))
     assert meters is not None
     reading: dict[object, dict[tuple[str, ...], float]] = {}
     for metric in METRICS:

@@ -170,7 +170,7 @@ async def test_an_attempt_takes_as_long_as_its_span(
     async def slow_lookup(*_: Any) -> None:
         await asyncio.sleep(2)
 
-    monkeypatch.setattr(executor, "attempt_before", slow_lookup)
+    monkeypatch.setattr(executor, "previous_attempt", slow_lookup)
     provider, exporter = TracerProvider(), InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     async with make_runtime(work, tracer_provider=provider) as runtime:
@@ -246,7 +246,7 @@ async def test_a_snooze_is_no_retry(make_runtime: MakeRuntime, measured: Measure
 
 async def test_a_run_whose_worker_died(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work, meter_provider=None).client() as runtime:
-        await runtime.store.workers.join(WorkerInfo(id="ghost", host="gone", boot_id="gone", pid=1))
+        await runtime.store.workers.register(WorkerInfo(id="ghost", host="gone", boot_id="gone", pid=1))
         await work.dispatch(Work())
         [taken] = await runtime.store.attempts.claim_due(
             [ClaimRequest(queue="work", jobs={"test:work": 1}, limit=1)], "ghost"
@@ -350,7 +350,7 @@ async def test_buckets_are_as_the_list_has_them(make_runtime: MakeRuntime, measu
 async def test_units_and_descriptions_are_as_the_list_has_them(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work):
         await (await work.dispatch(Work())).result(timeout=60)
-    known = {metric.name: (metric.unit, metric.about) for metric in METRICS}
+    known = {metric.name: (metric.unit, metric.description) for metric in METRICS}
     for name, metric in measured.metrics().items():
         assert (metric.unit, metric.description) == known[name]
 
@@ -376,7 +376,7 @@ async def test_without_an_sdk_nothing_is_measured(
     make_runtime: MakeRuntime, provider: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made: list[object] = []
-    monkeypatch.setattr(session, "Metering", made.append)
+    monkeypatch.setattr(session, "RuntimeMetrics", made.append)
     async with make_runtime(work, meter_provider=provider):
         await (await work.dispatch(Work())).result(timeout=60)
     assert made == []
@@ -387,7 +387,7 @@ async def test_an_sdk_that_is_switched_off_measures_nothing(
 ) -> None:
     monkeypatch.setenv("OTEL_SDK_DISABLED", "true")
     made: list[object] = []
-    monkeypatch.setattr(session, "Metering", made.append)
+    monkeypatch.setattr(session, "RuntimeMetrics", made.append)
     async with make_runtime(work, meter_provider=MeterProvider()):
         await (await work.dispatch(Work())).result(timeout=60)
     assert made == []

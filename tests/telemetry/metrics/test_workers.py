@@ -14,9 +14,9 @@ from pydantic import BaseModel
 import actorjobs as aj
 from actorjobs._store.records import Backlog, WorkerInfo
 from actorjobs._worker import metrics as meter
-from actorjobs._worker.maintenance.statistics import BacklogRecord
+from actorjobs._worker.maintenance.statistics import BacklogRecorder
 from actorjobs.telemetry._metrics.catalog import METRICS, QUEUE_DEPTH, RETRIES
-from actorjobs.telemetry._metrics.instruments import MOST_SERIES, meters_of
+from actorjobs.telemetry._metrics.instruments import MOST_SERIES, get_meters
 from tests.brokers.topologies import forget
 from tests.telemetry.support.measured import Measured
 
@@ -40,11 +40,11 @@ async def blocking(payload: Work) -> None:
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(meter, "LOOK_SECONDS", 0.1)
+    monkeypatch.setattr(meter, "POLL_INTERVAL", 0.1)
     monkeypatch.setattr(meter, "BACKLOG_SECONDS", 0.2)
 
 
-class Gate:
+class Limiter:
     """An application's context: what holds all handlers up until it is opened."""
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ def make_runtime(runs_url: str) -> MakeRuntime:
 
 
 async def test_slots_and_what_waits(make_runtime: MakeRuntime) -> None:
-    measured, gate = Measured(), Gate()
+    measured, gate = Measured(), Limiter()
     async with make_runtime(measured, context=lambda: gate) as runtime:
         await runtime.dispatch_many([gated.envelope(Work(n=n)) for n in range(5)])
         await gated.options(delay=3600).dispatch(Work())
@@ -106,7 +106,7 @@ async def test_a_worker_that_measures_nothing_is_passed_over(make_runtime: MakeR
     async with make_runtime(measured, meter_provider=None) as silent, make_runtime(measured) as telling:
         await measured.until(lambda: bool(measured.points("actorjobs.queue.depth")))
         leases = await telling.store.workers.list()
-        assert [lease.serves is not None and lease.serves.measures for lease in leases] == [False, True]
+        assert [lease.metadata is not None and lease.metadata.reports_metrics for lease in leases] == [False, True]
         assert len(leases) == 2
         assert silent.is_open
 
@@ -115,12 +115,12 @@ async def test_a_worker_that_has_not_said_what_it_serves_is_left_the_telling(mak
     """Two that start at once must not both tell until they look again."""
     measured = Measured()
     async with make_runtime(measured, meter_provider=None).client() as runtime:
-        await runtime.store.workers.join(WorkerInfo(id="starting", host="other", boot_id="other", pid=1))
+        await runtime.store.workers.register(WorkerInfo(id="starting", host="other", boot_id="other", pid=1))
         async with make_runtime(measured):
             await measured.until(lambda: measured.total("actorjobs.sweeps") > 0)
             await asyncio.sleep(0.5)
             assert measured.points("actorjobs.queue.depth") == []
-            await runtime.store.workers.leave("starting")
+            await runtime.store.workers.unregister("starting")
             await measured.until(lambda: bool(measured.points("actorjobs.queue.depth")))
 
 
@@ -139,10 +139,10 @@ async def test_late_numbers_are_told_no_longer(make_runtime: MakeRuntime, monkey
 
 
 async def test_counting_is_no_load_on_the_store(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def rest(_record: BacklogRecord) -> float:
+    async def rest(_record: BacklogRecorder) -> float:
         return 3600.0
 
-    monkeypatch.setattr(BacklogRecord, "write", rest)  # it counts, too, whenever a minute begins
+    monkeypatch.setattr(BacklogRecorder, "write", rest)  # it counts, too, whenever a minute begins
     measured = Measured()
     async with make_runtime(measured) as runtime:
         await measured.until(lambda: bool(measured.points("actorjobs.queue.depth")))
@@ -159,7 +159,7 @@ async def test_counting_is_no_load_on_the_store(make_runtime: MakeRuntime, monke
 
 
 async def test_notifications_are_counted(make_runtime: MakeRuntime, rabbitmq_server: str) -> None:
-    measured, gate, namespace = Measured(), Gate(), f"metrics-{uuid4().hex[:12]}"
+    measured, gate, namespace = Measured(), Limiter(), f"metrics-{uuid4().hex[:12]}"
     gate.event.set()
     try:
         async with make_runtime(measured, broker=rabbitmq_server, namespace=namespace, context=lambda: gate):
@@ -180,7 +180,7 @@ def notifications(measured: Measured) -> dict[str, float]:
 
 
 async def test_a_broker_that_is_down_is_shown(make_runtime: MakeRuntime) -> None:
-    measured, gate = Measured(), Gate()
+    measured, gate = Measured(), Limiter()
     gate.event.set()
     async with make_runtime(measured, broker="amqp://127.0.0.1:1/", grace=0, context=lambda: gate):
         await (await gated.dispatch(Work())).result(timeout=60)  # performed all the same
@@ -230,7 +230,7 @@ async def test_observations_that_are_dropped_are_counted(
 
 def test_series_without_end_are_told_of_together() -> None:
     measured = Measured()
-    meters = meters_of(measured.provider)
+    meters = get_meters(measured.provider)
     assert meters is not None
     for n in range(MOST_SERIES + 500):
         meters.count(RETRIES, (f"queue-{n}", "test:work"))

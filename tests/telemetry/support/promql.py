@@ -19,7 +19,7 @@ def known_series() -> dict[str, Metric]:
     found: dict[str, Metric] = {}
     for metric in METRICS:
         suffixes = ("_bucket", "_sum", "_count") if metric.kind is InstrumentKind.HISTOGRAM else ("",)
-        found |= {f"{metric.in_prometheus}{suffix}": metric for suffix in suffixes}
+        found |= {f"{metric.prometheus_name}{suffix}": metric for suffix in suffixes}
     return found
 
 

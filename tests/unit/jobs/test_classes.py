@@ -16,7 +16,7 @@ import pytest
 from pydantic import BaseModel, RootModel
 from typing_extensions import TypeAliasType
 
-from actorjobs._jobs import Job, JobContext, JobOptions, JobRef, definition_of, definitions_in, job
+from actorjobs._jobs import Job, JobContext, JobOptions, JobRef, find_definitions, get_definition, job
 from actorjobs._jobs.dispatch.request import Dispatchable
 from actorjobs._jobs.options.spec import JOB_CHECKS
 from actorjobs._model.retry import Fixed, Retry
@@ -49,7 +49,7 @@ class BuildReport(Job[ReportRef, Report, Services]):
     tags = ["report"]  # noqa: RUF012 - as a user writes it
     aliases = ["reports:make"]  # noqa: RUF012
     title = "report"
-    shows = ("id",)
+    display_fields = ("id",)
 
     locale: str = "en"
     pages: list[int] = dataclasses.field(default_factory=list[int])
@@ -110,7 +110,7 @@ def test_a_definition_holds_what_the_class_says() -> None:
     assert definition.script == f"{__name__}:BuildReport"
     assert definition.is_async
     assert not Plain.definition.is_async
-    assert definition_of(BuildReport) is definition
+    assert get_definition(BuildReport) is definition
 
 
 def test_defaults_of_an_abstract_base_are_shared() -> None:
@@ -171,7 +171,7 @@ def test_a_base_may_be_generic_in_part_and_deep() -> None:
 
 def test_an_abstract_class_can_do_nothing() -> None:
     for act in (
-        lambda: definition_of(ApplicationJob),
+        lambda: get_definition(ApplicationJob),
         lambda: ApplicationJob.envelope(ReportRef(id=1)),
         lambda: ApplicationJob.build(),
         lambda: ApplicationJob.handle("x"),
@@ -187,7 +187,7 @@ def test_a_subclass_of_a_concrete_job_needs_a_name_of_its_own() -> None:
         pass
 
     with pytest.raises(InvalidOption, match="Child is abstract"):
-        definition_of(Child)
+        get_definition(Child)
 
     class Named(BuildReport):
         name = "reports:child"
@@ -195,13 +195,13 @@ def test_a_subclass_of_a_concrete_job_needs_a_name_of_its_own() -> None:
 
     assert Named.definition.name == "reports:child"
     assert (Named.definition.aliases, Named.definition.title) == ((), None), "they belong to one class"
-    assert (BuildReport.definition.title, Named.definition.shows) == ("report", ("id",))
+    assert (BuildReport.definition.title, Named.definition.display_fields) == ("report", ("id",))
     assert Named.envelope(ReportRef(id=1)).constructor_args == {"locale": "en", "pages": [], "zone": "a"}
     assert BuildReport.definition.name == "reports:build"
 
 
 def test_the_jobs_of_a_module_are_found_without_the_abstract_ones() -> None:
-    found = definitions_in(sys.modules[__name__])
+    found = find_definitions(sys.modules[__name__])
     assert [definition.name for definition in found] == [
         "reports:build",
         "plain:job",
@@ -213,7 +213,7 @@ def test_the_jobs_of_a_module_are_found_without_the_abstract_ones() -> None:
 
 def test_a_reference_cannot_be_registered() -> None:
     with pytest.raises(InvalidOption, match="register the job itself"):
-        definition_of(JobRef("a:b", ReportRef, None))
+        get_definition(JobRef("a:b", ReportRef, None))
 
 
 # --- constructor arguments -------------------------------------------------------------------------------------------
@@ -325,7 +325,7 @@ def test_types_of_the_enclosing_function_are_found() -> None:
 
 
 def test_a_constructor_argument_may_be_called_order() -> None:
-    definition = definition_of(make({"__annotations__": {"order": int}}))
+    definition = get_definition(make({"__annotations__": {"order": int}}))
     assert list(definition.constructor.fields) == ["order"]
 
 
@@ -376,7 +376,7 @@ def test_a_backoff_that_fails_leaves_it_to_the_policy(stored: str, caplog: pytes
 
 
 def test_a_job_without_a_backoff_is_not_even_constructed() -> None:
-    assert BuildReport.definition.backoff_override(1, ValueError(), "damaged") is None
+    assert BuildReport.definition.backoff_override(1, ValueError(), "corrupt") is None
 
 
 # --- what cannot be a job class --------------------------------------------------------------------------------------
@@ -440,7 +440,7 @@ def test_what_cannot_be_a_job_class_is_refused_at_definition(body: Any, message:
 
 
 def test_priority_zero_is_a_priority() -> None:
-    assert definition_of(make({"priority": 0})).declared["priority"] == 0
+    assert get_definition(make({"priority": 0})).declared["priority"] == 0
 
 
 @pytest.mark.parametrize("base", [Job, Job[int, None], Job[list[int], None], Job[P, None]])  # type: ignore[type-var]
@@ -450,7 +450,7 @@ def test_the_payload_of_a_class_is_a_model(base: Any) -> None:
 
 
 def test_a_root_model_is_a_payload() -> None:
-    assert definition_of(make({}, Job[RootModel[list[int]], None])).encode_payload([1]) == [1]
+    assert get_definition(make({}, Job[RootModel[list[int]], None])).encode_payload([1]) == [1]
 
 
 def test_a_result_must_be_storable() -> None:

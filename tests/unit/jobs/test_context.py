@@ -78,7 +78,7 @@ class Accepting:
     def runs(self) -> Any:
         return None
 
-    def knows(self, job: str) -> bool:
+    def has_job(self, job: str) -> bool:
         return True
 
     async def accept(self, envelope: Envelope, *, tx: Any = None) -> Accepted:
@@ -299,7 +299,7 @@ async def test_a_fake_records_what_a_handler_does() -> None:
     await ctx.progress(0.5, "half")
     await ctx.checkpoint(page=2)
     handle = await ctx.dispatch(keep, Note(text="a"))
-    assert ctx.progresses == [(0.5, "half")]
+    assert ctx.progress_updates == [(0.5, "half")]
     assert ctx.checkpoints == [{"page": 2}]
     assert ctx.state == {"page": 2}
     (envelope,) = ctx.dispatches
@@ -312,7 +312,7 @@ def test_a_fake_serves_functions_too() -> None:
     ctx.progress_sync(1)
     ctx.checkpoint_sync(a=1)
     assert ctx.dispatch_sync(count, 5).id == ctx.dispatches[0].id
-    assert (ctx.progresses, ctx.checkpoints) == ([(1.0, None)], [{"a": 1}])
+    assert (ctx.progress_updates, ctx.checkpoints) == ([(1.0, None)], [{"a": 1}])
     with pytest.raises(AttemptCanceled):
         ctx.check_canceled()
 

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, Field
 
-from actorjobs._jobs import Job, JobContext, JobDefaults, JobRef, Queue, RunHandle, job, request_for
+from actorjobs._jobs import Job, JobContext, JobDefaults, JobRef, Queue, RunHandle, build_request, job
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.routing import bind_handler, dispatching_through, tenant
 from actorjobs._model.retry import Exponential, Fixed, Retry
-from actorjobs._model.run import Accepted, Envelope, ErrorInfo, HistoryEntry, Run, RunState, trace_id_of
+from actorjobs._model.run import Accepted, Envelope, ErrorInfo, HistoryEntry, Run, RunState, parse_trace_id
 from actorjobs._model.transaction import Transaction
 from actorjobs.errors import InvalidOption, NoRuntime, PayloadInvalid, ResultInvalid, ResultTimeout, RunFailed
 from actorjobs.testing import RecordingDispatcher, fake_context
@@ -67,7 +67,7 @@ class Recorder:
     def runs(self) -> Recorder:
         return self
 
-    def knows(self, job: str) -> bool:
+    def has_job(self, job: str) -> bool:
         return True
 
     async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
@@ -210,7 +210,7 @@ async def test_within_a_handler_the_trace_goes_on() -> None:
     context = fake_context()
     bind_handler(ContextInternals(context), RecordingDispatcher())
     envelope = welcome.envelope(Welcome(email="a"))
-    assert envelope.trace_id == context.trace_id == trace_id_of(context.traceparent)
+    assert envelope.trace_id == context.trace_id == parse_trace_id(context.traceparent)
     assert envelope.parent == context.run_id
 
 
@@ -299,17 +299,17 @@ async def test_without_a_runtime_a_dispatch_says_so() -> None:
 def test_an_order_can_be_made_of_whatever_can_be_dispatched() -> None:
     envelope = welcome.envelope(Welcome(email="a"))
     session = Session()
-    assert request_for(welcome, Welcome(email="a"), delay=1).envelope.delay == 1
-    assert request_for(export, 7, fmt="csv").envelope.payload == {"report_id": 7, "fmt": "csv"}
-    assert request_for(Build, Welcome(email="a")).envelope.job == "build:it"
-    assert request_for(Build.build(locale="x"), Welcome(email="a")).envelope.constructor_args == {"locale": "x"}
-    assert request_for(envelope, tx=session).envelope is envelope
-    assert request_for(envelope, tx=session).tx is session
+    assert build_request(welcome, Welcome(email="a"), delay=1).envelope.delay == 1
+    assert build_request(export, 7, fmt="csv").envelope.payload == {"report_id": 7, "fmt": "csv"}
+    assert build_request(Build, Welcome(email="a")).envelope.job == "build:it"
+    assert build_request(Build.build(locale="x"), Welcome(email="a")).envelope.constructor_args == {"locale": "x"}
+    assert build_request(envelope, tx=session).envelope is envelope
+    assert build_request(envelope, tx=session).tx is session
     for stranger in (5, "mail:welcome", None, Welcome, object()):
         with pytest.raises(InvalidOption, match="dispatch takes a job or an envelope"):
-            request_for(stranger)
+            build_request(stranger)
     with pytest.raises(InvalidOption, match="tx must be"):
-        request_for(envelope, tx="nonsense")
+        build_request(envelope, tx="nonsense")
 
 
 # --- references ------------------------------------------------------------------------------------------------------

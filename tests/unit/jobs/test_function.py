@@ -17,7 +17,7 @@ from pydantic import BaseModel, Field, PlainSerializer, RootModel, SecretStr
 
 from actorjobs import _jobs as jobs
 from actorjobs._codec import encode
-from actorjobs._jobs import ArgsJob, Definition, JobContext, PayloadJob, definition_of, job
+from actorjobs._jobs import ArgsJob, Definition, JobContext, PayloadJob, get_definition, job
 from actorjobs._model.retry import Exponential, Fixed, Retry
 from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 from actorjobs.testing import fake_context
@@ -53,7 +53,7 @@ class Receipt(BaseModel):
     tags=["mail"],
     aliases=["mail:greet"],
     title="welcome mail",
-    shows=["email"],
+    display_fields=["email"],
 )
 async def send_welcome(payload: Welcome, ctx: JobContext[Services]) -> Receipt:
     """Send it."""
@@ -93,7 +93,7 @@ def test_a_definition_holds_what_the_decorator_was_told() -> None:
     declared = definition.declared
     assert (definition.timeout, declared["expires_in"], declared["retention"]) == (30, 3600, 86400)
     assert (declared["priority"], declared["tags"]) == (7, ("mail",))
-    assert (definition.title, definition.shows) == ("welcome mail", ("email",))
+    assert (definition.title, definition.display_fields) == ("welcome mail", ("email",))
     assert definition.script == f"{__name__}:send_welcome"
     assert definition.is_async
 
@@ -121,7 +121,7 @@ async def test_a_job_is_plainly_callable() -> None:
 
 
 def test_defining_imports_and_registers_nothing() -> None:
-    assert jobs.definition_of(send_welcome) is send_welcome.definition
+    assert jobs.get_definition(send_welcome) is send_welcome.definition
     assert isinstance(send_welcome, PayloadJob)
     assert isinstance(export, ArgsJob)
 
@@ -488,9 +488,9 @@ def test_what_cannot_be_a_job_is_refused_at_definition(function: Any, message: s
         ({"aliases": [5]}, "a job name"),
         ({"title": 5}, "title must be a string"),
         ({"title": "a\nb"}, "title must not contain"),
-        ({"shows": "email"}, "shows must be a list of fields"),
-        ({"shows": [5]}, "a field of shows must be a string"),
-        ({"shows": ["customer.email"]}, "shows: there is no field 'customer'"),
+        ({"display_fields": "email"}, "display_fields must be a list of fields"),
+        ({"display_fields": [5]}, "a field of display_fields must be a string"),
+        ({"display_fields": ["customer.email"]}, "display_fields: there is no field 'customer'"),
     ],
 )
 def test_a_bad_option_is_refused_at_definition(options: Any, message: str) -> None:
@@ -506,7 +506,7 @@ def test_a_bad_name_is_refused_at_once() -> None:
 @pytest.mark.parametrize("value", [5, "mail:welcome", None, lambda_free, BaseModel])
 def test_only_jobs_have_a_definition(value: Any) -> None:
     with pytest.raises(InvalidOption, match="not a job"):
-        definition_of(value)
+        get_definition(value)
 
 
 def test_the_coroutine_is_made_but_not_run_by_invoke() -> None:
@@ -565,9 +565,9 @@ def test_what_is_not_printed_is_hidden_wherever_it_stands() -> None:
     @job("test:transfer")
     async def transfer(accounts: dict[str, Account], pin: Annotated[str, Field(repr=False)]) -> None: ...
 
-    assert definition_of(transfer).hidden_fields == {"iban", "pin"}
-    assert definition_of(pay).hidden_fields == {"number"}
-    assert definition_of(place).hidden_fields == definition_of(both).hidden_fields == {"number", "code"}
+    assert get_definition(transfer).hidden_fields == {"iban", "pin"}
+    assert get_definition(pay).hidden_fields == {"number"}
+    assert get_definition(place).hidden_fields == get_definition(both).hidden_fields == {"number", "code"}
 
 
 @pytest.mark.parametrize(
@@ -581,7 +581,7 @@ def test_a_dataclass_of_any_kind_is_a_parameter(options: str) -> None:
 
     pay.__annotations__["card"] = kind
     paying = job("test:pay")(pay)
-    assert definition_of(paying).hidden_fields == {"number"}
+    assert get_definition(paying).hidden_fields == {"number"}
     assert paying.envelope(kind(number="7"), 1).payload == {"card": {"number": "7", "holder": ""}, "amount": 1}
 
 
@@ -600,6 +600,6 @@ def test_a_dataclass_may_have_fields_that_it_computes_itself() -> None:
         return scan
 
     envelope = read.envelope(Scan("a.pdf"), pages=2)
-    assert definition_of(read).decode_payload(encode(envelope.payload)) == {"scan": Scan("a.pdf"), "pages": 2}
+    assert get_definition(read).decode_payload(encode(envelope.payload)) == {"scan": Scan("a.pdf"), "pages": 2}
     with pytest.raises(PayloadInvalid, match="unexpected keyword argument"):
         cast("Any", read).envelope(Scan("a.pdf"), size=1)

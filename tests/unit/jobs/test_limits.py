@@ -10,23 +10,23 @@ import pytest
 from pydantic import BaseModel, Field
 
 import actorjobs as aj
-from actorjobs._jobs import Lanes, Rule, definition_of, key_of, keys_in
+from actorjobs._jobs import Partitions, Rule, get_definition, limit_key, parse_limit_keys
 from actorjobs._jobs.options.limits import Limit
 from actorjobs._jobs.registry import Registry
-from actorjobs._store.limits.limiter import SECOND, Gate
+from actorjobs._store.limits.limiter import SECOND, Limiter
 from actorjobs.errors import InvalidOption
 
 
-def lanes(*limits: Limit, **queue: Any) -> Lanes:
+def partitions(*limits: Limit, **queue: Any) -> Partitions:
     @aj.job("of:job", limits=limits)
-    async def of_job(n: int = 0, customer: str | None = None) -> None: ...
+    async def for_job(n: int = 0, customer: str | None = None) -> None: ...
 
-    return Lanes({"of:job": definition_of(of_job)}, {"default": aj.Queue(**queue)})
+    return Partitions({"of:job": get_definition(for_job)}, {"default": aj.Queue(**queue)})
 
 
-def keys(book: Lanes, payload: Any = None, **fields: Any) -> tuple[str, ...]:
+def keys(book: Partitions, payload: Any = None, **fields: Any) -> tuple[str, ...]:
     one = aj.Envelope(job="of:job", queue="default", payload=payload or {}, **fields)
-    return keys_in(book.placed(one).lane)
+    return parse_limit_keys(book.assign(one).partition_key)
 
 
 async def unfinished(payload: Any) -> str:
@@ -54,24 +54,24 @@ def region(payload: Any) -> str:
     ],
 )
 def test_a_limit_counts_for_its_key(limit: Limit, expected: str) -> None:
-    assert keys(lanes(limit), {"customer": "dear"}, tenant="acme") == (expected,)
+    assert keys(partitions(limit), {"customer": "dear"}, tenant="acme") == (expected,)
 
 
 def test_none_has_no_limit_and_strange_values_become_digests() -> None:
-    book = lanes(aj.Concurrency(1, by="customer"))
+    book = partitions(aj.Concurrency(1, by="customer"))
     [none] = keys(book, {"customer": None})
     assert book.rule(none) is None
     assert book.rule(*keys(book, {"customer": "base64=="})) == Rule(concurrency=1)
     for strange in ("x" * 41, "a\x1fb", "", "line\nline"):
         [key] = keys(book, {"customer": strange})
         assert key.startswith("customer=#")
-        assert key == key_of("customer", strange)
+        assert key == limit_key("customer", strange)
         assert book.rule(key) == Rule(concurrency=1)
 
 
 def test_a_function_that_fails_in_a_worker_ends_no_limit() -> None:
-    book = lanes(aj.Concurrency(1, by=failing))
-    [key] = keys_in(book.lane(aj.Envelope(job="of:job", queue="default", payload={}), is_strict=False))
+    book = partitions(aj.Concurrency(1, by=failing))
+    [key] = parse_limit_keys(book.compute_key(aj.Envelope(job="of:job", queue="default", payload={}), strict=False))
     assert book.rule(key) == Rule(concurrency=1)
 
 
@@ -82,16 +82,16 @@ def test_a_secret_is_in_no_key() -> None:
     @aj.job("of:secret", limits=[aj.Concurrency(1, by="token")])
     async def login(payload: Login) -> None: ...
 
-    book = Lanes({"of:secret": definition_of(login)}, {})
+    book = Partitions({"of:secret": get_definition(login)}, {})
     one = login.envelope(Login(token="hunter2"))
-    assert "hunter2" not in book.placed(one).lane
+    assert "hunter2" not in book.assign(one).partition_key
 
 
 def test_lanes_sort_by_priority_and_hold_what_is_due() -> None:
-    book = lanes(aj.Rate(1, key="api"), fair_by="tenant")
+    book = partitions(aj.Rate(1, key="api"), fair_by="tenant")
     urgent, late = (aj.Envelope(job="of:job", queue="default", priority=p, tenant="acme") for p in (9, 0))
-    assert book.placed(urgent).lane < book.placed(late).lane
-    assert book.placed(urgent).lane == "0=acme\x1fapi"
+    assert book.assign(urgent).partition_key < book.assign(late).partition_key
+    assert book.assign(urgent).partition_key == "0=acme\x1fapi"
     assert keys(book, delay=5) == ()
 
 
@@ -105,17 +105,17 @@ def test_lanes_sort_by_priority_and_hold_what_is_due() -> None:
         lambda: aj.Concurrency(1, by=lambda payload: payload),
         lambda: aj.Concurrency(1, by=3),  # type: ignore[arg-type]
         lambda: aj.Concurrency(1, by=unfinished),
-        lambda: lanes(aj.Rate(10, key="crm"), aj.Concurrency(2, by="customer", key="crm")),
+        lambda: partitions(aj.Rate(10, key="crm"), aj.Concurrency(2, by="customer", key="crm")),
         lambda: aj.Queue(fair_by="tenant", weights=[1]),  # type: ignore[arg-type]
-        lambda: lanes(fair_by="tenent"),
+        lambda: partitions(fair_by="tenent"),
         lambda: aj.Queue(weights={"a": 2}),
-        lambda: keys(lanes(aj.Concurrency(1, by=failing))),
-        lambda: keys(lanes(aj.Concurrency(1, by=lambda payload: object(), key="object"))),
+        lambda: keys(partitions(aj.Concurrency(1, by=failing))),
+        lambda: keys(partitions(aj.Concurrency(1, by=lambda payload: object(), key="object"))),
         lambda: aj.Queue(limit=3),  # type: ignore[arg-type]
         lambda: aj.Queue(fair_by="tenant", weights={"a": 0}),
-        lambda: lanes(aj.Concurrency(1, by="unknown")),
-        lambda: lanes(*[aj.Concurrency(1, key=f"k{n}") for n in range(6)]),
-        lambda: lanes(aj.Concurrency(1, key="k"), aj.Concurrency(2, key="k")),
+        lambda: partitions(aj.Concurrency(1, by="unknown")),
+        lambda: partitions(*[aj.Concurrency(1, key=f"k{n}") for n in range(6)]),
+        lambda: partitions(aj.Concurrency(1, key="k"), aj.Concurrency(2, key="k")),
     ],
 )
 def test_what_cannot_work_is_refused(wrong: Any) -> None:
@@ -136,7 +136,7 @@ def test_two_jobs_agree_on_the_limits_of_a_key() -> None:
 
 
 def test_operators_replace_what_is_declared() -> None:
-    book = lanes(aj.Concurrency(2, by="customer"), aj.Rate(5, key="api"))
+    book = partitions(aj.Concurrency(2, by="customer"), aj.Rate(5, key="api"))
     book.settings = {"customer": Rule(concurrency=4), "customer=1": Rule(concurrency=0), "api": Rule(concurrency=9)}
     assert book.rule("customer=2") == Rule(concurrency=4)
     assert book.rule("customer=1") == Rule(concurrency=0)
@@ -147,23 +147,23 @@ def test_a_rate_holds_in_every_period_whenever_runs_start() -> None:
     dice = random.Random(20)
     for _ in range(50):
         limit, per = dice.randint(1, 40), dice.choice((0.5, 1.0, 60.0))
-        gate, starts, now = Gate(rule=Rule(rate=(limit, per))), list[int](), 0
+        gate, starts, now = Limiter(rule=Rule(rate=(limit, per))), list[int](), 0
         for _ in range(300):
             now += round(dice.expovariate(8 / per) * SECOND)
-            gate = Gate.load(gate.rule, gate.dump())
+            gate = Limiter.load(gate.rule, gate.dump())
             gate.now = now
-            if taken := min(gate.room, dice.randint(1, limit)):
+            if taken := min(gate.available, dice.randint(1, limit)):
                 gate.take(taken)
                 starts += [now] * taken
             else:
-                assert gate.opens_at is not None
-                assert now < gate.opens_at <= now + 1.1 * per * SECOND
+                assert gate.available_at is not None
+                assert now < gate.available_at <= now + 1.1 * per * SECOND
         for first, start in enumerate(starts):
             assert bisect_left(starts, start + per * SECOND) - first <= limit
 
 
 def test_the_state_of_a_rate_stays_small() -> None:
-    gate = Gate(rule=Rule(rate=(1_000_000, 3600.0)))
+    gate = Limiter(rule=Rule(rate=(1_000_000, 3600.0)))
     for second in range(3600):
         gate.now = second * SECOND
         gate.take(200)

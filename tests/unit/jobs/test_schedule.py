@@ -9,8 +9,8 @@ import pytest
 from pydantic import BaseModel
 
 import actorjobs as aj
-from actorjobs._jobs.declare.schedule import run_for
-from actorjobs._model.timing import MOST_COUNTED, MOST_MADE_UP, Timing, plan
+from actorjobs._jobs.declare.schedule import envelope_for_tick
+from actorjobs._model.timing import MAX_CATCH_UP, MOST_COUNTED, Timing, plan
 
 NOON = datetime(2027, 6, 1, 12, tzinfo=UTC)
 HOURLY: dict[str, Any] = {"every": 3600}
@@ -56,8 +56,8 @@ def test_ticks_that_were_missed(options: dict[str, Any], late: float, made: list
 def test_a_year_without_workers_is_soon_dealt_with(times: dict[str, Any], misfire: Any) -> None:
     timing, now = Timing(**times, misfire=misfire), NOON + timedelta(days=365, seconds=-90)
     planned = plan(timing, timing.next_after(NOON), now, is_active=False)
-    assert len(planned.runs) == {"one": 61 if "every" in times else 1, "all": MOST_MADE_UP}[misfire]
-    assert planned.missed >= MOST_COUNTED - MOST_MADE_UP
+    assert len(planned.runs) == {"one": 61 if "every" in times else 1, "all": MAX_CATCH_UP}[misfire]
+    assert planned.missed >= MOST_COUNTED - MAX_CATCH_UP
     assert planned.runs[-1] <= now < planned.next_at == timing.next_after(planned.runs[-1])
 
 
@@ -95,7 +95,7 @@ def test_every_counts_from_a_fixed_origin() -> None:
 
 def test_jitter_delays_a_run_by_the_same_time_on_every_host() -> None:
     schedule = aj.Schedule("a", job=report.options(delay=60), payload=Nothing(), every=3600, jitter=600)
-    made = [run_for(tick, "a", schedule.timing, schedule.envelope) for tick in (NOON, NOON, *hours(1, 2, 3))]
+    made = [envelope_for_tick(tick, "a", schedule.timing, schedule.envelope) for tick in (NOON, NOON, *hours(1, 2, 3))]
     delays = [(run.run_at - tick).total_seconds() for run, tick in zip(made[1:], hours(0, 1, 2, 3), strict=True)]
     assert made[0].run_at == made[1].run_at
     assert len(set(delays)) == 4

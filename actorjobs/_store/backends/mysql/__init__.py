@@ -6,11 +6,11 @@ from sqlalchemy.engine import URL
 
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.schema import MysqlSchema
-from actorjobs._store.backends.mysql.server_info import read_server_facts
+from actorjobs._store.backends.mysql.server_info import read_server_info
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.dialect import Dialect
-from actorjobs._store.sql.pooled import usual_connections
+from actorjobs._store.sql.pooled import baseline_connections
 from actorjobs._support.clock import Clock
 
 
@@ -35,6 +35,6 @@ BACKEND = Backend(
     schema=MysqlSchema(),
     errors=ERRORS,
     external_drivers={"MySQLdb": "mysqldb", "pymysql": "pymysql"},
-    busy_connections=usual_connections,
-    read_server_facts=read_server_facts,
+    busy_connections=baseline_connections,
+    read_server_info=read_server_info,
 )

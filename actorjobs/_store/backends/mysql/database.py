@@ -19,8 +19,8 @@ from sqlalchemy.exc import DataError, DBAPIError, DisconnectionError, IntegrityE
 
 from actorjobs._store.backends.mysql.dialect import LOCK_WAIT_SECONDS, STRICT
 from actorjobs._store.backends.mysql.errors import ERRORS
-from actorjobs._store.sql.database import Only, OnNews, Problem
-from actorjobs._store.sql.pooled import ABANDONED_SECONDS, PooledDatabase, end_when_silent, pool_options
+from actorjobs._store.sql.database import OnError, Only, OnNotification
+from actorjobs._store.sql.pooled import ABANDONED_SECONDS, PooledDatabase, pool_options, set_tcp_timeouts
 from actorjobs.errors import InvalidOption
 
 T = TypeVar("T")
@@ -53,21 +53,21 @@ class MysqlDatabase(PooledDatabase):
         for_application = partial(_engine, address, options, pool)
         super().__init__(url, engine, for_application=for_application, timeout_seconds=TRANSACTION_TIMEOUT_SECONDS)
 
-    def is_about_value(self, error: DBAPIError) -> bool:
+    def is_data_error(self, error: DBAPIError) -> bool:
         return isinstance(error, DataError | IntegrityError) or ERRORS.code(error) in _ABOUT_VALUES
 
     def _is_closed(self, driver_connection: Any) -> bool:
         transport = driver_connection._transport
         return not driver_connection.connected or transport is None or transport.is_closing()
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, has_turn: bool = False) -> T:
+    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, throttled: bool = False) -> T:
         connected = partial(self._in_mode, is_autocommit=only == "one write")
-        return await self._answered(connected, work, has_turn=has_turn)
+        return await self._answered(connected, work, throttled=throttled)
 
-    async def read(self, work: Callable[[Connection], T], *, has_turn: bool = False) -> T:
+    async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
         """In either mode each statement sees what is committed by then. An idle worker stays in that of its heartbeat,
         which needs no rollback."""
-        return await self._answered(self._engine.connect, work, has_turn=has_turn)
+        return await self._answered(self._engine.connect, work, throttled=throttled)
 
     @contextmanager
     def _in_mode(self, *, is_autocommit: bool) -> Generator[Connection]:
@@ -76,7 +76,7 @@ class MysqlDatabase(PooledDatabase):
                 connection.exec_driver_sql(f"SET autocommit = {int(is_autocommit)}")
             yield connection
 
-    def listen(self, on_news: OnNews) -> AbstractAsyncContextManager[Problem]:
+    def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:
         return nullcontext(lambda: None)
 
     def notify(self, topic: str, count: float) -> None:
@@ -90,7 +90,7 @@ def _engine(address: URL, options: dict[str, Any], pool: dict[str, Any]) -> Engi
 
 
 def _on_connect(connection: Any, _record: object) -> None:
-    end_when_silent(connection.driver_connection)
+    set_tcp_timeouts(connection.driver_connection)
 
 
 def _check_idle(_connection: Any, record: Any, _pooled: Any) -> None:

@@ -23,9 +23,9 @@ from actorjobs._store.backends.mysql import statements as sql
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.backends.mysql.schema import from_naive, to_naive
 from actorjobs._store.sql.dialect import Dialect, json_path
-from actorjobs._store.sql.new_rows import New, dated
-from actorjobs._store.sql.rows import StepRow, claim_of_waiting, settled_row
-from actorjobs._store.sql.syntax import Words
+from actorjobs._store.sql.new_rows import New, add_timestamps
+from actorjobs._store.sql.rows import StepRow, settled_row, waiting_row_to_claim
+from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs.errors import StoreUnavailable
 
 MIGRATION_WAIT_SECONDS = 20
@@ -36,7 +36,7 @@ STRICT = "STRICT_ALL_TABLES,NO_ZERO_IN_DATE,NO_ZERO_DATE,ERROR_FOR_DIVISION_BY_Z
 """Under any other mode these servers may cut what is too long without an error."""
 
 
-WORDS = Words(
+WORDS = SqlSyntax(
     now="UTC_TIMESTAMP(6)",
     in_list="{column} IN :{name}",
     version="""CAST(JSON_UNQUOTE(JSON_EXTRACT(:versions, CONCAT('$."', job, '"'))) AS SIGNED)""",
@@ -49,7 +49,7 @@ ON DUPLICATE KEY UPDATE actorjobs_limit_keys.used_at = actorjobs_limit_keys.used
     locks_briefly="SELECT /*+ MAX_EXECUTION_TIME(1000) */ {rows} {order} FOR UPDATE /*M! WAIT 1 */",
     to_datetime=from_naive,
     is_waiting=tuple(f"state = '{state}'" for state in sql.WAITING_STATES),
-    by_index="FORCE INDEX ({})",
+    index_hint="FORCE INDEX ({})",
     as_text="{} COLLATE utf8mb4_bin",
     expands=True,
     seeks="never",
@@ -57,7 +57,7 @@ ON DUPLICATE KEY UPDATE actorjobs_limit_keys.used_at = actorjobs_limit_keys.used
 
 
 T = TypeVar("T")
-Place: TypeAlias = tuple[str, str, str | None]
+UniqueKey: TypeAlias = tuple[str, str, str | None]
 """An idempotency key, or the digest of a unique run, with the tenant and the job that it belongs to."""
 
 LARGEST_STATEMENT = 4 * 1024 * 1024
@@ -78,15 +78,15 @@ class MysqlDialect(Dialect):
     Settings last as long as the connection on these servers, not the transaction, so each setting is put back.
     """
 
-    words = WORDS
+    syntax = WORDS
 
     def add_runs(
-        self, connection: Connection, namespace: str, new: Sequence[New], *, are_alike: bool = False
+        self, connection: Connection, namespace: str, new: Sequence[New], *, uniform: bool = False
     ) -> list[bool]:
         """Keys are locked in their order."""
         went_in = [False] * len(new)
         now = self.now(connection)
-        rows = [dated(one, now, to_naive) for one in new]
+        rows = [add_timestamps(one, now, to_naive) for one in new]
         keys = [(row["tenant"], row["job"], row["idempotency_key"]) for row in rows]
         digests = [(row["tenant"], row["job"], row["unique_digest"]) for row in rows]
         held = _held(connection, namespace, sql.HELD_KEYS, keys) | _held(
@@ -121,25 +121,25 @@ class MysqlDialect(Dialect):
         if found:
             ids = [row.id for row in found]
             connection.exec_driver_sql(sql.CLAIM.format(ids=_marks(ids)), (now, owner, *ids))
-        claims = [claim_of_waiting(row, owner, from_naive(now), from_naive) for row in found]
+        claims = [waiting_row_to_claim(row, owner, from_naive(now), from_naive) for row in found]
         if claims or request.poison_candidates:
             return ClaimResult(claims=claims, next_due=0.0 if claims else None)
         if any(at is not None and at <= now for band in bands for at in band[2:]):
             return _later(connection, where, now)
         return ClaimResult(claims=claims, next_due=_next_due(bands, now))
 
-    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
+    def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
         return _later(connection, (namespace, queue), to_naive(self.now(connection)))
 
     def settle(
-        self, connection: Connection, settlements: Sequence[Settlement], *, skips_locked: bool = False
+        self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool = False
     ) -> list[RunState | None]:
         now = to_naive(self._clock.now()) if self._clock.is_virtual else None
         rows = [settled_row(settlement, self.cipher) for settlement in settlements]
         in_order = sorted(rows, key=lambda row: row["run_id"])
         for part in _parts(in_order, lambda row: len(row["result"] or "") + len(row["error"] or "")):
             ids = sorted({row["run_id"] for row in part})
-            query = sql.HELD.format(ids=_marks(ids)) + ("SKIP LOCKED" if skips_locked else "")
+            query = sql.HELD.format(ids=_marks(ids)) + ("SKIP LOCKED" if skip_locked else "")
             found = connection.exec_driver_sql(query, tuple(ids))
             held = {(run.id, run.attempt, run.claimed_by): run for run in found}
             ends = [row for row in part if _ends(row, held.get((row["run_id"], row["attempt"], row["owner"])), now)]
@@ -150,7 +150,7 @@ class MysqlDialect(Dialect):
         return [row["state"] and RunState(row["state"]) for row in rows]
 
     def save_steps(self, connection: Connection, rows: Sequence[StepRow]) -> set[tuple[str, str]]:
-        now = to_naive(self.time_of_step()) if self._clock.is_virtual else None
+        now = to_naive(self.step_timestamp()) if self._clock.is_virtual else None
         for part in _parts(rows, lambda row: len(row["result"] or "") + len(row["error"] or "")):
             written = [{**row, "due_at": None if row["due_at"] is None else to_naive(row["due_at"])} for row in part]
             connection.exec_driver_sql(sql.SAVE_STEPS, (now, orjson.dumps(written).decode(), now))
@@ -173,24 +173,24 @@ class MysqlDialect(Dialect):
         key = next(iter(table.primary_key))
         return mysql.insert(table).on_duplicate_key_update({key.name: key})
 
-    def add_up(self, table: Table, counts: Sequence[str]) -> Any:
+    def upsert_counters(self, table: Table, counts: Sequence[str]) -> Any:
         new = mysql.insert(table)
         return new.on_duplicate_key_update({name: table.c[name] + new.inserted[name] for name in counts})
 
-    def by_index(self, query: Any, table: Table, index: str) -> Any:
+    def index_hint(self, query: Any, table: Table, index: str) -> Any:
         return query.with_hint(table, f"FORCE INDEX ({index})", "mysql")
 
-    def of_now(self, query: Any) -> Any:
+    def read_latest(self, query: Any) -> Any:
         return query.with_for_update(read=True)
 
     @contextmanager
-    def waiting_at_most(self, connection: Connection, seconds: float) -> Generator[None]:
+    def lock_timeout_scope(self, connection: Connection, seconds: float) -> Generator[None]:
         with _put_back(connection, {"innodb_lock_wait_timeout": LOCK_WAIT_SECONDS}):
             _set(connection, {"innodb_lock_wait_timeout": max(1, ceil(seconds))})  # whole seconds only
             yield
 
     @contextmanager
-    def as_guest(self, connection: Connection) -> Generator[object]:
+    def in_user_transaction(self, connection: Connection) -> Generator[object]:
         found = connection.execute(text("SELECT @@innodb_lock_wait_timeout, @@sql_mode, DATABASE()")).one()
         with _put_back(connection, {"innodb_lock_wait_timeout": found[0], "sql_mode": found[1]}):
             _set(connection, {"sql_mode": STRICT})
@@ -241,7 +241,7 @@ def _put_back(connection: Connection, settings: dict[str, Any]) -> Generator[Non
     _set(connection, settings)
 
 
-def _held(connection: Connection, namespace: str, statement: str, wanted: Sequence[Place]) -> set[Place]:
+def _held(connection: Connection, namespace: str, statement: str, wanted: Sequence[UniqueKey]) -> set[UniqueKey]:
     """The places that a run has already. This waits for those that another transaction is just taking.
 
     An INSERT would wait too, and the index decides in the end. But a waiting INSERT locks the gap before the place, and
@@ -253,7 +253,7 @@ def _held(connection: Connection, namespace: str, statement: str, wanted: Sequen
     for tenant, job, place in wanted:
         if place is not None:
             places.setdefault((tenant, job), []).append(place)
-    held: set[Place] = set()
+    held: set[UniqueKey] = set()
     for (tenant, job), some in sorted(places.items()):
         query = statement.format(places=_marks(some))
         found = connection.exec_driver_sql(query, (namespace, tenant, job, *some))
@@ -363,11 +363,11 @@ def _ends(row: dict[str, Any], held: Any, now: datetime | None) -> bool:
         return False
     at: datetime = now or held.read_at
     if held.is_to_cancel and row["state"] != "succeeded":
-        row.update(state="canceled", is_over=True, reason=held.reason)
-    due = held.available_at if row["is_over"] else at + timedelta(seconds=row["delay"])
+        row.update(state="canceled", is_finished=True, reason=held.reason)
+    due = held.available_at if row["is_finished"] else at + timedelta(seconds=row["delay"])
     began = held.claimed_at + timedelta(seconds=row["started_after"])
     row.update(attempted_at=_written(began), available_at=_written(due), ended_at=_written(at))
-    row.update({name: int(row[name]) for name in ("is_over", "ends_expiry")})
+    row.update({name: int(row[name]) for name in ("is_finished", "ends_expiry")})
     return True
 
 

@@ -57,7 +57,7 @@ class MysqlSchema(SchemaAdapter):
 
         return mysql.DATETIME(fsp=6)  # TIMESTAMP ends in 2038
 
-    def word_type(self, dialect: Dialect, length: int) -> TypeEngine[Any]:
+    def short_text_type(self, dialect: Dialect, length: int) -> TypeEngine[Any]:
         from sqlalchemy.dialects import mysql
 
         # Both servers have `utf8mb4_bin`, but it pads, so 'a' and 'a ' would be one key.

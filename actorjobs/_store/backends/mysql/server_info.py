@@ -7,7 +7,7 @@ from sqlalchemy.exc import DBAPIError
 
 from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.sql.database import Database
-from actorjobs._store.sql.diagnostics import Blockers, OldTransaction, ServerFacts, inspect_server
+from actorjobs._store.sql.diagnostics import Blockers, OldTransaction, ServerInfo, inspect_server
 
 # Times are those of the server's own time zone. At other levels of isolation a transaction keeps dead rows only while a
 # statement runs. These servers do not say in which tables a transaction has locked rows.
@@ -23,7 +23,7 @@ ORDER BY trx_started
 """)
 
 
-async def read_server_facts(database: Database) -> ServerFacts:
+async def read_server_info(database: Database) -> ServerInfo:
     return await inspect_server(database, _read_connections, _read_blockers)
 
 

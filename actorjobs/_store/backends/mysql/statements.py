@@ -43,7 +43,7 @@ def _bands(condition: str) -> str:
     (Sorted by the priority too, which is one and the same: MySQL would read and sort the whole band without it.)
     """
     earliest = ", ".join(
-        f"(SELECT available_at {BAND} = '{state}' AND lane = '' AND priority = band.priority {condition} "
+        f"(SELECT available_at {BAND} = '{state}' AND partition_key = '' AND priority = band.priority {condition} "
         "ORDER BY priority, available_at LIMIT 1)"
         for state in WAITING_STATES
     )
@@ -61,22 +61,22 @@ IS_KNOWN = """(version = 1
   OR version <= CAST(JSON_UNQUOTE(JSON_EXTRACT(%s, CONCAT('$."', job, '"'))) AS SIGNED))"""
 
 DUE = f"""
-SELECT id {BAND} = %s AND lane = '' AND priority = %s AND available_at >= %s AND available_at <= %s
-  AND {CLAIMABLE} AND losses < 2 AND job IN ({{jobs}}) AND {IS_KNOWN}
+SELECT id {BAND} = %s AND partition_key = '' AND priority = %s AND available_at >= %s AND available_at <= %s
+  AND {CLAIMABLE} AND lost_attempts < 2 AND job IN ({{jobs}}) AND {IS_KNOWN}
 ORDER BY available_at LIMIT %s
 """
 
 LOCK = f"""
 SELECT {CLAIMED_SQL} FROM actorjobs_runs FORCE INDEX (PRIMARY)
-WHERE id IN ({{ids}}) AND state = %s AND lane = '' AND available_at <= %s AND {CLAIMABLE} AND {IS_KNOWN}
+WHERE id IN ({{ids}}) AND state = %s AND partition_key = '' AND available_at <= %s AND {CLAIMABLE} AND {IS_KNOWN}
 LIMIT %s FOR UPDATE SKIP LOCKED
 """
 
 POISON_CANDIDATE = f"""FROM actorjobs_runs FORCE INDEX (actorjobs_runs_poison)
-WHERE namespace = %s AND queue = %s AND losses >= 2 AND {WAITING_SQL} AND available_at <= %s"""
+WHERE namespace = %s AND queue = %s AND lost_attempts >= 2 AND {WAITING_SQL} AND available_at <= %s"""
 
 DUE_POISON_CANDIDATES = f"""
-SELECT {CLAIMED_SQL} {POISON_CANDIDATE} AND lane = ''
+SELECT {CLAIMED_SQL} {POISON_CANDIDATE} AND partition_key = ''
   AND {CLAIMABLE} AND job IN ({{jobs}}) AND {IS_KNOWN}
 ORDER BY priority DESC, available_at LIMIT %s FOR UPDATE SKIP LOCKED
 """
@@ -96,7 +96,7 @@ FROM actorjobs_runs FORCE INDEX (PRIMARY) WHERE id IN ({{ids}}) AND state = 'run
 """
 
 END_ATTEMPT = """
-INSERT INTO actorjobs_attempts (run_id, number, outcome, led_to, started_at, ended_at, worker, actor, error, span_id,
+INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error, span_id,
   trace_id)
 VALUES """
 END_ATTEMPT_ROW = f"({', '.join(['%s'] * 11)})"
@@ -126,14 +126,14 @@ WHERE s.run_id IN ({ids}) AND r.claimed_by IN ({owners})
 SETTLE = f"""
 UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (
     run_id varchar(36) PATH '$.run_id', state varchar(16) PATH '$.state', failures int PATH '$.failures',
-    losses int PATH '$.losses', result longtext PATH '$.result', reason longtext PATH '$.reason',
+    lost_attempts int PATH '$.lost_attempts', result longtext PATH '$.result', reason longtext PATH '$.reason',
     attempted_at datetime(6) PATH '$.attempted_at', available_at datetime(6) PATH '$.available_at',
-    ended_at datetime(6) PATH '$.ended_at', is_over int PATH '$.is_over',
+    ended_at datetime(6) PATH '$.ended_at', is_finished int PATH '$.is_finished',
     error_group varchar(16) PATH '$.error_group', ends_expiry int PATH '$.ends_expiry')) d
   STRAIGHT_JOIN actorjobs_runs r FORCE INDEX (PRIMARY) ON r.id = d.run_id
-SET r.state = d.state, r.lane = '', r.failures = d.failures, r.losses = d.losses, r.result = d.result,
+SET r.state = d.state, r.partition_key = '', r.failures = d.failures, r.lost_attempts = d.lost_attempts, r.result = d.result,
   r.reason = d.reason, r.error_group = d.error_group, r.expires_at = IF(d.ends_expiry, NULL, r.expires_at),
-  r.attempted_at = d.attempted_at, r.available_at = d.available_at, r.finished_at = IF(d.is_over, d.ended_at, NULL),
-  r.seq = r.seq + 1 - d.is_over, r.unique_digest = CASE WHEN d.state = 'succeeded' THEN {SUCCEEDED_DIGEST}
-    WHEN d.is_over THEN {ENDED_DIGEST} ELSE {WAITING_DIGEST} END
+  r.attempted_at = d.attempted_at, r.available_at = d.available_at, r.finished_at = IF(d.is_finished, d.ended_at, NULL),
+  r.seq = r.seq + 1 - d.is_finished, r.unique_digest = CASE WHEN d.state = 'succeeded' THEN {SUCCEEDED_DIGEST}
+    WHEN d.is_finished THEN {ENDED_DIGEST} ELSE {WAITING_DIGEST} END
 """

@@ -7,7 +7,7 @@ from sqlalchemy.engine import URL
 
 from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.schema import PostgresSchema
-from actorjobs._store.backends.postgres.server_info import busy_connections, read_server_facts
+from actorjobs._store.backends.postgres.server_info import busy_connections, read_server_info
 from actorjobs._store.backends.postgres.urls import parse_url
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.database import Database
@@ -28,9 +28,9 @@ def _create_dialect(clock: Clock) -> Dialect:
 
 
 def _notify(connection: Connection, topic: str, count: float) -> None:
-    from actorjobs._store.backends.postgres.dialect import NOTIFY, notified
+    from actorjobs._store.backends.postgres.dialect import NOTIFY, notify_parameters
 
-    connection.execute(NOTIFY, notified({topic: count}))
+    connection.execute(NOTIFY, notify_parameters({topic: count}))
 
 
 BACKEND = Backend(
@@ -46,5 +46,5 @@ BACKEND = Backend(
     external_options={"use_native_hstore": False},
     external_notify=_notify,
     busy_connections=busy_connections,
-    read_server_facts=read_server_facts,
+    read_server_info=read_server_info,
 )

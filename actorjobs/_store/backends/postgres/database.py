@@ -24,13 +24,13 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import NullPool
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from actorjobs._store.backends.postgres.dialect import CHANNEL, NOTIFY, if_direct, notified
+from actorjobs._store.backends.postgres.dialect import CHANNEL, NOTIFY, direct_connection_query, notify_parameters
 from actorjobs._store.backends.postgres.errors import ERRORS
-from actorjobs._store.backends.postgres.failover import HOST_TIMEOUT_SECONDS, connect, end_frozen
+from actorjobs._store.backends.postgres.failover import HOST_TIMEOUT_SECONDS, close_unresponsive, connect
 from actorjobs._store.schema.columns import EARLIEST, LATEST, MICROSECOND
-from actorjobs._store.sql.database import Only, OnNews, Problem, Works, in_background
+from actorjobs._store.sql.database import OnError, Only, OnNotification, Works, in_background
 from actorjobs._store.sql.pooled import ABANDONED_SECONDS, LISTENS, Connected, PooledDatabase, pool_options
-from actorjobs._tasks import is_set_within, start_task
+from actorjobs._tasks import start_task, wait_for_event
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
@@ -149,7 +149,10 @@ async def _connected(on_other_isolation: Callable[[], None], /, **options: Any) 
             "timestamptz", schema="pg_catalog", format="tuple", encoder=_time_written, decoder=_time_read
         )
         settings = ", ".join(f"set_config('{name}', '{value}', false)" for name, value in _SESSION.items())
-        if await connection.execute(f"{if_direct(connection, settings)}; {_IF_READ_COMMITTED}") != "SELECT 1":
+        if (
+            await connection.execute(f"{direct_connection_query(connection, settings)}; {_IF_READ_COMMITTED}")
+            != "SELECT 1"
+        ):
             on_other_isolation()
     except BaseException:
         connection.terminate()
@@ -203,16 +206,16 @@ class PostgresDatabase(PooledDatabase):
             return StoreUnavailable(f"{found}. Behind a PgBouncer add ?prepared_statements=off to the store's address")
         return found
 
-    def is_about_value(self, error: DBAPIError) -> bool:
+    def is_data_error(self, error: DBAPIError) -> bool:
         state = ERRORS.code(error)
         # Without a state it is the driver that cannot send the value.
         return state.startswith(_ABOUT_VALUES) if isinstance(state, str) else isinstance(error.orig, ValueError)
 
-    async def read(self, work: Callable[[Connection], T], *, has_turn: bool = False) -> T:
+    async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
         """Each statement sees what is committed by then, also in a transaction: so none is begun."""
-        return await self._answered(self._reading.connect, work, has_turn=has_turn)
+        return await self._answered(self._reading.connect, work, throttled=throttled)
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, has_turn: bool = False) -> T:
+    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, throttled: bool = False) -> T:
         connected: Connected = self._engine.begin
         if only == "one statement" and self.has_autocommit:  # else a proxy may take two servers for its two halves
             # One round trip instead of three: no BEGIN before the statement, no COMMIT after it.
@@ -221,27 +224,27 @@ class PostgresDatabase(PooledDatabase):
             connected = self._direct.begin
         elif only == "one write" and self.has_autocommit:
             connected = self._reading.connect
-        return await self._answered(connected, work, has_turn=has_turn)
+        return await self._answered(connected, work, throttled=throttled)
 
     def _remember(self, connection: Any, _record: Any) -> None:
         self._connections.add(connection.driver_connection)
 
     def _check_servers(self) -> None:
         if self._checking is None or self._checking.done():
-            self._checking = start_task(end_frozen([*self._connections]), name="actorjobs-check-servers")
+            self._checking = start_task(close_unresponsive([*self._connections]), name="actorjobs-check-servers")
 
-    def listen(self, on_news: OnNews) -> AbstractAsyncContextManager[Problem]:
-        return in_background(partial(self._listen, on_news))
+    def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:
+        return in_background(partial(self._listen, on_notification))
 
-    async def _listen(self, on_news: OnNews, works: Works) -> None:
+    async def _listen(self, on_notification: OnNotification, works: Works) -> None:
         """Keep one connection listening. While there is none, workers find new runs by polling."""
         while True:
             with suppress_instrumentation():
-                await self._listen_once(on_news, works)
-            on_news(None)
+                await self._listen_once(on_notification, works)
+            on_notification(None)
             await asyncio.sleep(random.uniform(0.02, 0.2))  # soon: a canceled statement may have closed it
 
-    async def _listen_once(self, on_news: OnNews, works: Works) -> None:
+    async def _listen_once(self, on_notification: OnNotification, works: Works) -> None:
         """A connection of the pool that leads to the server itself goes back there: it listens between transactions."""
         ended, heard = asyncio.Event(), asyncio.Event()
 
@@ -251,7 +254,7 @@ class PostgresDatabase(PooledDatabase):
         def on_notify(_connection: Any, _pid: int, _channel: str, text: str) -> None:
             heard.set()
             if text != _ECHO and not ended.is_set():
-                on_news(text)
+                on_notification(text)
 
         pooled: Any = None
         try:
@@ -260,18 +263,21 @@ class PostgresDatabase(PooledDatabase):
                 raw = pooled.driver_connection
                 raw.add_termination_listener(on_end)
                 await raw.add_listener(CHANNEL, on_notify)
-                if self._listening is self._engine and await raw.execute(if_direct(raw, "")) == "SELECT 1":
+                if (
+                    self._listening is self._engine
+                    and await raw.execute(direct_connection_query(raw, "")) == "SELECT 1"
+                ):
                     pooled.info[LISTENS] = True
                     shared, pooled = pooled, None
                     await greenlet_spawn(shared.close)
-            on_news(None)
+            on_notification(None)
             if pooled is not None:
                 await self._check_echo(heard, ended)
             while not ended.is_set():
                 works()
                 # A proxy may drop the idle connection without telling either end. All workers hear the echo of one.
                 heard.clear()
-                await is_set_within(ended, LISTEN_CHECK_SECONDS * random.uniform(1.0, 1.5))
+                await wait_for_event(ended, LISTEN_CHECK_SECONDS * random.uniform(1.0, 1.5))
                 if not heard.is_set():
                     await self._check_echo(heard, ended)
         except StoreUnavailable:
@@ -288,11 +294,13 @@ class PostgresDatabase(PooledDatabase):
         failure: StoreUnavailable | None = None
         for _ in range(ECHO_TRIES):
             try:
-                await self.write(methodcaller("execute", NOTIFY, notified({_ECHO: math.inf})), only="one statement")
+                await self.write(
+                    methodcaller("execute", NOTIFY, notify_parameters({_ECHO: math.inf})), only="one statement"
+                )
                 failure = None
             except StoreUnavailable as error:
                 failure = error
-            if await is_set_within(heard, ECHO_SECONDS / ECHO_TRIES) or ended.is_set():
+            if await wait_for_event(heard, ECHO_SECONDS / ECHO_TRIES) or ended.is_set():
                 return
         if failure is not None:  # an unsent notification says nothing about the listener
             raise failure
@@ -314,7 +322,7 @@ class PostgresDatabase(PooledDatabase):
 
     async def _notify(self) -> None:
         while self._news:
-            values, self._news = notified(self._news), {}
+            values, self._news = notify_parameters(self._news), {}
             with suppress(ActorJobsError):
                 await self.write(methodcaller("execute", NOTIFY, values), only="one statement")
             await asyncio.sleep(0.002)

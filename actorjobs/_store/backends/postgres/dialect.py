@@ -32,9 +32,9 @@ from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import RunState
 from actorjobs._store.schema.columns import UtcDateTime
 from actorjobs._store.schema.tables import (
-    ANSWERS_SQL,
     ENDED_DIGEST,
     FRESH_SECONDS,
+    RESPONSIVE_SQL,
     SENT,
     STARTED_DIGEST,
     SUCCEEDED_DIGEST,
@@ -45,8 +45,8 @@ from actorjobs._store.schema.tables import (
 )
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._store.sql.new_rows import COLUMNS, DATED, OWN_COLUMNS, New
-from actorjobs._store.sql.rows import CLAIMED_SQL, MessageRow, NoteRow, StepRow, claim_of, settled_row
-from actorjobs._store.sql.syntax import Words
+from actorjobs._store.sql.rows import CLAIMED_SQL, MessageRow, ProgressRow, StepRow, row_to_claim, settled_row
+from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs._support.clock import Clock
 from actorjobs.errors import ActorJobsError
 
@@ -62,8 +62,8 @@ NOTIFY = text(f"""
 SELECT pg_notify('{CHANNEL}', news.key || coalesce((
   SELECT ' ' || array_to_string((array_agg(id))[1:named], ' ') FROM (
     SELECT id FROM actorjobs_workers w
-    WHERE named > 0 AND namespace = split_part(news.key, '/', 1) AND {ANSWERS_SQL}
-      AND beat_at > now() - interval '{FRESH_SECONDS} seconds'
+    WHERE named > 0 AND namespace = split_part(news.key, '/', 1) AND {RESPONSIVE_SQL}
+      AND last_heartbeat_at > now() - interval '{FRESH_SECONDS} seconds'
       AND strpos(queues, ' ' || split_part(news.key, '/', 2) || ' ') > 0
     ORDER BY random() LIMIT named + 1) chosen
   HAVING count(*) > named), ''))
@@ -73,13 +73,13 @@ FROM json_each_text(CAST(:news AS json)) news, CAST(news.value AS int) named
 named after the topic, by chance. Send it after the commit: transactions that hold one commit one at a time."""
 
 
-def notified(counts: Mapping[str, float]) -> dict[str, str]:
+def notify_parameters(counts: Mapping[str, float]) -> dict[str, str]:
     """The parameters of `NOTIFY` for so many runs in each topic."""
     named = {topic: int(count) + 1 if count <= FEW_RUNS else 0 for topic, count in counts.items()}
     return {"news": orjson.dumps(named).decode()}
 
 
-def if_direct(driver_connection: Any, values: str) -> str:
+def direct_connection_query(driver_connection: Any, values: str) -> str:
     """A query that has no row behind a proxy like PgBouncer, which shows another process id."""
     return f"SELECT {values} WHERE pg_backend_pid() = {driver_connection.get_server_pid()}"
 
@@ -123,9 +123,9 @@ _ADD_ALIKE = _ADD % (
 _IS_PAUSED = "EXISTS (SELECT 1 FROM actorjobs_queues WHERE namespace = :ns AND name = :queue AND is_paused)"
 
 
-CLAIMS_AT_ONCE = 16
+MAX_CONCURRENT_CLAIMS = 16
 """Each claim passes over the rows that others have locked. Hundreds at once in one queue would do little else."""
-FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.05, 1.0
+INITIAL_BACKOFF, MAX_BACKOFF = 0.05, 1.0
 """A claim without a turn is repeated after a random pause, which doubles each time."""
 
 
@@ -133,19 +133,19 @@ FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.05, 1.0
 # One index seek per priority, highest first, and none after the limit is reached: a single ordered scan would read all
 # runs of a higher priority that are not due yet. The ids found are not joined: the planner expects one row of the
 # search, and in a store of a million runs it would then look up all the ids again for each row.
-def _claim(losses: str) -> str:
+def _claim(lost_attempts: str) -> str:
     return f"""
 WITH turn AS MATERIALIZED (
-  SELECT EXISTS (SELECT 1 FROM generate_series(1, {CLAIMS_AT_ONCE}) AS number WHERE pg_try_advisory_xact_lock(
+  SELECT EXISTS (SELECT 1 FROM generate_series(1, {MAX_CONCURRENT_CLAIMS}) AS number WHERE pg_try_advisory_xact_lock(
     hashtext('actorjobs ' || CAST(:ns AS varchar) || '/' || CAST(:queue AS varchar)), number)) AS is_ours),
 due AS MATERIALIZED (
   SELECT one.id FROM generate_series(9, 0, -1) AS band (priority) CROSS JOIN LATERAL (
     SELECT id FROM actorjobs_runs
-    WHERE namespace = :ns AND queue = :queue AND lane = '' AND priority = band.priority AND {WAITING_SQL}
+    WHERE namespace = :ns AND queue = :queue AND partition_key = '' AND priority = band.priority AND {WAITING_SQL}
       AND available_at <= {{now}}
       AND available_at >= CAST((CAST(:since AS text[]))[band.priority + 1] AS timestamptz)
       AND (expires_at IS NULL OR expires_at > {{now}})
-      AND cancel_requested_at IS NULL AND losses {losses} 2 AND job = ANY(:jobs)
+      AND cancel_requested_at IS NULL AND lost_attempts {lost_attempts} 2 AND job = ANY(:jobs)
       AND (version = 1 OR version <= CAST(CAST(:versions AS jsonb) ->> job AS int))
     ORDER BY available_at LIMIT :limit FOR UPDATE SKIP LOCKED) one
   LIMIT (CASE WHEN {_IS_PAUSED} OR NOT (SELECT is_ours FROM turn) THEN 0 ELSE :limit END)),
@@ -162,11 +162,11 @@ _CLAIM_DUE, _CLAIM_POISON_CANDIDATES = _claim("<"), _claim(">=")
 
 _NEXT = f"""
 SELECT CAST(extract(epoch FROM min(one.due) - {{now}}) AS float8) AS next_due,
-  EXISTS (SELECT 1 FROM actorjobs_runs WHERE namespace = :ns AND queue = :queue AND losses >= 2 AND {WAITING_SQL}
+  EXISTS (SELECT 1 FROM actorjobs_runs WHERE namespace = :ns AND queue = :queue AND lost_attempts >= 2 AND {WAITING_SQL}
     AND available_at <= {{now}} AND NOT {_IS_PAUSED}) AS has_poison_candidates, {{now}} AS now
 FROM generate_series(0, 9) AS band (priority) CROSS JOIN LATERAL (
   SELECT available_at AS due FROM actorjobs_runs
-  WHERE namespace = :ns AND queue = :queue AND lane = '' AND priority = band.priority AND {WAITING_SQL}
+  WHERE namespace = :ns AND queue = :queue AND partition_key = '' AND priority = band.priority AND {WAITING_SQL}
     AND available_at > {{now}} AND available_at < 'infinity'
   ORDER BY available_at LIMIT 1) one
 WHERE NOT {_IS_PAUSED}
@@ -180,7 +180,7 @@ _SETTLE = f"""
 WITH t AS MATERIALIZED (SELECT {{now}} AS now),
 d AS MATERIALIZED (
   SELECT * FROM json_to_recordset(CAST(:rows AS json)) AS d (run_id text, attempt int, owner text, outcome text,
-    state text, is_over bool, delay float8, failures int, losses int, reason text, result text, error text, actor text,
+    state text, is_finished bool, delay float8, failures int, lost_attempts int, reason text, result text, error text, actor text,
     started_after float8, span_id text, trace_id text, error_group text, ends_expiry bool)),
 found AS MATERIALIZED (
   SELECT id, attempt, claimed_by, state, {TO_CANCEL_SQL} AS is_to_cancel FROM actorjobs_runs
@@ -191,23 +191,23 @@ locked AS MATERIALIZED (
     ON d.run_id = r.id AND d.attempt = r.attempt AND d.owner = r.claimed_by AND r.state = 'running'),
 settled AS (
   UPDATE actorjobs_runs u SET state = CASE WHEN l.is_canceled THEN 'canceled' ELSE l.state END,
-    failures = l.failures, losses = l.losses, result = l.result, error_group = l.error_group,
+    failures = l.failures, lost_attempts = l.lost_attempts, result = l.result, error_group = l.error_group,
     reason = CASE WHEN l.is_canceled THEN u.reason ELSE l.reason END,
     attempted_at = u.claimed_at + l.started_after * interval '1 second',
-    available_at = CASE WHEN l.is_over OR l.is_canceled THEN u.available_at
+    available_at = CASE WHEN l.is_finished OR l.is_canceled THEN u.available_at
       ELSE t.now + l.delay * interval '1 second' END,
-    finished_at = CASE WHEN l.is_over OR l.is_canceled THEN t.now END,
+    finished_at = CASE WHEN l.is_finished OR l.is_canceled THEN t.now END,
     expires_at = CASE WHEN l.ends_expiry THEN NULL ELSE u.expires_at END,
-    lane = '', seq = u.seq + CASE WHEN l.is_over OR l.is_canceled THEN 0 ELSE 1 END,
+    partition_key = '', seq = u.seq + CASE WHEN l.is_finished OR l.is_canceled THEN 0 ELSE 1 END,
     unique_digest = CASE WHEN l.state = 'succeeded' THEN {SUCCEEDED_DIGEST}
-      WHEN l.is_over OR l.is_canceled THEN {ENDED_DIGEST} ELSE {WAITING_DIGEST} END
+      WHEN l.is_finished OR l.is_canceled THEN {ENDED_DIGEST} ELSE {WAITING_DIGEST} END
   FROM locked l, t
   WHERE u.id = ANY (ARRAY(SELECT run_id FROM locked WHERE is_ours)) AND u.id = l.run_id AND l.is_ours
   RETURNING u.id, u.state, u.attempted_at, t.now, l.attempt, l.owner, l.outcome, l.actor, l.error, l.span_id,
     l.trace_id),
 ended AS (
   INSERT INTO actorjobs_attempts
-    (run_id, number, outcome, led_to, started_at, ended_at, worker, actor, error, span_id, trace_id)
+    (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error, span_id, trace_id)
   SELECT id, attempt, outcome, state, attempted_at, now, owner, actor, error, span_id, trace_id FROM settled)
 SELECT id, attempt, owner, state FROM settled
 """
@@ -268,7 +268,7 @@ SELECT set_config('lock_timeout', :lock_timeout, true), set_config('enable_seqsc
 """)
 
 
-WORDS = Words(
+WORDS = SqlSyntax(
     now=REAL_NOW,
     in_list="{column} = ANY(:{name})",
     version="CAST(CAST(:versions AS jsonb) ->> job AS int)",
@@ -287,7 +287,7 @@ class PostgresDialect(Dialect):
     """Times are the server's, except under a virtual clock."""
 
     has_notifications = True
-    words = WORDS
+    syntax = WORDS
     insert_into = staticmethod(postgresql.insert)
 
     def __init__(self, clock: Clock) -> None:
@@ -307,10 +307,10 @@ class PostgresDialect(Dialect):
         return text(sql.format(now=BOUND_NOW)).bindparams(bindparam("now", type_=UtcDateTime))
 
     def add_runs(
-        self, connection: Connection, namespace: str, new: Sequence[New], *, are_alike: bool = False
+        self, connection: Connection, namespace: str, new: Sequence[New], *, uniform: bool = False
     ) -> list[bool]:
         rows: list[dict[str, Any]] = []
-        for envelope, row in new[:1] if are_alike else new:
+        for envelope, row in new[:1] if uniform else new:
             asked = {
                 "delay": envelope.delay,
                 "run_at": envelope.run_at and envelope.run_at.astimezone(UTC),
@@ -321,7 +321,7 @@ class PostgresDialect(Dialect):
             # Most are empty. Without these, the server has half as much to read.
             rows.append({name: value for name, value in (row | asked).items() if value is not None})
         values = {"rows": orjson.dumps(rows).decode(), "ns": namespace} | self._time()
-        if are_alike:
+        if uniform:
             # As lines, which JSON text does not have inside: asyncpg takes much longer for an array.
             values |= {column: "\n".join([row[column] for _, row in new]) for column in OWN_COLUMNS}
             try:
@@ -343,49 +343,49 @@ class PostgresDialect(Dialect):
         versions = orjson.dumps(dict(request.jobs)).decode()
         values = where | {"jobs": list(request.jobs), "versions": versions, "limit": request.limit, "owner": owner}
         cursor = self._due[namespace, request.queue, request.poison_candidates]
-        search = cursor.begin(may_be_whole=request.asks_next)
+        search = cursor.begin(allow_full_scan=request.include_next_due)
         # As text: to send an array of times, asyncpg first reads the catalog, for 13 ms on each new connection.
         since = [moment.isoformat() for moment in search.since]
         rows = [*connection.execute(statement, values | {"since": since})]
-        pause = self._pauses.pop(request.queue, FIRST_PAUSE_SECONDS)
+        pause = self._pauses.pop(request.queue, INITIAL_BACKOFF)
         if len(rows) == 1 and not any(rows[0]):
-            self._pauses[request.queue] = min(2 * pause, LONGEST_PAUSE_SECONDS)
+            self._pauses[request.queue] = min(2 * pause, MAX_BACKOFF)
             return ClaimResult(claims=(), next_due=pause * random.uniform(0.2, 1.0))
-        claims = [claim_of(row) for row in rows]
+        claims = [row_to_claim(row) for row in rows]
         if claims or request.poison_candidates:
             now = claims[0].claimed_at if 0 < len(claims) < request.limit else None
             cursor.end(search, ((claim.priority, claim.available_at) for claim in claims), now)
             claims.sort(key=lambda claim: (-claim.priority, claim.available_at, claim.run_id))
             # After a single run nothing more is to be expected. More may have come while several were claimed.
-            goes_on = len(claims) > (0 if request.asks_next or request.poison_candidates else 1)
+            goes_on = len(claims) > (0 if request.include_next_due or request.poison_candidates else 1)
             return ClaimResult(claims=claims, next_due=0.0 if goes_on else None)
-        if not cursor.end(search, ()) and not request.asks_next:  # a slow cursor needs the time, to move on
+        if not cursor.end(search, ()) and not request.include_next_due:  # a slow cursor needs the time, to move on
             return ClaimResult(claims=())
         [(next_due, has_poison_candidates, now)] = connection.execute(self._next, where)
         cursor.end(search, (), now)
         return ClaimResult(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
 
-    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
+    def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
         where = {"ns": namespace, "queue": queue} | self._time()
         [(next_due, has_poison_candidates, _)] = connection.execute(self._next, where)
         return ClaimResult(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
 
     def settle(
-        self, connection: Connection, settlements: Sequence[Settlement], *, skips_locked: bool = False
+        self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool = False
     ) -> list[RunState | None]:
         rows = orjson.dumps([settled_row(settlement, self.cipher) for settlement in settlements]).decode()
-        statement = self._settle_unlocked if skips_locked else self._settle
+        statement = self._settle_unlocked if skip_locked else self._settle
         settled: Any = connection.execute(statement, {"rows": rows} | self._time())
         states = {(run_id, attempt, owner): RunState(state) for run_id, attempt, owner, state in settled}
         claims = [settlement.claim for settlement in settlements]
         return [states.get((claim.run_id, claim.attempt, claim.owner)) for claim in claims]
 
     def save_steps(self, connection: Connection, rows: Sequence[StepRow]) -> set[tuple[str, str]]:
-        now = {"now": self.time_of_step()} if self._clock.is_virtual else {}
+        now = {"now": self.step_timestamp()} if self._clock.is_virtual else {}
         saved = connection.execute(self._save_steps, {"rows": orjson.dumps(rows).decode()} | now)
         return {(run_id, name) for run_id, name in saved}
 
-    def save_notes(self, connection: Connection, rows: Sequence[NoteRow]) -> set[tuple[str, int, str]]:
+    def save_progress_updates(self, connection: Connection, rows: Sequence[ProgressRow]) -> set[tuple[str, int, str]]:
         saved = connection.execute(self._save_notes, {"rows": orjson.dumps(rows).decode()} | self._time())
         return {(run_id, attempt, owner) for run_id, attempt, owner in saved}
 
@@ -409,13 +409,13 @@ class PostgresDialect(Dialect):
         return func.json_extract_path_text(cast(column, postgresql.JSON), *path)
 
     @contextmanager
-    def waiting_at_most(self, connection: Connection, seconds: float) -> Generator[None]:
+    def lock_timeout_scope(self, connection: Connection, seconds: float) -> Generator[None]:
         timeout = {"timeout": f"{1000 * seconds:.0f}ms"}
         connection.execute(text("SELECT set_config('lock_timeout', :timeout, true)"), timeout)  # for this transaction
         yield
 
     @contextmanager
-    def as_guest(self, connection: Connection) -> Generator[object]:
+    def in_user_transaction(self, connection: Connection) -> Generator[object]:
         before: Any = connection.execute(_AS_GUEST).one()
         try:
             yield before.place
@@ -425,7 +425,7 @@ class PostgresDialect(Dialect):
         connection.execute(_NO_GUEST, before._asdict())
 
     def lock_name(self, connection: Connection, name: str) -> bool:
-        query = text(if_direct(connection.connection.driver_connection, _LOCK_NAME))
+        query = text(direct_connection_query(connection.connection.driver_connection, _LOCK_NAME))
         return bool(connection.execute(query, {"name": name}).all())
 
     def is_locked(self, connection: Connection, name: str) -> bool:

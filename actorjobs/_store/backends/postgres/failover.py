@@ -10,7 +10,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from actorjobs._store.backends.postgres.errors import ERRORS
-from actorjobs._store.sql.pooled import end_when_silent
+from actorjobs._store.sql.pooled import set_tcp_timeouts
 
 HOST_TIMEOUT_SECONDS: Final = 4.0
 """How long each of several servers may take to let a connection in."""
@@ -29,7 +29,7 @@ async def connect(**options: Any) -> Any:
     """A connection of the driver's, which is given these options. `host` and `port` may be lists."""
     has_choice = isinstance(options.get("host"), list)
     connection: Any = await (_to_first(**options) if has_choice else _connect(**options))
-    end_when_silent(connection)
+    set_tcp_timeouts(connection)
     return connection
 
 
@@ -60,7 +60,7 @@ async def _to_first(
     raise ConnectionError("; ".join(problems))
 
 
-async def end_frozen(connections: Collection[Any]) -> None:
+async def close_unresponsive(connections: Collection[Any]) -> None:
     """End those of these connections whose server answers nobody any more.
 
     A frozen server closes none of them, and its system still confirms what is sent to it: statements would wait for

@@ -60,7 +60,7 @@ class PostgresSchema(SchemaAdapter):
 
         return postgresql.TIMESTAMP(timezone=True)
 
-    def word_type(self, dialect: Dialect, length: int) -> TypeEngine[Any]:
+    def short_text_type(self, dialect: Dialect, length: int) -> TypeEngine[Any]:
         from sqlalchemy.dialects import postgresql
 
         return postgresql.VARCHAR(length, collation="C")

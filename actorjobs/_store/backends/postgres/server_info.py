@@ -10,9 +10,9 @@ from sqlalchemy.engine import URL
 
 from actorjobs._store.backends.postgres.sequences import REPAIR_SQL, find_stale_sequences
 from actorjobs._store.sql.database import Database
-from actorjobs._store.sql.diagnostics import Blockers, OldTransaction, ServerFacts, inspect_server
-from actorjobs._store.sql.pooled import usual_connections
-from actorjobs.errors import StoreRefused
+from actorjobs._store.sql.diagnostics import Blockers, OldTransaction, ServerInfo, inspect_server
+from actorjobs._store.sql.pooled import baseline_connections
+from actorjobs.errors import StorePermissionDenied
 
 MANY_TRANSACTIONS: Final = 10_000
 """An open transaction is reported only after so many others have begun. Until then it keeps few dead rows."""
@@ -69,14 +69,14 @@ ORDER BY xact_start
 def busy_connections(url: URL) -> int:
     """Return the number of server connections that a busy worker holds."""
     # With `listen`, the URL points to PgBouncer and only the listener connects directly.
-    return 1 if "listen" in url.query else usual_connections(url)
+    return 1 if "listen" in url.query else baseline_connections(url)
 
 
-async def read_server_facts(database: Database) -> ServerFacts:
+async def read_server_info(database: Database) -> ServerInfo:
     facts = await inspect_server(database, _read_connections, _read_blockers)
     try:
         stale = await database.read(find_stale_sequences)
-    except StoreRefused:  # this user may not read one of the tables
+    except StorePermissionDenied:  # this user may not read one of the tables
         return facts
     return replace(facts, stale_sequences=stale, sequence_repair=REPAIR_SQL)
 

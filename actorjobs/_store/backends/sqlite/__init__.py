@@ -6,10 +6,10 @@ from sqlalchemy.engine import URL
 
 from actorjobs._store.backends.sqlite.errors import ERRORS
 from actorjobs._store.backends.sqlite.schema import SqliteSchema
-from actorjobs._store.backends.sqlite.urls import file_of, is_in_memory
+from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
 from actorjobs._store.sql.backend import Backend
 from actorjobs._store.sql.database import Database
-from actorjobs._store.sql.diagnostics import FileFacts
+from actorjobs._store.sql.diagnostics import FileInfo
 from actorjobs._store.sql.dialect import Dialect
 from actorjobs._support.clock import Clock
 
@@ -26,10 +26,10 @@ def _create_dialect(clock: Clock) -> Dialect:
     return SqliteDialect(clock)
 
 
-async def _read_file_facts(database: Database) -> FileFacts | None:
-    from actorjobs._store.backends.sqlite.file_info import read_file_facts
+async def _read_file_facts(database: Database) -> FileInfo | None:
+    from actorjobs._store.backends.sqlite.file_info import read_file_info
 
-    return await read_file_facts(database)
+    return await read_file_info(database)
 
 
 BACKEND = Backend(
@@ -39,8 +39,8 @@ BACKEND = Backend(
     create_dialect=_create_dialect,
     schema=SqliteSchema(),
     errors=ERRORS,
-    file_of=file_of,
+    database_path=database_path,
     is_in_memory=is_in_memory,
     external_drivers={"sqlite3": "pysqlite"},
-    read_file_facts=_read_file_facts,
+    read_file_info=_read_file_facts,
 )

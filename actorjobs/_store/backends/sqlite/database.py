@@ -27,17 +27,17 @@ from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, SQLAlchemyErro
 from sqlalchemy.pool import StaticPool
 
 from actorjobs._store.backends.sqlite.errors import ERRORS
-from actorjobs._store.backends.sqlite.urls import file_of, is_in_memory
+from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
 from actorjobs._store.sql.database import (
     FileLocked,
+    OnError,
     Only,
-    OnNews,
-    Problem,
+    OnNotification,
     Works,
     in_background,
-    mask_url,
+    redact_url,
     unavailable,
-    value_refused,
+    value_rejected,
 )
 from actorjobs._support.greenlets import is_gevent_patched
 from actorjobs.errors import InvalidOption, StoreUnavailable
@@ -108,7 +108,7 @@ class SqliteDatabase:
     ) -> None:
         """Without `is_durable` a commit does not wait for the disk: for tests with a virtual clock."""
         self.url = _checked(url)
-        self.at_work = 0
+        self.in_flight = 0
         self.has_autocommit = False
         self._in_memory = is_in_memory(self.url)
         self._lock_timeout = lock_timeout
@@ -125,8 +125,8 @@ class SqliteDatabase:
             _open.add(self)
 
     @property
-    def masked_url(self) -> str:
-        return mask_url(self.url, file_of(self.url))
+    def redacted_url(self) -> str:
+        return redact_url(self.url, database_path(self.url))
 
     @property
     def engine(self) -> AsyncEngine:
@@ -138,10 +138,10 @@ class SqliteDatabase:
             self._async_engine = create_async_engine(self.url.set(drivername="sqlite+aiosqlite"))
         return self._async_engine
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, has_turn: bool = False) -> T:
+    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, throttled: bool = False) -> T:
         return await self._in_thread(self._writer, partial(self._transact, self._writer_engine, work))
 
-    async def read(self, work: Callable[[Connection], T], *, has_turn: bool = False) -> T:
+    async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
         return await self._in_thread(self._readers, partial(self._transact, self._reader_engine, work))
 
     def _transact(self, engine: Engine, work: Callable[[Connection], T]) -> T:
@@ -149,12 +149,12 @@ class SqliteDatabase:
             with suppress_instrumentation(), engine.begin() as connection:
                 return work(connection)
         except (IntegrityError, DataError, sqlite3.IntegrityError, sqlite3.DataError) as error:
-            raise value_refused(error) from error
+            raise value_rejected(error) from error
         except (SQLAlchemyError, sqlite3.Error, OSError) as error:
             cause = error.orig if isinstance(error, DBAPIError) else error
             if "locked" in str(cause) or "busy" in str(cause):
                 raise FileLocked(
-                    f"another writer has held {self.masked_url} for {self._lock_timeout:g} s: a process that was "
+                    f"another writer has held {self.redacted_url} for {self._lock_timeout:g} s: a process that was "
                     "stopped while it wrote, or a transaction of your own around this dispatch (then pass it as tx=)"
                 ) from None
             raise unavailable(error, self) from error
@@ -165,20 +165,20 @@ class SqliteDatabase:
         try:
             work = asyncio.get_running_loop().run_in_executor(executor, _between_forks, call)
         except RuntimeError:
-            raise StoreUnavailable(f"the store at {self.masked_url} is closed") from None
-        self.at_work += 1
+            raise StoreUnavailable(f"the store at {self.redacted_url} is closed") from None
+        self.in_flight += 1
         try:
             return await asyncio.shield(work)
         except asyncio.CancelledError:
             await _end_of(work)
             raise
         finally:
-            self.at_work -= 1
+            self.in_flight -= 1
 
-    def listen(self, on_news: OnNews) -> AbstractAsyncContextManager[Problem]:
-        return in_background(partial(self._poll, on_news))
+    def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:
+        return in_background(partial(self._poll, on_notification))
 
-    async def _poll(self, on_news: OnNews, works: Works) -> None:
+    async def _poll(self, on_notification: OnNotification, works: Works) -> None:
         def version() -> int:
             with suppress_instrumentation(), self._writer_engine.connect() as connection:
                 raw: Any = connection.connection.driver_connection
@@ -188,7 +188,7 @@ class SqliteDatabase:
         while True:
             found = await self._in_thread(self._writer, version)
             if found != seen:
-                on_news(None)
+                on_notification(None)
             if seen is None:
                 works()
             seen = found
@@ -197,9 +197,9 @@ class SqliteDatabase:
     def notify(self, topic: str, count: float) -> None:
         """Other processes poll the version of the file."""
 
-    async def wipe(self, *, has_erased: bool) -> str | None:
+    async def wipe(self, *, erased: bool) -> str | None:
         """Remove from the files what was deleted. Returns why some of it may be left; None if nothing is. That
-        a file is too large is said only if the caller `has_erased` something."""
+        a file is too large is said only if the caller `erased` something."""
 
         def work(connection: Connection) -> str | None:
             raw: Any = connection.connection.driver_connection
@@ -210,18 +210,18 @@ class SqliteDatabase:
                 raw.execute("VACUUM")
             if raw.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
                 return "a long transaction keeps erased text in SQLite's write-ahead log: erase again when it has ended"
-            if has_erased and not is_small:
+            if erased and not is_small:
                 return "the file is too large to rebuild now, and may keep fragments: stop the workers, and VACUUM it"
             return None
 
         return None if self._in_memory else await self.write(work)
 
-    async def close_spare(self) -> None: ...
+    async def close_idle(self) -> None: ...
 
     def has_rolled_back(self, error: DBAPIError) -> bool:
         return False
 
-    def is_about_value(self, error: DBAPIError) -> bool:
+    def is_data_error(self, error: DBAPIError) -> bool:
         return isinstance(error, IntegrityError | DataError)
 
     async def close(self) -> None:

@@ -22,10 +22,10 @@ from actorjobs._store.schema.tables import (
     WAITING_SQL,
 )
 from actorjobs._store.sql.dialect import Dialect, json_path
-from actorjobs._store.sql.new_rows import COLUMNS, DATED, MANY, New, dated
-from actorjobs._store.sql.rows import CLAIMED_SQL, StepRow, claim_of_waiting, settled_row
+from actorjobs._store.sql.new_rows import COLUMNS, DATED, LARGE_INSERT_SIZE, New, add_timestamps
+from actorjobs._store.sql.rows import CLAIMED_SQL, StepRow, settled_row, waiting_row_to_claim
 from actorjobs._store.sql.scan_cursor import PRIORITIES
-from actorjobs._store.sql.syntax import Words
+from actorjobs._store.sql.syntax import SqlSyntax
 
 _ADD = f"""
 INSERT OR IGNORE INTO actorjobs_runs (namespace, {", ".join((*COLUMNS, *DATED))})
@@ -35,16 +35,18 @@ VALUES ({", ".join("?" * (len(COLUMNS) + len(DATED) + 1))})
 # One arm per priority, so that each is a seek in the index however many runs wait for later.
 _ARM = f"""
 SELECT * FROM (SELECT {CLAIMED_SQL} FROM actorjobs_runs
- WHERE namespace = :ns AND queue = :queue AND lane = '' AND priority = {{priority}} AND {WAITING_SQL}
+ WHERE namespace = :ns AND queue = :queue AND partition_key = '' AND priority = {{priority}} AND {WAITING_SQL}
    AND available_at <= :now AND available_at >= :since{{priority}}
    AND (expires_at IS NULL OR expires_at > :now) AND cancel_requested_at IS NULL
-   AND losses {{losses}} 2 AND job IN (SELECT key FROM json_each(:jobs))
+   AND lost_attempts {{lost_attempts}} 2 AND job IN (SELECT key FROM json_each(:jobs))
    AND (version = 1 OR version <= (SELECT value FROM json_each(:jobs) WHERE key = job))
  ORDER BY available_at LIMIT :limit)"""
 
 
-def _due(losses: str) -> str:
-    arms = "\nUNION ALL".join(_ARM.format(priority=priority, losses=losses) for priority in range(9, -1, -1))
+def _due(lost_attempts: str) -> str:
+    arms = "\nUNION ALL".join(
+        _ARM.format(priority=priority, lost_attempts=lost_attempts) for priority in range(9, -1, -1)
+    )
     return f"SELECT * FROM ({arms}) LIMIT :limit"
 
 
@@ -64,7 +66,7 @@ _NEXT = (
     "SELECT min(due) FROM ("
     + " UNION ALL ".join(
         f"""SELECT min(available_at) AS due FROM actorjobs_runs
- WHERE namespace = :ns AND queue = :queue AND lane = '' AND priority = {priority} AND {WAITING_SQL}
+ WHERE namespace = :ns AND queue = :queue AND partition_key = '' AND priority = {priority} AND {WAITING_SQL}
    AND available_at > :now"""
         for priority in range(10)
     )
@@ -72,25 +74,25 @@ _NEXT = (
 )
 
 _POISON_CANDIDATE_DUE = f"""
-SELECT 1 FROM actorjobs_runs WHERE namespace = :ns AND queue = :queue AND losses >= 2 AND {WAITING_SQL}
+SELECT 1 FROM actorjobs_runs WHERE namespace = :ns AND queue = :queue AND lost_attempts >= 2 AND {WAITING_SQL}
   AND available_at <= :now LIMIT 1
 """
 
 _HOLDS = "id = :run_id AND attempt = :attempt AND state = 'running' AND claimed_by = :owner"
 
 _END_ATTEMPT = f"""
-INSERT INTO actorjobs_attempts (run_id, number, outcome, led_to, started_at, ended_at, worker, actor, error, span_id,
+INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error, span_id,
   trace_id)
 SELECT id, attempt, :outcome, :state, claimed_at + :started_after, :now, claimed_by, :actor, :error, :span_id, :trace_id
 FROM actorjobs_runs WHERE {_HOLDS}
 """
 
 _SETTLE = f"""
-UPDATE actorjobs_runs SET state = :state, failures = :failures, losses = :losses, result = :result, reason = :reason,
-  error_group = :error_group, attempted_at = claimed_at + :started_after, lane = '', seq = seq + 1 - :is_over,
-  available_at = CASE WHEN :is_over THEN available_at ELSE :now + :delay END,
-  finished_at = CASE WHEN :is_over THEN :now END, expires_at = CASE WHEN :ends_expiry THEN NULL ELSE expires_at END,
-  unique_digest = CASE WHEN :state = 'succeeded' THEN {SUCCEEDED_DIGEST} WHEN :is_over THEN {ENDED_DIGEST}
+UPDATE actorjobs_runs SET state = :state, failures = :failures, lost_attempts = :lost_attempts, result = :result, reason = :reason,
+  error_group = :error_group, attempted_at = claimed_at + :started_after, partition_key = '', seq = seq + 1 - :is_finished,
+  available_at = CASE WHEN :is_finished THEN available_at ELSE :now + :delay END,
+  finished_at = CASE WHEN :is_finished THEN :now END, expires_at = CASE WHEN :ends_expiry THEN NULL ELSE expires_at END,
+  unique_digest = CASE WHEN :state = 'succeeded' THEN {SUCCEEDED_DIGEST} WHEN :is_finished THEN {ENDED_DIGEST}
     ELSE {WAITING_DIGEST} END
 WHERE {_HOLDS}
 """
@@ -108,7 +110,7 @@ SELECT id, reason FROM actorjobs_runs WHERE {TO_CANCEL_SQL} AND state = 'running
   AND claimed_by IN (SELECT value FROM json_each(?))
 """
 
-WORDS = Words(
+WORDS = SqlSyntax(
     now=":now",
     in_list="{column} IN (SELECT value FROM json_each(:{name}))",
     version="(SELECT value FROM json_each(:versions) WHERE key = job)",
@@ -125,17 +127,17 @@ class SqliteDialect(Dialect):
     """There is one writer at a time, so nothing waits for locks inside a transaction. Times are those of this host,
     because SQLite has no clock. All workers are on one host, and know each other by their lock files."""
 
-    migrates_itself = True
-    words = WORDS
-    most_inserted = 5_000
+    auto_migrate = True
+    syntax = WORDS
+    max_insert_size = 5_000
     insert_into = staticmethod(sqlite.insert)
 
     def add_runs(
-        self, connection: Connection, namespace: str, new: Sequence[New], *, are_alike: bool = False
+        self, connection: Connection, namespace: str, new: Sequence[New], *, uniform: bool = False
     ) -> list[bool]:
         now, cursor = self._clock.now(), _cursor(connection)
-        rows = [(namespace, *dated(one, now, to_micros).values()) for one in new]
-        if len(rows) < MANY:
+        rows = [(namespace, *add_timestamps(one, now, to_micros).values()) for one in new]
+        if len(rows) < LARGE_INSERT_SIZE:
             return [_changes_row(cursor, _ADD, row) for row in rows]
         # Other writers wait meanwhile. All at once takes half the time, but does not say which rows did not go in.
         cursor.execute("SAVEPOINT many")
@@ -154,19 +156,21 @@ class SqliteDialect(Dialect):
         query = _DUE_POISON_CANDIDATES if request.poison_candidates else _DUE
         cursor = self._due[namespace, request.queue, request.poison_candidates]
         search = cursor.begin()
-        since = _EVER if search.is_whole else {f"since{n}": to_micros(moment) for n, moment in enumerate(search.since)}
+        since = (
+            _EVER if search.is_complete else {f"since{n}": to_micros(moment) for n, moment in enumerate(search.since)}
+        )
         found = connection.exec_driver_sql(query, where | since).fetchall()
         if found:
             connection.exec_driver_sql(_CLAIM, [(now, owner, row.id) for row in found])
         moment = from_micros(now)
-        claims = [claim_of_waiting(row, owner, moment, from_micros) for row in found]
+        claims = [waiting_row_to_claim(row, owner, moment, from_micros) for row in found]
         all_before = moment if len(claims) < request.limit else None
         cursor.end(search, ((claim.priority, claim.available_at) for claim in claims), all_before)
         if claims or request.poison_candidates:
             return ClaimResult(claims=claims, next_due=0.0 if claims else None)
-        return self.later(connection, namespace, request.queue)
+        return self.next_due(connection, namespace, request.queue)
 
-    def later(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
+    def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
         now = to_micros(self._clock.now())
         where = {"ns": namespace, "queue": queue, "now": now}
         due = connection.exec_driver_sql(_NEXT, where).scalar()
@@ -177,7 +181,7 @@ class SqliteDialect(Dialect):
         )
 
     def settle(
-        self, connection: Connection, settlements: Sequence[Settlement], *, skips_locked: bool = False
+        self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool = False
     ) -> list[RunState | None]:
         rows = [settled_row(settlement, self.cipher) for settlement in settlements]
         found = connection.exec_driver_sql(_TO_CANCEL, (orjson.dumps([*{row["owner"] for row in rows}]).decode(),))
@@ -185,7 +189,7 @@ class SqliteDialect(Dialect):
         now, cursor, held = to_micros(self._clock.now()), _cursor(connection), list[dict[str, Any]]()
         for row in rows:
             if row["run_id"] in asked and row["state"] != "succeeded":
-                row |= {"state": "canceled", "is_over": True, "reason": asked[row["run_id"]]}
+                row |= {"state": "canceled", "is_finished": True, "reason": asked[row["run_id"]]}
             row |= {"now": now, "delay": _micros(row["delay"]), "started_after": _micros(row["started_after"])}
             if _changes_row(cursor, _END_ATTEMPT, row):
                 held.append(row)
@@ -195,7 +199,7 @@ class SqliteDialect(Dialect):
         return [row["state"] and RunState(row["state"]) for row in rows]
 
     def save_steps(self, connection: Connection, rows: Sequence[StepRow]) -> set[tuple[str, str]]:
-        now, cursor = to_micros(self.time_of_step()), _cursor(connection)
+        now, cursor = to_micros(self.step_timestamp()), _cursor(connection)
         saved = set[tuple[str, str]]()
         for row in rows:
             due_at = None if row["due_at"] is None else to_micros(row["due_at"])
@@ -203,7 +207,7 @@ class SqliteDialect(Dialect):
                 saved.add((row["run_id"], row["name"]))
         return saved
 
-    def begin_for_caller(self, connection: Connection) -> None:
+    def ensure_transaction(self, connection: Connection) -> None:
         """Python's driver begins a transaction only at the first statement that writes. Before that, what we read may
         change, and the end of a savepoint commits."""
         driver: Any = connection.connection.driver_connection

@@ -9,20 +9,20 @@ from pathlib import Path
 from sqlalchemy import Connection, text
 
 from actorjobs._store.backends.sqlite.database import NETWORK_FILE_SYSTEMS, file_system
-from actorjobs._store.backends.sqlite.urls import file_of
+from actorjobs._store.backends.sqlite.urls import database_path
 from actorjobs._store.sql.database import Database
-from actorjobs._store.sql.diagnostics import FileFacts
+from actorjobs._store.sql.diagnostics import FileInfo
 
 
-async def read_file_facts(database: Database) -> FileFacts | None:
+async def read_file_info(database: Database) -> FileInfo | None:
     """None where the store is not a file."""
-    name = file_of(database.url)
+    name = database_path(database.url)
     return None if name is None else await database.read(lambda connection: _facts(connection, Path(name).absolute()))
 
 
-def _facts(connection: Connection, path: Path) -> FileFacts:
+def _facts(connection: Connection, path: Path) -> FileInfo:
     kind = file_system(path.parent)
-    return FileFacts(
+    return FileInfo(
         path=str(path),
         journal_mode=str(connection.execute(text("PRAGMA journal_mode")).scalar()),
         is_durable=int(connection.execute(text("PRAGMA synchronous")).scalar() or 0) >= 2,

@@ -9,6 +9,6 @@ def is_in_memory(url: URL) -> bool:
     return url.database in (None, "", ":memory:")
 
 
-def file_of(url: URL) -> str | None:
+def database_path(url: URL) -> str | None:
     """Return the path of the database file, or `None` for an in-memory database."""
     return None if is_in_memory(url) else url.database

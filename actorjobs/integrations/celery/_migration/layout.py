@@ -9,8 +9,8 @@ from typing import Final
 
 from actorjobs._support.frozen import frozen
 from actorjobs._support.text import one_line
-from actorjobs.integrations.celery._migration.schedules import WrittenSchedule
-from actorjobs.integrations.celery._migration.tasks import WrittenJob
+from actorjobs.integrations.celery._migration.schedules import GeneratedSchedule
+from actorjobs.integrations.celery._migration.tasks import GeneratedJob
 from actorjobs.integrations.celery._migration.text import INDENT, quoted, wrapped
 from actorjobs.integrations.celery._migration.types import HERE
 
@@ -36,8 +36,8 @@ class Parts:
 
     app: str
     modules: Iterable[str]
-    jobs: Sequence[WrittenJob]
-    schedules: Sequence[WrittenSchedule]
+    jobs: Sequence[GeneratedJob]
+    schedules: Sequence[GeneratedSchedule]
     queues: Mapping[str, str]
     """Their concurrency, as source code."""
     notes: Sequence[str]

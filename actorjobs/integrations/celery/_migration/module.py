@@ -16,15 +16,15 @@ from celery.schedules import crontab
 import actorjobs
 from actorjobs._support.frozen import frozen
 from actorjobs.integrations.celery._migration.layout import Parts, for_django, notes_for_django, with_runtime
-from actorjobs.integrations.celery._migration.notes import Kind, Note, Notes, place_of
-from actorjobs.integrations.celery._migration.schedules import WrittenSchedule, write_schedule
+from actorjobs.integrations.celery._migration.notes import Kind, Note, Notes, source_location
+from actorjobs.integrations.celery._migration.schedules import GeneratedSchedule, write_schedule
 from actorjobs.integrations.celery._migration.settings import (
+    find_settings_modules,
     note_calls,
     note_settings,
     note_worker_extensions,
-    settings_of,
 )
-from actorjobs.integrations.celery._migration.tasks import PROCESSES, WrittenJob, function_of, write_job
+from actorjobs.integrations.celery._migration.tasks import PROCESSES, GeneratedJob, get_task_function, write_job
 from actorjobs.integrations.celery._migration.types import TypeWriter
 from actorjobs.integrations.celery._names import job_name, queue_name
 
@@ -59,38 +59,38 @@ def migrate(
     what the result will be, as in "orders.jobs". A Django project gets no runtime, because it has one. The tasks
     have to be imported, as by `find_application`. Without types, the jobs take any argument as it was sent."""
     app.finalize()
-    settings, notes, types = settings_of(name.partition(":")[0]), Notes(), TypeWriter(with_hints=with_types)
+    settings, notes, types = find_settings_modules(name.partition(":")[0]), Notes(), TypeWriter(with_hints=with_types)
     note_settings(app, settings, notes)
     tasks, aliases = _tasks(app)
     user_tasks = [task for key, task in tasks.items() if not key.startswith("celery.")]
     note_calls(user_tasks, notes, with_types=with_types)
     note_worker_extensions(app, user_tasks, settings, notes)
     names = Counter(map(job_name, tasks))
-    jobs: dict[str, WrittenJob] = {}
+    jobs: dict[str, GeneratedJob] = {}
     defined: dict[str, Any] = {"aj": actorjobs, "celery_app": app, "__name__": "migrated"}
     for key, function in _functions(tasks).items():
-        note = notes.at(place_of(function_of(tasks[key])) or key)
+        note = notes.at(source_location(get_task_function(tasks[key])) or key)
         if names[job_name(key)] > 1:
-            note(Kind.LEFT_OUT, "the name of its job would be that of another one, because it has no capitals")
+            note(Kind.OMITTED, "the name of its job would be that of another one, because it has no capitals")
         elif _works((job := write_job(tasks[key], aliases[key], function, types, note)).source, defined, types, note):
             jobs |= dict.fromkeys((key, *aliases[key]), job)
-    schedules: list[WrittenSchedule] = []
+    schedules: list[GeneratedSchedule] = []
     for entry_name, entry in sorted(_schedules(app).items()):
-        place, key = settings.place(f'"{entry_name}"') or settings.place(f"'{entry_name}'"), entry["task"]
+        place, key = settings.locate(f'"{entry_name}"') or settings.locate(f"'{entry_name}'"), entry["task"]
         note = notes.at(f"{place or 'beat_schedule'} ({entry_name})")
         if key not in jobs:
-            note(Kind.LEFT_OUT, f"there is no job for {key}")
+            note(Kind.OMITTED, f"there is no job for {key}")
         elif (one := write_schedule(entry_name, entry, app.tasks[key], jobs[key].name, note)) and _works(
             one.source, defined, types, note
         ):
             schedules.append(one)
     if schedules and app.conf.beat_schedule:
-        notes.add(settings.place("beat_schedule"), Kind.DIFFERS, _ABOUT_SCHEDULES)
+        notes.add(settings.locate("beat_schedule"), Kind.DIFFERS, _ABOUT_SCHEDULES)
     is_django = "DJANGO_SETTINGS_MODULE" in os.environ if is_django is None else is_django
     queues = _queues(app, jobs.values(), schedules)
     if app.conf.worker_concurrency and len(queues) > 1:
         text = f"worker_concurrency={app.conf.worker_concurrency} is now that of each queue, not of all together"
-        notes.add(settings.place("worker_concurrency"), Kind.DIFFERS, text)
+        notes.add(settings.locate("worker_concurrency"), Kind.DIFFERS, text)
     if app.conf.worker_pool in PROCESSES:
         notes.add(None, Kind.CHOICE, _ABOUT_PROCESSES)
     if is_django:
@@ -98,7 +98,7 @@ def migrate(
             notes.add(None, Kind.TO_DO, text)
     written = [*dict.fromkeys(jobs.values())]
     parts = Parts(app=name, modules=types.modules, jobs=written, schedules=schedules, queues=queues, notes=[*notes])
-    homes = {function_of(tasks[key]).__module__ for key in jobs.keys() & tasks.keys()}
+    homes = {get_task_function(tasks[key]).__module__ for key in jobs.keys() & tasks.keys()}
     return Migration(
         source=for_django(parts, homes) if is_django else with_runtime(parts),
         notes=parts.notes,
@@ -126,7 +126,7 @@ def _schedules(app: Celery) -> Mapping[str, Any]:
     return entries
 
 
-def _queues(app: Celery, jobs: Iterable[WrittenJob], schedules: Iterable[WrittenSchedule]) -> dict[str, str]:
+def _queues(app: Celery, jobs: Iterable[GeneratedJob], schedules: Iterable[GeneratedSchedule]) -> dict[str, str]:
     """The concurrency of each queue, as source code: that of Celery's workers, by default the number of processors."""
     names = {job.queue for job in jobs} | {one.queue for one in schedules if one.queue is not None}
     # A call may choose any of them. Those of a broadcast have no lasting names.
@@ -140,14 +140,14 @@ def _works(source: str, defined: dict[str, Any], types: TypeWriter, note: Note) 
     try:
         exec(source, defined)
     except Exception as error:  # also a SyntaxError
-        note(Kind.LEFT_OUT, f"what was written for it does not work: {type(error).__name__}: {error}")
+        note(Kind.OMITTED, f"what was written for it does not work: {type(error).__name__}: {error}")
         return False
     return True
 
 
 def _functions(tasks: Mapping[str, Any]) -> dict[str, str]:
     """A name for the function of each job: that of the task's function if it is free."""
-    short = {key: function_of(task).__name__ for key, task in tasks.items()}
+    short = {key: get_task_function(task).__name__ for key, task in tasks.items()}
     taken = Counter(short.values()) + Counter([*dir(builtins), *sys.stdlib_module_names])
     taken.update(["run", "aj", "celery_app", "runtime", *(key.partition(".")[0] for key in tasks)])
     return {key: name if taken[name] == 1 else re.sub(r"\W", "_", key) for key, name in short.items()}

@@ -17,7 +17,7 @@ class Kind(StrEnum):
     CHOICE = "note"
     DIFFERS = "differs"
     """It does something else than in Celery."""
-    LEFT_OUT = "left out"
+    OMITTED = "left out"
     TO_DO = "to do"
 
 
@@ -45,13 +45,13 @@ class Notes:
                 yield f"{kind}: {', '.join(places)}{': ' if places else ''}{text}"
 
 
-def place_of(function: Any) -> str | None:
+def source_location(function: Any) -> str | None:
     """Where a function is, as file:line. None if it was not written in Python."""
     code = getattr(inspect.unwrap(function), "__code__", None)
-    return None if code is None else f"{shown(code.co_filename)}:{code.co_firstlineno}"
+    return None if code is None else f"{display_path(code.co_filename)}:{code.co_firstlineno}"
 
 
-def shown(file: str) -> str:
+def display_path(file: str) -> str:
     """A path as people write it: from here, if it is in this folder."""
     path, here = Path(file), Path.cwd()
     return str(path.relative_to(here) if path.is_relative_to(here) else path)

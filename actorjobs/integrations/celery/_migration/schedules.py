@@ -9,40 +9,40 @@ from typing import Any
 from celery.schedules import crontab, maybe_schedule, schedule
 
 from actorjobs._model.cron import Cron
-from actorjobs._support.clock import LONGEST_SECONDS
+from actorjobs._support.clock import MAX_DURATION
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.celery._migration.notes import Kind, Note
-from actorjobs.integrations.celery._migration.tasks import broker_of, signature_of
+from actorjobs.integrations.celery._migration.tasks import get_broker, get_signature
 from actorjobs.integrations.celery._migration.text import INDENT, literal
 from actorjobs.integrations.celery._names import job_name, queue_name
 from actorjobs.integrations.celery._transport.message import run_priority, time_limit
 
 
 @frozen
-class WrittenSchedule:
+class GeneratedSchedule:
     """`queue` is None if its runs go to the queue of their job."""
 
     source: str
     queue: str | None
 
 
-def write_schedule(name: str, entry: Mapping[str, Any], task: Any, job: str, note: Note) -> WrittenSchedule | None:
+def write_schedule(name: str, entry: Mapping[str, Any], task: Any, job: str, note: Note) -> GeneratedSchedule | None:
     """The schedule for an entry that calls `task`, whose job is the function `job`. None if there can be none."""
     timing = _timing(maybe_schedule(entry["schedule"]), str(task.app.timezone), note)
     if timing is None:
         return None
-    given = signature_of(task).bind(*entry.get("args") or (), **entry.get("kwargs") or {}).arguments
+    given = get_signature(task).bind(*entry.get("args") or (), **entry.get("kwargs") or {}).arguments
     payload = literal(given)
     if payload is None:
-        note(Kind.LEFT_OUT, "its arguments are no plain values")
+        note(Kind.OMITTED, "its arguments are no plain values")
         return None
-    options = _options(entry.get("options") or {}, broker_of(task.app), note)
+    options = _options(entry.get("options") or {}, get_broker(task.app), note)
     text = ", ".join(f"{option}={literal(value)}" for option, value in options.items())
     lines = [f'"{job_name(name).rstrip("-")}"', f"job={job}{f'.options({text})' if options else ''}", *timing]
     lines += [f"payload={payload}"] if given else []
     source = "aj.Schedule(\n" + "".join(f"{INDENT}{line},\n" for line in lines) + ")"
-    return WrittenSchedule(source=source, queue=options.get("queue"))
+    return GeneratedSchedule(source=source, queue=options.get("queue"))
 
 
 def _options(given: Mapping[str, Any], broker: str, note: Note) -> dict[str, Any]:
@@ -60,9 +60,9 @@ def _options(given: Mapping[str, Any], broker: str, note: Note) -> dict[str, Any
             case "time_limit":
                 options["timeout"] = time_limit(value)
             case "expires" if isinstance(value, int | float):
-                options["expires_in"] = min(value, LONGEST_SECONDS)
+                options["expires_in"] = min(value, MAX_DURATION)
             case _:
-                note(Kind.LEFT_OUT, f"its option {name}")
+                note(Kind.OMITTED, f"its option {name}")
     return options
 
 
@@ -72,7 +72,7 @@ def _timing(when: Any, tz: str, note: Note) -> list[str] | None:
     every: Any = getattr(when, "run_every", None)
     if type(when) is schedule and every.total_seconds() >= 1:
         return [f"every={every.total_seconds():g}"]
-    note(Kind.LEFT_OUT, f"a schedule with times of its own: {type(when).__name__}")
+    note(Kind.OMITTED, f"a schedule with times of its own: {type(when).__name__}")
     return None
 
 
@@ -80,7 +80,7 @@ def _cron(when: Any, tz: str, note: Note) -> list[str] | None:
     fields = ("minute", "hour", "day_of_month", "month_of_year", "day_of_week")
     written = {name: str(getattr(when, f"_orig_{name}")).replace(" ", "") for name in fields}
     if not (written["day_of_month"].startswith("*") or written["day_of_week"].startswith("*")):
-        note(Kind.LEFT_OUT, "Celery wants both its day of the month and its day of the week, cron one of them")
+        note(Kind.OMITTED, "Celery wants both its day of the month and its day of the week, cron one of them")
         return None
     # Celery takes some texts that cron does not, and collections.
     listed = {name: ",".join(map(str, sorted(getattr(when, name)))) for name in fields if written[name][:1] != "*"}
@@ -89,5 +89,5 @@ def _cron(when: Any, tz: str, note: Note) -> list[str] | None:
         with suppress(InvalidOption):
             Cron(expression, tz)
             return [f'cron="{expression}"', *([] if tz == "UTC" else [f'tz="{tz}"'])]
-    note(Kind.LEFT_OUT, f"cron cannot say {when!r}")
+    note(Kind.OMITTED, f"cron cannot say {when!r}")
     return None

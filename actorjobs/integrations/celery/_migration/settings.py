@@ -14,8 +14,8 @@ from typing import Any, Final, cast
 from celery import Celery, signals
 from celery.utils.dispatch import Signal
 
-from actorjobs.integrations.celery._migration.notes import Kind, Notes, place_of, shown
-from actorjobs.integrations.celery._migration.tasks import function_of, is_decorated, signature_of
+from actorjobs.integrations.celery._migration.notes import Kind, Notes, display_path, source_location
+from actorjobs.integrations.celery._migration.tasks import get_signature, get_task_function, is_decorated
 from actorjobs.integrations.celery._transport.message import is_accepted
 
 _SENT: Final = {
@@ -49,20 +49,20 @@ class Sources:
         for file, lines in self._lines.items():
             yield from (f"{file}:{number}" for number, line in enumerate(lines, 1) if pattern.search(line))
 
-    def place(self, word: str) -> str | None:
+    def locate(self, word: str) -> str | None:
         """The first line that has this word, in capitals or not."""
         return next(self.find(re.compile(re.escape(word), re.IGNORECASE)), None)
 
     @cached_property
     def _lines(self) -> dict[str, list[str]]:
         return {
-            shown(one): Path(one).read_text(encoding="utf-8", errors="replace").splitlines()
+            display_path(one): Path(one).read_text(encoding="utf-8", errors="replace").splitlines()
             for one in self._files
             if one and one.endswith(".py")
         }
 
 
-def settings_of(module: str) -> Sources:
+def find_settings_modules(module: str) -> Sources:
     """The modules that configure the application which is in this one."""
     tops = {one.partition(".")[0] for one in (module, os.environ.get("DJANGO_SETTINGS_MODULE", ""))}
     return Sources([module, *sorted(one for one in sys.modules if _is_in(one, tops) and _SETTINGS.search(one))])
@@ -75,27 +75,27 @@ def _is_in(module: str, tops: Collection[str]) -> bool:
 def note_settings(app: Celery, settings: Sources, notes: Notes) -> None:
     """Note what differs or has to be done because of settings and signal handlers."""
     if not is_accepted(app, serializer := app.conf.task_serializer):
-        place = settings.place("task_serializer")
+        place = settings.locate("task_serializer")
         text = f"the bridge refuses messages whose serializer is {serializer}: set task_serializer='json' first"
         notes.add(place, Kind.DIFFERS, text)
     if app.conf.worker_concurrency == 1:
         text = "tasks that arrive together start in any order, unless the bridge has --prefetch 1"
-        notes.add(settings.place("worker_concurrency"), Kind.DIFFERS, text)
+        notes.add(settings.locate("worker_concurrency"), Kind.DIFFERS, text)
     if app.conf.worker_max_memory_per_child:
         text = "a child process is not replaced when it has grown: see --max-memory of the worker, and aj.Process"
-        notes.add(settings.place("max_memory_per_child"), Kind.DIFFERS, text)
+        notes.add(settings.locate("max_memory_per_child"), Kind.DIFFERS, text)
     if (scheduler := app.conf.beat_scheduler) != _SCHEDULER or "django_celery_beat" in sys.modules:
         name = "django_celery_beat" if scheduler == _SCHEDULER else getattr(scheduler, "__name__", scheduler)
-        place = settings.place("beat_scheduler") or settings.place(name)
+        place = settings.locate("beat_scheduler") or settings.locate(name)
         text = f"schedules that {name} keeps or makes: write them as schedules= or with runtime.schedules.put()"
-        notes.add(place, Kind.LEFT_OUT, text)
+        notes.add(place, Kind.OMITTED, text)
     for name, signal in sorted(vars(signals).items()):
         if isinstance(signal, Signal) and name not in _SENT:
             advice = next((told for word, told in _HERE.items() if word in name), None)
             advice = advice or "open and close in context= of the runtime what it sets up"
             for handler in _handlers(signal):
                 text = f"{handler.__qualname__} handles the signal {name}, which workers do not send here: {advice}"
-                notes.add(place_of(handler), Kind.DIFFERS, text)
+                notes.add(source_location(handler), Kind.DIFFERS, text)
 
 
 def note_worker_extensions(app: Celery, tasks: Iterable[Any], settings: Sources, notes: Notes) -> None:
@@ -103,11 +103,11 @@ def note_worker_extensions(app: Celery, tasks: Iterable[Any], settings: Sources,
     for blueprint, steps in sorted(app.steps.items()):
         for name in sorted(map(_qualified_name, steps)):
             text = f"the {blueprint} bootstep {name} does not run here: move its work to context= of the runtime"
-            notes.add(settings.place(name.rpartition(".")[2]), Kind.DIFFERS, text)
+            notes.add(settings.locate(name.rpartition(".")[2]), Kind.DIFFERS, text)
     for task in tasks:
         if (name := _qualified_name(task.Request)) != _REQUEST:
             text = f"the Request class {name} is not used here: move hooks such as on_timeout to observers="
-            notes.add(place_of(function_of(task)) or task.name, Kind.DIFFERS, text)
+            notes.add(source_location(get_task_function(task)) or task.name, Kind.DIFFERS, text)
 
 
 def _qualified_name(target: Any) -> str:
@@ -129,7 +129,7 @@ def note_calls(tasks: Collection[Any], notes: Notes, *, with_types: bool) -> Non
     if wrapped := sum(task.typing and is_decorated(task) for task in tasks):
         text = f"decorators ({wrapped} tasks): if one adds or takes arguments, set typing=False and migrate again"
         notes.add(None, Kind.DIFFERS, text)
-    parameters = [one for task in tasks for one in signature_of(task).parameters.values()]
+    parameters = [one for task in tasks for one in get_signature(task).parameters.values()]
     if untyped := sum(one.annotation is one.empty for one in parameters):
         notes.add(None, Kind.TO_DO, f"{untyped} parameters have no type, and take any JSON")
     tops = {type(task).__module__.partition(".")[0] for task in tasks}
@@ -139,7 +139,7 @@ def note_calls(tasks: Collection[Any], notes: Notes, *, with_types: bool) -> Non
 
 
 def _has_hints(task: Any) -> bool:
-    return any(one.annotation is not one.empty for one in signature_of(task).parameters.values())
+    return any(one.annotation is not one.empty for one in get_signature(task).parameters.values())
 
 
 def _handlers(signal: Any) -> Iterator[Any]:

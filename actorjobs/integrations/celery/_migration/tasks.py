@@ -10,12 +10,12 @@ from typing import Any, Final
 
 from celery import Task
 
-from actorjobs._support.clock import LONGEST_SECONDS
+from actorjobs._support.clock import MAX_DURATION
 from actorjobs._support.frozen import frozen
 from actorjobs.integrations.celery._migration.notes import Kind, Note
 from actorjobs.integrations.celery._migration.text import INDENT, literal, quoted, wrapped
 from actorjobs.integrations.celery._migration.types import ANY, HERE, TypeWriter
-from actorjobs.integrations.celery._names import job_name, queue_name, queue_of, route_of
+from actorjobs.integrations.celery._names import get_celery_queue, get_route, job_name, queue_name
 from actorjobs.integrations.celery._tasks.execute import POSITIONAL, has_time_limits
 from actorjobs.integrations.celery._transport.message import is_accepted, run_priority, time_limit
 
@@ -26,8 +26,8 @@ _PASSED: Final[Mapping[Any, str]] = {
     Parameter.VAR_KEYWORD: "**{0} or {{}}",
 }
 _OTHERS: Final[Mapping[Any, str]] = {
-    Parameter.VAR_POSITIONAL: f"{HERE}.OtherArguments = None",
-    Parameter.VAR_KEYWORD: f"{HERE}.OtherKeywords = None",
+    Parameter.VAR_POSITIONAL: f"{HERE}.ExtraArgs = None",
+    Parameter.VAR_KEYWORD: f"{HERE}.ExtraKwargs = None",
 }
 """How a job declares arguments that it does not name."""
 _CALL: Final[Any] = vars(Task)["__call__"]
@@ -43,7 +43,7 @@ _ERRBACK: Final = re.compile(r"_*(req\w*|context|ctx|task)? _*(exc|err)\w* _*(tb
 
 
 @frozen
-class WrittenJob:
+class GeneratedJob:
     """`name` is the name of its function."""
 
     name: str
@@ -51,7 +51,7 @@ class WrittenJob:
     queue: str
 
 
-def write_job(task: Any, aliases: Sequence[str], name: str, types: TypeWriter, note: Note) -> WrittenJob:
+def write_job(task: Any, aliases: Sequence[str], name: str, types: TypeWriter, note: Note) -> GeneratedJob:
     """The job for a task, which other names lead to as well."""
     parameters = _parameters(task, types)
     options = _options(task, note)
@@ -64,25 +64,29 @@ def write_job(task: Any, aliases: Sequence[str], name: str, types: TypeWriter, n
     if named and parameters[named[0]].kind is Parameter.KEYWORD_ONLY:
         declared.insert(named[0], "*")
     passed = [_PASSED.get(one.kind, "{0}").format(one.name) for one in parameters]
-    result = types.text(signature_of(task).return_annotation) or ANY
+    result = types.text(get_signature(task).return_annotation) or ANY
     # They are never changed: each run gets values of its own.
     excuse = "  # noqa: B006" if any(isinstance(one.default, list | dict | set) for one in parameters) else ""
     source = wrapped(f"def {name}(", declared, f") -> {result}:{excuse}")
     before = "" if result == "None" else "return "
     call = wrapped(f"{INDENT}{before}{HERE}.call_task(", [f"celery_app.tasks[{_name(task)}]", *passed], ")")
-    return WrittenJob(name=name, source=_decorator(task, options) + source + call, queue=queue_name(queue_of(task)))
+    return GeneratedJob(
+        name=name, source=_decorator(task, options) + source + call, queue=queue_name(get_celery_queue(task))
+    )
 
 
 def _write_errback(
     task: Any, name: str, options: Mapping[str, str], types: TypeWriter, others: Sequence[Parameter]
-) -> WrittenJob:
+) -> GeneratedJob:
     """The job for a function that takes the request, the error and its traceback before these `others`."""
     kept = {option: value for option, value in options.items() if option != "isolation"}  # it awaits the function
     declared = ["ctx: aj.JobContext", f"request: dict[str, {ANY}]", *(_declaration(one, types) for one in others)]
     passed = [f"celery_app.tasks[{_name(task)}]", "ctx", "request", *(one.name for one in others)]
     source = wrapped(f"async def {name}(", declared, ") -> None:")
     call = wrapped(f"{INDENT}await {HERE}.call_errback(", passed, ")")
-    return WrittenJob(name=name, source=_decorator(task, kept) + source + call, queue=queue_name(queue_of(task)))
+    return GeneratedJob(
+        name=name, source=_decorator(task, kept) + source + call, queue=queue_name(get_celery_queue(task))
+    )
 
 
 def _decorator(task: Any, options: Mapping[str, str]) -> str:
@@ -100,7 +104,7 @@ def _run_of(task: Any) -> Any:
     return getattr(task, "_orig_run", task.run)
 
 
-def function_of(task: Any) -> Any:
+def get_task_function(task: Any) -> Any:
     """The function that the application has written."""
     return inspect.unwrap(_run_of(task))
 
@@ -108,7 +112,7 @@ def function_of(task: Any) -> Any:
 def _parameters(task: Any, types: TypeWriter) -> list[Parameter]:
     """The parameters that the job declares. Those that cannot be written, and what comes after them, go
     into the ones for other arguments: then Celery's function takes its own default."""
-    given = [*signature_of(task).parameters.values()]
+    given = [*get_signature(task).parameters.values()]
     kinds: dict[Any, Parameter] = {one.kind: one for one in given}
     unwritable = [index for index, one in enumerate(given) if not _is_writable(one, types)]
     places = [
@@ -138,7 +142,7 @@ def is_decorated(task: Any) -> bool:
     return hasattr(_run_of(task), "__wrapped__")
 
 
-def signature_of(task: Any) -> inspect.Signature:
+def get_signature(task: Any) -> inspect.Signature:
     """What calls of the task pass. That is not known if Celery does not check them and other code comes in between."""
     kind: Any = task.__class__
     if not task.typing and (is_decorated(task) or kind.__call__ is not _CALL or kind.before_start is not _BEFORE):
@@ -165,8 +169,8 @@ def _options(task: Any, note: Note) -> Mapping[str, str]:
         note(Kind.DIFFERS, f"the bridge refuses messages whose serializer is {task.serializer}: set serializer='json'")
     if task.acks_late and task.reject_on_worker_lost:
         note(Kind.DIFFERS, "reject_on_worker_lost: if only its child process dies, the run is dead-lettered")
-    options = {"queue": quoted(queue_name(queue_of(task))), "retry": "aj.Retry(attempts=1)"}
-    if priority := run_priority(route_of(task).get("priority", task.priority), broker_of(task.app)):
+    options = {"queue": quoted(queue_name(get_celery_queue(task))), "retry": "aj.Retry(attempts=1)"}
+    if priority := run_priority(get_route(task).get("priority", task.priority), get_broker(task.app)):
         options["priority"] = str(priority)
     hard, soft = (getattr(task, one) or task.app.conf[f"task_{one}"] for one in ("time_limit", "soft_time_limit"))
     if not has_time_limits(task.app):
@@ -175,9 +179,9 @@ def _options(task: Any, note: Note) -> Mapping[str, str]:
         options["timeout"] = str(time_limit(hard))
     if hard or soft or task.app.conf.worker_pool in PROCESSES:  # a thread cannot be killed or interrupted
         most = task.app.conf.worker_max_tasks_per_child
-        options["isolation"] = f"aj.Process(renew_after={most})" if most else '"process"'
+        options["isolation"] = f"aj.Process(recycle_after={most})" if most else '"process"'
     if isinstance(expires := getattr(task, "expires", None), int | float):
-        options["expires_in"] = str(min(expires, LONGEST_SECONDS))
+        options["expires_in"] = str(min(expires, MAX_DURATION))
     if task.rate_limit:
         number, _, period = str(task.rate_limit).partition("/")
         seconds = _PERIODS[period or "s"]
@@ -189,6 +193,6 @@ def _options(task: Any, note: Note) -> Mapping[str, str]:
     return options
 
 
-def broker_of(app: Any) -> str:
+def get_broker(app: Any) -> str:
     """The kind of the application's broker, or its address, which begins with the kind."""
     return str(app.conf.broker_transport or app.conf.broker_write_url)

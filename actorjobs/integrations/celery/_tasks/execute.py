@@ -30,8 +30,8 @@ from actorjobs.integrations.celery._tasks.backend import prepare_backend
 from actorjobs.integrations.celery._transport.consumer import confirming
 from actorjobs.integrations.celery._transport.message import (
     IN_REQUEST,
-    left_of,
-    moment_of,
+    extract_continuation,
+    parse_datetime,
     read_json,
     soft_limit,
     time_limit,
@@ -62,7 +62,7 @@ def call_task(task: Any, /, *args: Any, **kwargs: Any) -> Any:
     if (asked := ctx.state.get(_RETRY)) is not None:
         args, kwargs, changed = read_json(asked)
         request |= {**changed, "parent_id": task_id}  # in Celery, the task has published its retry
-        if request["expires"] and moment_of(request["expires"]) < datetime.now(UTC):
+        if request["expires"] and parse_datetime(request["expires"]) < datetime.now(UTC):
             prepare_backend(task.app)
             task.backend.mark_as_revoked(task_id, "expired", request=Context(request))
             raise Cancel("the task has expired before its retry")
@@ -113,7 +113,7 @@ def calls_task(definition: Definition) -> bool:
     return code is not None and call_task.__name__ in code.co_names
 
 
-def application_of(definition: Definition) -> Any:
+def get_celery_app(definition: Definition) -> Any:
     """The Celery application for which `migrate` has written this job, or None."""
     return getattr(definition.handler, "__globals__", {}).get("celery_app")
 
@@ -211,7 +211,7 @@ def _request(task: Any, ctx: JobContext[Any], facts: Mapping[str, Any], task_id:
     return {
         **(facts.get("headers") or {}),  # Celery makes attributes of them, and `headers`
         **{name: facts.get(name) for name in IN_REQUEST},
-        **left_of(facts),
+        **extract_continuation(facts),
         "id": task_id,
         "task": task.name,
         "retries": facts.get("retries") or 0,
@@ -245,7 +245,7 @@ def _later(ctx: JobContext[Any], retry: Any) -> Snooze:
     now = datetime.now(UTC)
 
     def moment(value: Any) -> datetime:
-        return now + timedelta(seconds=value) if isinstance(value, int | float) else moment_of(value)
+        return now + timedelta(seconds=value) if isinstance(value, int | float) else parse_datetime(value)
 
     options = retry.options
     times = {"eta": options.get("countdown") or options.get("eta"), "expires": options.get("expires")}

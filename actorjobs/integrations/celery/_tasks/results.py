@@ -14,7 +14,7 @@ from actorjobs._jobs.dispatch.routing import find_dispatcher
 from actorjobs._model.run import Observation, Outcome, RunState
 from actorjobs.errors import Cancel, ProcessDied
 from actorjobs.integrations.celery._tasks.backend import import_backend, prepare_backend
-from actorjobs.integrations.celery._transport.message import left_of
+from actorjobs.integrations.celery._transport.message import extract_continuation
 
 _REVOKED: Final = {RunState.CANCELED, RunState.EXPIRED}
 _LOST: Final = {error.__name__ for error in (ProcessDied, SystemExit, KeyboardInterrupt)}
@@ -44,7 +44,7 @@ class CeleryObserver:
         facts: dict[str, Any] = run.meta.get("celery") or {}
         if not facts.get("id"):
             return
-        request = Context({**facts, "task": run.job, "delivery_info": {}, **left_of(facts)})
+        request = Context({**facts, "task": run.job, "delivery_info": {}, **extract_continuation(facts)})
 
         def report() -> None:
             prepare_backend(self._app)

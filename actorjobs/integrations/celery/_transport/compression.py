@@ -18,7 +18,7 @@ LZMA_MEMORY_BYTES: Final = 80 << 20
 _ZSTD: Final = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 
 
-def leave_packed(channel: Any) -> Any:
+def disable_decompression(channel: Any) -> Any:
     """Let the messages of this channel keep their body as it was published. Returns the channel."""
     channel.Message = _packed(channel.__class__.Message)
     return channel

@@ -17,10 +17,10 @@ from uuid import uuid4
 from amqp.exceptions import AccessRefused, NotAllowed, NotFound
 from kombu import Consumer, Producer, Queue
 
-from actorjobs._tasks import ProblemLog, start_task
+from actorjobs._tasks import ErrorLog, start_task
 from actorjobs.errors import BrokerUnavailable, NoRuntime, StoreUnavailable
 from actorjobs.integrations.celery._transport import redis as redis_lists
-from actorjobs.integrations.celery._transport.compression import leave_packed
+from actorjobs.integrations.celery._transport.compression import disable_decompression
 
 logger = logging.getLogger("actorjobs.broker")
 
@@ -40,7 +40,7 @@ HEARTBEAT_SECONDS: Final = 20
 
 Message: TypeAlias = Any
 """A message of kombu, whose types say less than is true. Its `delivery_info` also has an `id`, which is new at each
-delivery, its `queue`, the kind of the `broker`, and `is_guest` of the intake. Its body is still compressed, if it
+delivery, its `queue`, the kind of the `broker`, and `is_canary` of the intake. Its body is still compressed, if it
 was."""
 Take = Callable[[Message], Awaitable[object]]
 """Deals with a message. After an error that is not one of `LATER`, the message is refused."""
@@ -51,11 +51,11 @@ LATER: Final = (StoreUnavailable, NoRuntime)
 _FOR_PEOPLE: Final = (AccessRefused, NotAllowed)
 
 
-class LeftToOthers(Exception):
+class SkipMessage(Exception):
     """Raised by the `take` of a guest: the message returns to its queue, for another consumer."""
 
 
-class Intake:
+class BridgeConsumer:
     """Hands the messages of these queues to `take`, up to `prefetch` of each queue at the same time.
 
     kombu's connections block, so one lives in a thread of its own. A message that is being taken when it is lost, or
@@ -69,16 +69,16 @@ class Intake:
         queues: Sequence[str],
         take: Take,
         prefetch: int,
-        is_guest: bool = False,
+        is_canary: bool = False,
         priority: int = 0,
     ) -> None:
-        """`is_guest` if `take` leaves to others what it refuses: then there are no queues for that. `priority` is
+        """`is_canary` if `take` leaves to others what it refuses: then there are no queues for that. `priority` is
         the usual one of the messages: on Redis, the others are found by polling."""
         self._connection = confirming(connection)
         self._queues = queues
         self._take = take
         self._prefetch = prefetch
-        self._is_guest = is_guest
+        self._is_guest = is_canary
         self._priority = priority
         self._id = uuid4().hex
         self._answers = SimpleQueue[Callable[[Any], None]]()
@@ -86,10 +86,10 @@ class Intake:
         self._in_hand = set[asyncio.Task[None]]()
         self._takes_more = True
         self._is_closing = threading.Event()
-        self._store = ProblemLog(logger, failed="messages wait", recovered="messages are taken again")
-        self._log = ProblemLog(logger, failed="Celery's broker does not answer", recovered="Celery's broker is back")
+        self._store = ErrorLog(logger, failed="messages wait", recovered="messages are taken again")
+        self._log = ErrorLog(logger, failed="Celery's broker does not answer", recovered="Celery's broker is back")
         self._logs = {
-            name: ProblemLog(logger, failed=f"queue {name}: nothing is delivered", recovered=f"queue {name} is back")
+            name: ErrorLog(logger, failed=f"queue {name}: nothing is delivered", recovered=f"queue {name} is back")
             for name in queues
         }
 
@@ -138,7 +138,7 @@ class Intake:
     def _receive(self, name: str, message: Message) -> None:
         if not self._takes_more:
             if self._is_guest:  # what it has in hand may take hours
-                self._answers.put(lambda connection: self._end(connection, message, name, LeftToOthers()))
+                self._answers.put(lambda connection: self._end(connection, message, name, SkipMessage()))
             return
         task = start_task(self._deal_with(name, message))
         self._in_hand.add(task)
@@ -153,14 +153,14 @@ class Intake:
                 await self._take(message)
                 break
             except LATER as error:
-                self._store.note(error)
+                self._store.record(error)
                 await asyncio.sleep(AGAIN_SECONDS)
             except Exception as error:
                 refusal = error
                 break
         if refusal is not None and self._is_guest and message.delivery_info.get("redelivered"):
             await asyncio.sleep(BACK_SECONDS)
-        self._store.over()
+        self._store.clear()
         self._answers.put(lambda connection: self._end(connection, message, name, refusal))
 
     # in the thread
@@ -176,13 +176,13 @@ class Intake:
                 with self._connection.clone(heartbeat=HEARTBEAT_SECONDS) as connection:
                     connection.connect()
                     self._loop.call_soon_threadsafe(tell, None)
-                    self._log.over()
+                    self._log.clear()
                     self._consume(connection)
             except _FOR_PEOPLE as refused:
                 error = BrokerUnavailable(f"{self._connection.as_uri()} refuses this user: {refused}")
-                self._log.note(error)
+                self._log.record(error)
             except Exception as failure:  # each transport has errors of its own
-                self._log.note(f"{type(failure).__name__}: {failure}")
+                self._log.record(f"{type(failure).__name__}: {failure}")
             self._answer(self._connection)  # no message has come on this one: they all come again
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(tell, error)
@@ -210,7 +210,7 @@ class Intake:
                 # Who has waited for the longest gets the next message, so a guest must not begin again too often.
                 seconds = seconds if self._is_guest else min(seconds, POLL_SECONDS)
                 channels = {name: one.channel for name, one in consumers.items()}
-                redis_lists.receive(channels, seconds, self._priority, self._id, is_guest=self._is_guest)
+                redis_lists.receive(channels, seconds, self._priority, self._id, is_canary=self._is_guest)
             else:
                 with suppress(TimeoutError):
                     connection.drain_events(timeout=seconds)
@@ -223,7 +223,7 @@ class Intake:
 
     def _consumer(self, connection: Any, name: str) -> Consumer | None:
         """None while the queue is missing, which does not stop the others."""
-        channel = leave_packed(connection.channel())
+        channel = disable_decompression(connection.channel())
         try:
             if not self._is_guest:
                 # Before the first message: one that could neither be taken nor kept would come again and again.
@@ -231,7 +231,7 @@ class Intake:
             queue = Queue(name, channel=channel, no_declare=True)
 
             def received(message: Message) -> None:
-                own = {"id": uuid4().hex, "broker": connection.transport.driver_type, "is_guest": self._is_guest}
+                own = {"id": uuid4().hex, "broker": connection.transport.driver_type, "is_canary": self._is_guest}
                 message.delivery_info = {**message.delivery_info, **own, "queue": name}
                 self._loop.call_soon_threadsafe(self._receive, name, message)
 
@@ -245,9 +245,9 @@ class Intake:
             consumer.consume()
         except NotFound as error:
             channel.close()  # it was opened again
-            self._logs[name].note(str(error))
+            self._logs[name].record(str(error))
             return None
-        self._logs[name].over()
+        self._logs[name].clear()
         return consumer
 
     def _end(self, connection: Any, message: Message, name: str, refusal: Exception | None) -> None:
@@ -287,7 +287,7 @@ def _publish(connection: Any, name: str, message: Message, headers: dict[str, An
     )
 
 
-def return_refused(connection: Any, queues: Sequence[str]) -> dict[str, int]:
+def requeue_rejected(connection: Any, queues: Sequence[str]) -> dict[str, int]:
     """Move what was refused back to these queues. Returns the number of messages of each."""
     with confirming(connection) as opened:
         return {name: _return(opened, name) for name in queues}
@@ -300,7 +300,7 @@ def confirming(connection: Any) -> Any:
 
 
 def _return(connection: Any, name: str) -> int:
-    channel = leave_packed(connection.channel())
+    channel = disable_decompression(connection.channel())
     queue: Any = Queue(name + REFUSED, channel=channel, no_declare=True)
     try:
         waiting: int = queue.queue_declare(passive=True).message_count

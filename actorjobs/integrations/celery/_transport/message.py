@@ -11,7 +11,7 @@ from kombu.serialization import loads
 from kombu.utils.json import dumps
 from pydantic_core import to_jsonable_python
 
-from actorjobs._support.clock import LONGEST_SECONDS
+from actorjobs._support.clock import MAX_DURATION
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import PayloadInvalid
 from actorjobs.integrations.celery._transport.compression import unpacked
@@ -63,7 +63,7 @@ class Call:
     """The queue of Celery's from which its message has come."""
 
     @property
-    def facts(self) -> Mapping[str, Any]:
+    def metadata(self) -> Mapping[str, Any]:
         """What its run keeps of the message."""
         facts: Mapping[str, Any] = self.options["meta"]["celery"]
         return facts
@@ -75,15 +75,15 @@ class Call:
         return bool(self.chord) or any(one["task"] in _CANVAS or _has_delay(one) for one in following)
 
     @property
-    def left_to_celery(self) -> Mapping[str, Any]:
+    def celery_continuation(self) -> Mapping[str, Any]:
         """What the run keeps for `call_task`, which publishes all that follows."""
         following = {"callbacks": self.links, "errbacks": self.errbacks, "chain": self.chain, "chord": self.chord}
-        return {"left_to_celery": dumps({name: value for name, value in following.items() if value})}
+        return {"celery_continuation": dumps({name: value for name, value in following.items() if value})}
 
     @property
     def request(self) -> Any:
         """What errbacks get to know of it, as JSON."""
-        return _plain({**self.facts, "task": self.task, "args": self.args, "kwargs": self.kwargs})
+        return _plain({**self.metadata, "task": self.task, "args": self.args, "kwargs": self.kwargs})
 
 
 def accepted_content(app: Any) -> Collection[str]:
@@ -139,7 +139,7 @@ def read_signature(signature: Any, before: Call, *, first: Any = None, chain: Se
     args = signature.get("args") or ()
     names = {"id": "task_id", "reply_to": "reply_to", "group": "group_id", "group_index": "group_index"}
     facts = {name: asked.get(option) for name, option in names.items()}
-    facts |= {"root_id": before.facts.get("root_id") or before.id, "parent_id": before.id}
+    facts |= {"root_id": before.metadata.get("root_id") or before.id, "parent_id": before.id}
     limits = {"timelimit": [asked.get("time_limit"), asked.get("soft_time_limit")]}
     facts |= limits | {"ignore_result": asked.get("ignore_result"), "headers": asked.get("headers")}
     priority = run_priority(asked.get("priority"), before.broker)
@@ -170,19 +170,23 @@ def _several(value: Any) -> Sequence[Any]:
 def _options(asked: Mapping[str, Any], priority: int) -> dict[str, Any]:
     options: dict[str, Any] = {"timeout": time_limit((asked.get("timelimit") or (None, None))[0]), "priority": priority}
     if asked.get("eta"):
-        options["run_at"] = moment_of(asked["eta"])
+        options["run_at"] = parse_datetime(asked["eta"])
     if expires := asked.get("expires"):
-        left = expires if isinstance(expires, int | float) else (moment_of(expires) - datetime.now(UTC)).total_seconds()
+        left = (
+            expires
+            if isinstance(expires, int | float)
+            else (parse_datetime(expires) - datetime.now(UTC)).total_seconds()
+        )
         # A run expires after a year at most, which could be before its ETA.
-        if left <= LONGEST_SECONDS or "run_at" not in options:
-            left = min(left, LONGEST_SECONDS)
+        if left <= MAX_DURATION or "run_at" not in options:
+            left = min(left, MAX_DURATION)
             options["expires_in"] = max(left, 0.001)  # what has expired becomes a run that says so
     return options
 
 
-def left_of(facts: Mapping[str, Any]) -> Mapping[str, Any]:
+def extract_continuation(facts: Mapping[str, Any]) -> Mapping[str, Any]:
     """What is left to Celery, as it is in Celery's request: `chord`, `chain`, `callbacks`, `errbacks`."""
-    left: Mapping[str, Any] = read_json(facts.get("left_to_celery") or "{}")
+    left: Mapping[str, Any] = read_json(facts.get("celery_continuation") or "{}")
     return left
 
 
@@ -198,10 +202,10 @@ def soft_limit(facts: Mapping[str, Any]) -> float | None:
 
 def time_limit(seconds: float | None) -> float | None:
     """Convert a Celery time limit, where 0 means unset, to a timeout of at most a year."""
-    return min(seconds, LONGEST_SECONDS) if seconds else None
+    return min(seconds, MAX_DURATION) if seconds else None
 
 
-def moment_of(value: str | datetime) -> datetime:
+def parse_datetime(value: str | datetime) -> datetime:
     moment = value if isinstance(value, datetime) else datetime.fromisoformat(value)
     return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
 
@@ -210,7 +214,7 @@ def _facts(message: Message) -> Any:
     """What a person may want to know of the message later, and the task itself: see `call_task`."""
     headers = message.headers
     facts, delivery = {name: headers.get(name) for name in ("id", "retries", *IN_REQUEST)}, message.delivery_info
-    facts |= {"delivery": delivery["id"], "is_trial": delivery["is_guest"]}
+    facts |= {"delivery": delivery["id"], "is_trial": delivery["is_canary"]}
     facts["route"] = {name: delivery.get(name) for name in ("exchange", "routing_key")}
     facts["route"]["priority"] = message.properties.get("priority")
     own = {name: value for name, value in headers.items() if name not in _PROTOCOL and "-death" not in name}

@@ -46,18 +46,18 @@ def return_messages(channel: Any, owner: str) -> None:
             channel.qos.restore_by_tag(tag.decode())
 
 
-def receive(channels: Mapping[str, Any], seconds: float, priority: int, owner: str, *, is_guest: bool = False) -> None:
+def receive(channels: Mapping[str, Any], seconds: float, priority: int, owner: str, *, is_canary: bool = False) -> None:
     """Hand messages to the consumers of these channels, one for each queue. If there are none, wait up to `seconds` for
     one of this priority in the first queue: Redis can wait for only one list without removing the message."""
     free = [(name, channel) for name, channel in channels.items() if channel.qos.can_consume()]
     if not free:
         time.sleep(seconds)
     elif not sum(_receive(*one, owner) for one in free):
-        _receive(*free[0], owner, seconds=seconds, priority=priority, is_guest=is_guest)
+        _receive(*free[0], owner, seconds=seconds, priority=priority, is_canary=is_canary)
 
 
 def _receive(
-    name: str, channel: Any, owner: str, *, seconds: float = 0.0, priority: int = 0, is_guest: bool = False
+    name: str, channel: Any, owner: str, *, seconds: float = 0.0, priority: int = 0, is_canary: bool = False
 ) -> int:
     lists = [name + ARRIVED, *(channel._q_for_pri(name, step) for step in channel.priority_steps)]
     prefix: str = channel.global_keyprefix or ""
@@ -65,7 +65,7 @@ def _receive(
     with channel.conn_or_acquire() as client, client.pipeline(transaction=False) as pipe:
         if seconds:
             source = prefix + channel._q_for_pri(name, priority)
-            pipe.blmove(source, prefix + lists[0] if is_guest else source, seconds, "RIGHT", "RIGHT")
+            pipe.blmove(source, prefix + lists[0] if is_canary else source, seconds, "RIGHT", "RIGHT")
         most = channel.qos.can_consume_max_estimate()
         pipe.eval(_TAKE, len(keys), *keys, most, owner + uuid4().hex, time.time(), dumps(name))
         taken: Sequence[tuple[bytes, bytes]] = pipe.execute()[-1]

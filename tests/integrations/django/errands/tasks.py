@@ -76,5 +76,5 @@ def remind(context: TaskContext, customer_id: int, text: str = "") -> int:
 
 
 @task
-@job_options(limits=aj.Rate(1, per=86400, by="customer_id"), readable=["customer_id"])
+@job_options(limits=aj.Rate(1, per=86400, by="customer_id"), plaintext_fields=["customer_id"])
 def bill(customer_id: int) -> None: ...

@@ -17,8 +17,8 @@ async def double(n: int) -> int:
     return 2 * n
 
 
-@aj.job("shop:add_up")
-async def add_up() -> int:
+@aj.job("shop:upsert_counters")
+async def upsert_counters() -> int:
     return sum([order.total async for order in Order.objects.all()])
 
 

@@ -9,25 +9,25 @@ import pytest
 
 from actorjobs._model.run import After, BatchState, Envelope, Outcome, RunState, new_id
 from actorjobs._store import Store
-from actorjobs._store.records import Released
+from actorjobs._store.records import UnblockResult
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound, RunStateConflict
 from tests.store.conformance.retention import KEEP_NOTHING, purge
 from tests.store.conformance.support import StoreSetting, Travel, accepted, end, envelope, take, taken
 
 
-def after(*ids: str, takes: tuple[str, ...] | None = None, **fields: Any) -> Envelope:
-    return envelope(after=[After(id=one, takes=takes) for one in ids], **fields)
+def after(*ids: str, input_fields: tuple[str, ...] | None = None, **fields: Any) -> Envelope:
+    return envelope(after=[After(id=one, input_fields=input_fields) for one in ids], **fields)
 
 
-async def release(store: Store, *run_ids: str) -> Released:
-    return await store.waits.release(run_ids, ())
+async def release(store: Store, *run_ids: str) -> UnblockResult:
+    return await store.dependencies.unblock(run_ids, ())
 
 
 async def settled(store: Store, *batch_ids: str) -> None:
     """Look after these batches until there is nothing to do."""
     while batch_ids:
-        batch_ids = tuple((await store.waits.release((), batch_ids)).batches)
+        batch_ids = tuple((await store.dependencies.unblock((), batch_ids)).batches)
 
 
 class Waiting(StoreSetting):
@@ -35,9 +35,9 @@ class Waiting(StoreSetting):
     async def test_a_run_starts_once_after_the_last_it_waits_for(self, store: Store, twin: Store) -> None:
         first, second = await taken(store), await taken(store)
         [later] = await accepted(store, after(first.run_id, second.run_id, payload={"n": 2}))
-        assert (await store.runs.get(later)).waits_for_others
+        assert (await store.runs.get(later)).is_blocked
         await end(store, first)
-        assert await release(store, first.run_id) == Released()
+        assert await release(store, first.run_id) == UnblockResult()
         assert await take(store) == []
         await end(store, second)
         # Whoever sees one of the ends may look at the same moment.
@@ -47,19 +47,19 @@ class Waiting(StoreSetting):
         [claim] = await take(store)
         assert (claim.run_id, claim.attempt) == (later, 1)
         await end(store, claim)
-        assert await release(store, first.run_id, second.run_id) == Released()
+        assert await release(store, first.run_id, second.run_id) == UnblockResult()
         assert await take(store) == []
 
     @pytest.mark.core
     async def test_a_sweep_finds_what_was_not_released(self, store: Store, foreign: Store) -> None:
         one = await taken(store)
         [later] = await accepted(store, after(one.run_id))
-        assert await store.waits.sweep() == Released()
+        assert await store.dependencies.sweep() == UnblockResult()
         await end(store, one)
-        assert await foreign.waits.sweep() == Released()
-        assert (await store.waits.sweep()).queues == {"suite": 1}
+        assert await foreign.dependencies.sweep() == UnblockResult()
+        assert (await store.dependencies.sweep()).queues == {"suite": 1}
         assert [claim.run_id for claim in await take(store)] == [later]
-        assert await store.waits.sweep() == Released()
+        assert await store.dependencies.sweep() == UnblockResult()
 
     async def test_what_can_never_come_cancels_those_that_wait(self, store: Store) -> None:
         canceled, deleted, dead = [await taken(store) for _ in range(3)]
@@ -85,10 +85,10 @@ class Waiting(StoreSetting):
         one = await taken(store)
         [later] = await accepted(store, after(one.run_id))
         await store.runs.cancel(later, None, None)
-        assert (await store.runs.reopen(later, None, None)).waits_for_others
+        assert (await store.runs.reopen(later, None, None)).is_blocked
         assert await take(store) == []
         await end(store, one)
-        await store.waits.sweep()
+        await store.dependencies.sweep()
         assert len(await take(store)) == 1
 
     async def test_a_run_that_is_rescheduled_waits_for_nobody(self, store: Store, clock: Clock) -> None:
@@ -97,7 +97,7 @@ class Waiting(StoreSetting):
         await store.runs.reschedule(later, clock.now(), None)
         [claim] = await take(store)
         await end(store, claim, Outcome.FAILED, permanent=True)
-        assert not (await store.runs.reopen(later, None, None)).waits_for_others
+        assert not (await store.runs.reopen(later, None, None)).is_blocked
 
     async def test_only_what_exists_can_be_waited_for(self, store: Store, foreign: Store) -> None:
         [theirs] = await accepted(foreign, envelope())
@@ -120,8 +120,8 @@ class Waiting(StoreSetting):
         one = await taken(store)
         given = {"width": 800}
         steps = {
-            "fields": after(one.run_id, takes=("url", "size"), payload=given, queue="fields"),
-            "whole": after(one.run_id, takes=(), payload=None, queue="whole"),
+            "fields": after(one.run_id, input_fields=("url", "size"), payload=given, queue="fields"),
+            "whole": after(one.run_id, input_fields=(), payload=None, queue="whole"),
             "nothing": after(one.run_id, payload=given, queue="nothing"),
         }
         await accepted(store, *steps.values())
@@ -166,7 +166,9 @@ class Waiting(StoreSetting):
     async def test_a_batch_is_over_when_it_is_sealed_and_all_its_runs_are(self, store: Store) -> None:
         batch = await store.batches.open(new_id(), "import")
         words = "then", "catch", "finally"
-        await store.batches.call(batch, {word: [envelope(batch=f"{word}:{batch}", queue=word)] for word in words})
+        await store.batches.set_callbacks(
+            batch, {word: [envelope(batch=f"{word}:{batch}", queue=word)] for word in words}
+        )
         good, bad = await taken(store, batch=batch), await taken(store, batch=batch)
         await end(store, good)
         await settled(store, batch)
@@ -236,7 +238,7 @@ class Waiting(StoreSetting):
         await travel(1)
         assert await purge(store, KEEP_NOTHING | {RunState.DEAD_LETTERED: None}) == 0
         assert await purge(store, KEEP_NOTHING) == 1  # the outer one: a run outside waits for the other
-        assert (await store.runs.get(foreign)).waits_for_others
+        assert (await store.runs.get(foreign)).is_blocked
         await store.runs.delete(foreign)
         assert await purge(store, KEEP_NOTHING, limit=3) == 6
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import actorjobs as aj
-from actorjobs._jobs import Lanes, Rule, definition_of
+from actorjobs._jobs import Partitions, Rule, get_definition
 from actorjobs._jobs.options.queue import Queue
 from actorjobs._model.claims import Claim, ClaimRequest
 from actorjobs._model.run import Envelope, Outcome
@@ -32,7 +32,7 @@ from tests.store.conformance.support import accepted as plainly_accepted
 OTHER = "suite:other"
 
 
-def lanes(*limits: Any, **queue: Any) -> Lanes:
+def partitions(*limits: Any, **queue: Any) -> Partitions:
     """The limits of the suite's job, and the options of its queue."""
 
     @aj.job(JOB, queue=QUEUE, limits=limits or None)
@@ -41,24 +41,24 @@ def lanes(*limits: Any, **queue: Any) -> Lanes:
     @aj.job(OTHER, queue=QUEUE)
     async def free() -> None: ...
 
-    return Lanes({JOB: definition_of(limited), OTHER: definition_of(free)}, {QUEUE: Queue(**queue)})
+    return Partitions({JOB: get_definition(limited), OTHER: get_definition(free)}, {QUEUE: Queue(**queue)})
 
 
 async def limited(store: Store, *limits: Any, **queue: Any) -> Store:
     """The store in a worker that knows these limits."""
-    store.limits.lanes = lanes(*limits, **queue)
+    store.limits.partitions = partitions(*limits, **queue)
     if OWNER not in {one.id for one in await store.workers.list()}:
-        await store.workers.join(worker(OWNER))
+        await store.workers.register(worker(OWNER))
     return store
 
 
 async def accepted(store: Store, *envelopes: Envelope) -> list[str]:
-    return await plainly_accepted(store, *(store.limits.lanes.placed(one) for one in envelopes))
+    return await plainly_accepted(store, *(store.limits.partitions.assign(one) for one in envelopes))
 
 
 async def claimed(store: Store, limit: int = 100, **fields: Any) -> list[Claim]:
     jobs = {JOB: 1, OTHER: 1}
-    return await take(store, **{"jobs": jobs, "limit": limit, "in_lanes": True} | fields)
+    return await take(store, **{"jobs": jobs, "limit": limit, "partitioned": True} | fields)
 
 
 def of(customer: int | None, **fields: Any) -> Envelope:
@@ -121,7 +121,7 @@ class Limiting(StoreSetting):
     async def test_next_due_tells_when_a_rate_allows_more(self, store: Store, travel: Travel) -> None:
         await limited(store, aj.Rate(1, per=10, key="api"))
         await accepted(store, envelope(), envelope())
-        request: dict[str, Any] = {"queue": QUEUE, "jobs": {JOB: 1}, "limit": 5, "in_lanes": True}
+        request: dict[str, Any] = {"queue": QUEUE, "jobs": {JOB: 1}, "limit": 5, "partitioned": True}
         await take(store, **request)
         await travel(4)
         [answer] = await store.attempts.claim_due([ClaimRequest(**request)], OWNER)
@@ -224,25 +224,25 @@ class Limiting(StoreSetting):
         assert sum([len(await claimed(store)) for _ in range(3)]) == 2
         await limited(store)
         assert await claimed(store) == []  # without limits, runs leave their lanes
-        assert len(await claimed(store, in_lanes=False)) == 2
+        assert len(await claimed(store, partitioned=False)) == 2
 
     async def test_operators_limit_a_tenant_that_no_job_names(self, store: Store) -> None:
         await limited(store)
-        known = store.limits.lanes
+        known = store.limits.partitions
         await store.limits.set("tenant=acme", lambda _: Rule(is_paused=True), "unpaid")
-        known.settings = (await store.queues.look(OWNER, [])).limits
+        known.settings = (await store.queues.poll(OWNER, [])).limits
         assert known.settings == {"tenant=acme": Rule(is_paused=True)}
         held, _ = await accepted(store, envelope(tenant="acme"), envelope(tenant="other"))
         assert [one.tenant for one in await claimed(store)] == ["other"]
-        [use] = await store.limits.use()
+        [use] = await store.limits.usage()
         assert (use.key, use.is_full, use.waiting, use.reason) == ("tenant=acme", True, 1, "unpaid")
         assert (await store.runs.get(held)).limits == ("tenant=acme",)
-        [full] = await store.limits.full(["tenant=acme", "queue=free"])
+        [full] = await store.limits.exhausted(["tenant=acme", "queue=free"])
         assert (full.key, full.reason) == ("tenant=acme", "unpaid")
         await store.limits.set("tenant=acme", lambda _: Rule())
-        known.settings = (await store.queues.look(OWNER, [])).limits
+        known.settings = (await store.queues.poll(OWNER, [])).limits
         assert await claimed(store) == []
-        assert [one.run_id for one in await claimed(store, in_lanes=False)] == [held]
+        assert [one.run_id for one in await claimed(store, partitioned=False)] == [held]
 
     async def test_a_dead_workers_runs_count_until_they_are_rescued(self, store: Store) -> None:
         await limited(store, aj.Concurrency(1, key="one"))
@@ -287,7 +287,7 @@ class Limiting(StoreSetting):
 
     async def test_a_repeated_dispatch_takes_no_second_place(self, store: Store) -> None:
         await limited(store, aj.Concurrency(2, key="two"))
-        one = store.limits.lanes.placed(envelope(id=run_id()))
+        one = store.limits.partitions.assign(envelope(id=run_id()))
         await plainly_accepted(store, one)
         [again] = await store.dispatches.insert([one])
         assert isinstance(again, aj.Accepted)

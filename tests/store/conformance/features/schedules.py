@@ -13,8 +13,8 @@ import pytest
 from actorjobs._jobs import Schedule
 from actorjobs._model.run import Run, RunState
 from actorjobs._store import Store
-from actorjobs._store.records import ScheduleInfo, Ticked
-from actorjobs._store.schedules import declared
+from actorjobs._store.records import ScheduleInfo, TickResult
+from actorjobs._store.schedules import build_declaration
 from actorjobs._support.clock import Clock
 from actorjobs.errors import UnknownSchedule
 from tests.store.conformance.support import EVERYTHING, StoreSetting, Travel, end, envelope, take
@@ -26,19 +26,19 @@ def schedule(name: str = "a", **options: Any) -> Schedule:
 
 async def put(store: Store, *schedules: Schedule, is_declared: bool = False) -> None:
     if is_declared:
-        await store.schedules.declare(declared(schedules))
+        await store.schedules.declare(build_declaration(schedules))
     for one in () if is_declared else schedules:
         await store.schedules.put(one)
 
 
-async def tick(store: Store) -> Ticked:
+async def tick(store: Store) -> TickResult:
     """What the ticks that are due lead to, in one transaction."""
     [ticked] = await store.schedules.tick([*(await store.schedules.due()).names])
     return ticked
 
 
 async def made(store: Store) -> Sequence[Run]:
-    return [*await store.runs.list(EVERYTHING, limit=1000, cursor=None, is_oldest_first=True)]
+    return [*await store.runs.list(EVERYTHING, limit=1000, cursor=None, oldest_first=True)]
 
 
 def ticks_of(runs: Sequence[Run]) -> list[tuple[str, str]]:
@@ -118,7 +118,7 @@ class Scheduling(StoreSetting):
         info: ScheduleInfo = await store.schedules.get("a")
         assert len(ticked.runs) == (overlap in ("allow", "cancel_running"))
         assert info.missed == (overlap == "skip")
-        canceled = [(mark.run_id, mark.state, mark.is_asked) for mark in ticked.canceled]
+        canceled = [(mark.run_id, mark.state, mark.is_cancel_requested) for mark in ticked.canceled]
         assert bool(canceled) is (overlap == "cancel_running")
         assert ((await store.runs.get(claim.run_id)).cancel_requested_at is not None) is bool(canceled)
         await travel(600)  # the run takes ten minutes more
@@ -150,12 +150,12 @@ class Scheduling(StoreSetting):
         await tick(store)
         for _ in range(5):
             await travel(86400)
-            [answer] = (await tick(store)).answers
+            [answer] = (await tick(store)).results
             assert not answer.existing
         await put(store, Schedule("b", job=daily, cron="0 12 * * *", tz="Europe/Berlin"))
         await travel(86400)
         ticked = await tick(store)
-        assert sum(answer.existing for answer in ticked.answers) == sum(ticked.missed.values()) == 1
+        assert sum(answer.existing for answer in ticked.results) == sum(ticked.missed.values()) == 1
 
     async def test_a_paused_tenant_gets_what_the_schedule_makes_up(self, store: Store, travel: Travel) -> None:
         await put(store, schedule(job=envelope(tenant="acme")), schedule("b", job=envelope(tenant="other")))
@@ -163,7 +163,7 @@ class Scheduling(StoreSetting):
         await travel(60)
         ticked = await tick(store)
         assert [run.tenant for run in ticked.runs] == ["other"]
-        assert ticked.problems == {"a": "tenant acme is paused"}
+        assert ticked.errors == {"a": "tenant acme is paused"}
         await travel(3630)
         await store.limits.set("tenant=acme", lambda rule: replace(rule, is_paused=None))
         assert [run.tenant for run in (await tick(store)).runs].count("acme") == 1
@@ -183,11 +183,11 @@ class Scheduling(StoreSetting):
         await travel(60)
         ticked = await tick(store)
         assert sorted(run.meta["schedule"] for run in ticked.runs) == ["a", "c", "d"]
-        assert sorted(ticked.problems) == ["b", "e"]
+        assert sorted(ticked.errors) == ["b", "e"]
         await travel(60)
         again = await tick(store)
-        assert (len(again.runs), again.problems) == (3, {})
-        assert "Nowhere" in ((await store.schedules.get("b")).problem or "")
+        assert (len(again.runs), again.errors) == (3, {})
+        assert "Nowhere" in ((await store.schedules.get("b")).last_error or "")
 
     async def write_schedule(self, store: Store, name: str, **columns: Any) -> None:
         """Change the row of a schedule, past the store."""
@@ -200,5 +200,5 @@ class Scheduling(StoreSetting):
         at = datetime.fromisoformat(run.meta["tick"])
         await self.write_schedule(store, "a", next_at=at, due_at=at)
         await put(store, schedule(job=envelope(payload="another")))
-        [again] = (await tick(store)).answers
+        [again] = (await tick(store)).results
         assert (again.run_id, again.existing) == (run.id, True)

@@ -12,7 +12,7 @@ from sqlalchemy import Engine, event
 from actorjobs._jobs import Unique
 from actorjobs._model.claims import Claim
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
-from actorjobs._model.run import Accepted, Envelope, Outcome, RunFilter, RunState, trace_id_of
+from actorjobs._model.run import Accepted, Envelope, Outcome, RunFilter, RunState, parse_trace_id
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock
 from actorjobs.errors import DuplicateRun, InvalidOption
@@ -200,7 +200,7 @@ class Uniqueness(StoreSetting):
         )
         assert replaced.inserted_at == clock.now()
         assert await store.runs.attempts(first) == record
-        assert {attempt.trace_id for attempt in record} == {trace_id_of(OLD_TRACE)}
+        assert {attempt.trace_id for attempt in record} == {parse_trace_id(OLD_TRACE)}
         history = await store.runs.history(first)
         assert (history[0].event, history[0].at) == ("accepted", accepted_at)
 

@@ -7,22 +7,22 @@ from dataclasses import dataclass
 from jinja2 import Environment
 
 from actorjobs._runtime import Runtime
-from actorjobs._runtime.redaction import Masks
+from actorjobs._runtime.redaction import RedactorRegistry
 from actorjobs.web._bulk_operations import Operations
-from actorjobs.web._cache import Shared
-from actorjobs.web._live_updates import Pulse
+from actorjobs.web._cache import QueryCache
+from actorjobs.web._live_updates import ChangeFeed
 
 
 @dataclass(frozen=True, kw_only=True)
-class Site:
+class AppState:
     """The services and settings of one dashboard."""
 
     runtime: Runtime
     templates: Environment
-    masks: Masks
+    redactors: RedactorRegistry
     operations: Operations
-    pulse: Pulse
-    shared: Shared
+    change_feed: ChangeFeed
+    cache: QueryCache
     name: str
     environment: str | None
     trace_url: str | None

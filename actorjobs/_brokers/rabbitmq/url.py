@@ -24,7 +24,7 @@ _HOST = re.compile(r"(?P<name>\[[0-9a-fA-F:.]+\]|[^\[\]:/@\s]+)(?::(?P<port>\d{1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Address:
+class BrokerUrl:
     """One broker, or a cluster of several hosts. Its text never shows the password."""
 
     scheme: str
@@ -51,7 +51,7 @@ class Address:
         return f"{self.scheme}://{quote(self.user, safe='')}:***@{hosts}/{quote(self.vhost, safe='')}"
 
 
-def parse_address(text: str) -> Address:
+def parse_broker_url(text: str) -> BrokerUrl:
     """The broker at this address. `InvalidOption` without the password if it is invalid."""
     shape = "amqp://user:password@host:5672,otherhost:5672/vhost"
     found = _PARTS.fullmatch(text)
@@ -75,7 +75,7 @@ def parse_address(text: str) -> Address:
         raise InvalidOption("broker address: no_verify_ssl is 0 or 1")
     if given and scheme != "amqps":
         raise InvalidOption("broker address: its options are about TLS, so its scheme must be amqps")
-    return Address(
+    return BrokerUrl(
         scheme=scheme,
         hosts=tuple(_host(one, SCHEMES[scheme]) for one in hosts.split(",")),
         user=unquote(user) or "guest",
