@@ -126,7 +126,9 @@ class Batches:
         made = ended and await self._store.batches.interrupted(handler.run_id, ended)
         if made:  # the attempt that made it has not ended its round
             attempts = [one for one in attempts if (one.started_at or made) <= made][:-1]
-        return [one.ended_at for one in attempts if one.outcome is Outcome.SNOOZED and one.ended_at], False
+        return [
+            one.ended_at for one in attempts if one.outcome in (Outcome.SNOOZED, Outcome.SUSPENDED) and one.ended_at
+        ], False
 
     def skip_to(self, batch: Batch) -> AcceptMany:
         """See `BatchClient`."""

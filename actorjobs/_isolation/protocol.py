@@ -112,7 +112,7 @@ def decode_result_message(message: Message) -> AttemptResult:
     try:
         outcome, delay, error = Outcome(message["outcome"]), float(message["delay"]), message["error"]
         value, permanent = message["value"], message["permanent"] is True
-        if outcome not in (Outcome.SUCCEEDED, Outcome.FAILED, Outcome.SNOOZED, Outcome.CANCELED):
+        if outcome not in (Outcome.SUCCEEDED, Outcome.FAILED, Outcome.SNOOZED, Outcome.SUSPENDED, Outcome.CANCELED):
             raise ValueError
         if not 0 <= delay < math.inf or not (value is None or isinstance(value, str)):
             raise ValueError

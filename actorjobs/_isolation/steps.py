@@ -69,7 +69,7 @@ class PipeSteps:
 
     def suspend(self, delay: float | None, awaits: tuple[str, ...]) -> None:
         delay = MAX_DURATION if delay is None else delay
-        self.sleeps = AttemptResult(outcome=Outcome.SNOOZED, delay=delay, awaits=awaits)
+        self.sleeps = AttemptResult(outcome=Outcome.SUSPENDED, delay=delay, awaits=awaits)
         assert self.ctx is not None
         assert self.task is not None
         self.ctx.cancel_reason = CancelReason.SLEEPING

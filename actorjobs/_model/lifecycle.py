@@ -56,6 +56,7 @@ _OTHER_ENDS = {
     Outcome.SUCCEEDED: T.SUCCEED,
     Outcome.CANCELED: T.CANCEL,
     Outcome.SNOOZED: T.SNOOZE,
+    Outcome.SUSPENDED: T.SNOOZE,
     Outcome.INTERRUPTED: T.RELEASE,
 }
 """What follows when an attempt neither failed nor was lost."""

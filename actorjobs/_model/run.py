@@ -61,6 +61,8 @@ class Outcome(StrEnum):
     INTERRUPTED = "interrupted"
     LOST = "lost"
     SNOOZED = "snoozed"
+    SUSPENDED = "suspended"
+    """The handler is waiting in `ctx.sleep` or `ctx.wait_for`, and will be resumed."""
 
 
 class CancelReason(StrEnum):

@@ -117,7 +117,7 @@ class StoredSteps:
     def suspend(self, delay: float | None, awaits: tuple[str, ...]) -> None:
         """End the attempt. The run resumes after `delay` seconds or on an awaited message."""
         delay = MAX_DURATION if delay is None else delay
-        self._attempt.suspend(AttemptResult(outcome=Outcome.SNOOZED, delay=delay, awaits=awaits))
+        self._attempt.suspend(AttemptResult(outcome=Outcome.SUSPENDED, delay=delay, awaits=awaits))
 
     def lost(self) -> None:
         """Cancel the handler, because another attempt owns the run."""

@@ -44,7 +44,7 @@ def test_a_burst_performs_what_waits_for_others_and_the_rest_is_steered(shell: S
         dead["id"]
     ]
     [waits] = [one for one in here.json("doctor")["findings"] if one["check"] == "dependencies"]
-    assert waits["found"].startswith("1 runs wait for ")
+    assert waits["message"].startswith("1 runs wait for ")
     status, output, _ = here("runs", "explain", last)
     assert (status, "which is dead_lettered: retry that one, or cancel this one" in output) == (0, True)
     [canceled] = here.json("batches", "cancel", batch, "--reason", "enough")

@@ -125,7 +125,7 @@ def test_what_cannot_be_served(shell: Shell, here: Here) -> None:
     shell.start("worker", "other:runtime")
     wait_for(lambda: here.json("runs", "show", run_id)["run"]["state"] == "succeeded")
     assert "a child process has to import it" in here("runs", "explain", held)[1]
-    told = [one["found"] for one in findings(here, status=1)["workers"] if one["level"] == "error"]
+    told = [one["message"] for one in findings(here, status=1)["workers"] if one["level"] == "error"]
     assert [one.partition(" is not served")[0] for one in told] == ["job build", "schedule elsewhere"]
     assert [one["name"] for one in here.json("schedules", "list")] == ["fine"]
 
@@ -324,7 +324,7 @@ def test_a_healthy_store(here: Here) -> None:
     found = findings(here)
     assert {finding["level"] for check in found.values() for finding in check} == {"ok", "warning"}
     assert (found["workers"][0]["level"], found["lost runs"][0]["level"]) == ("warning", "ok")
-    assert "journal wal, durable, writable" in found["file"][0]["found"]
+    assert "journal wal, durable, writable" in found["file"][0]["message"]
     status, output, _ = here("doctor")
     assert (status, "start one: actorjobs worker APP" in output) == (0, True)
 
@@ -332,7 +332,7 @@ def test_a_healthy_store(here: Here) -> None:
 def test_a_queue_that_nobody_serves(here: Here) -> None:
     dispatched(here)
     [queue] = findings(here, status=1)["queue emails"]
-    assert (queue["level"], "no living worker serves it; 1 wait" in queue["found"]) == ("error", True)
+    assert (queue["level"], "no living worker serves it; 1 wait" in queue["message"]) == ("error", True)
     here("queues", "pause", "emails", "--reason", "down")
     [queue] = findings(here)["queue emails"]
     assert (queue["level"], "reason: down" in queue["advice"]) == ("warning", True)
@@ -342,7 +342,7 @@ def test_dead_letters_by_error(shell: Shell, here: Here) -> None:
     dispatched(here, payload='{"email": "bad"}')
     wait_for(lambda: here.json("runs", "count")["dead_lettered"] or shell("worker", "--burst").returncode)
     [dead] = findings(here)["dead letters"]
-    assert (dead["level"], dead["found"]) == ("warning", "mail:welcome: 1, of ValueError")
+    assert (dead["level"], dead["message"]) == ("warning", "mail:welcome: 1, of ValueError")
     [group] = here.json("errors", "list")
     assert group["id"] in dead["advice"]
     assert "[red]no" in here.json("errors", "show", group["id"])["error"]["stack"]

@@ -38,7 +38,7 @@ def test_nobody_migrates_by_looking(
     status, output, _ = here("doctor", "--json")
     settings, store = json.loads(output)["findings"]
     assert (status, settings["level"], store["level"]) == (0, "ok", "warning")
-    assert (version or "no tables") in store["found"]
+    assert (version or "no tables") in store["message"]
     assert "actorjobs db upgrade" in store["advice"]
     assert here("doctor", "--repair")[0] == 0
     status, output, errors = here("check")

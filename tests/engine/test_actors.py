@@ -146,7 +146,7 @@ async def test_a_run_whose_actor_cannot_be_replaced_goes_back_to_its_queue(
         await until(lambda: Mailer.lives)
         Mailer.lives[0].is_connected, Mailer.refuses = False, 1_000_000
         handle = await send.dispatch()
-        while (await runtime.runs.explain(handle.id)).status != "held":
+        while (await runtime.runs.explain(handle.id)).status != "unavailable":
             await asyncio.sleep(0.01)
         Mailer.refuses = 0
         assert await handle.result(timeout=60) == 1
@@ -196,7 +196,7 @@ async def test_an_actor_that_cannot_start_holds_its_queue_with_a_reason(make_run
     async with make_runtime(send, queues=smtp()) as runtime:
         await until(lambda: runtime.health)
         handle = await send.dispatch()
-        while (explained := await runtime.runs.explain(handle.id)).status != "held":
+        while (explained := await runtime.runs.explain(handle.id)).status != "unavailable":
             assert explained.run.state is aj.RunState.QUEUED
             await asyncio.sleep(0.01)
         assert "no mail server" in runtime.health["queue smtp"]
@@ -204,7 +204,7 @@ async def test_an_actor_that_cannot_start_holds_its_queue_with_a_reason(make_run
         Mailer.refuses = 0
         assert await handle.result(timeout=60) == 1
         assert runtime.health == {}
-        assert runtime.statistics()["smtp"].hold is None
+        assert runtime.statistics()["smtp"].unavailable_reason is None
 
 
 async def test_an_actor_has_the_application_s_context(make_runtime: MakeRuntime) -> None:

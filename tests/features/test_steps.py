@@ -631,7 +631,7 @@ async def test_an_open_transaction_with_a_message_holds_up_only_its_run(
             assert (await locked.run()).state == "running"
         await asyncio.gather(*sends, return_exceptions=does != "wait")  # else the run may be over first
         assert await locked.result(TIMEOUT_SECONDS) == ([1, 2, 3] if does == "wait" else [])
-        assert {one.outcome for one in await runtime.runs.attempts(locked.id)} <= {"snoozed", "succeeded"}
+        assert {one.outcome for one in await runtime.runs.attempts(locked.id)} <= {"suspended", "succeeded"}
 
 
 async def test_a_run_that_stays_in_its_actor_gets_messages_of_its_process_at_once(sqlite_url: str) -> None:

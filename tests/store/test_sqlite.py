@@ -501,7 +501,7 @@ def _open_files() -> Iterator[os.stat_result]:
 
 async def test_of_many_at_once_each_gets_its_answer(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (dispatches, sqlite_dialect):
-        monkeypatch.setattr(module, "MANY", 5)
+        monkeypatch.setattr(module, "LARGE_INSERT_SIZE", 5)
     new, key = [envelope() for _ in range(5)], envelope(idempotency_key="k")
     answers = await store.dispatches.insert_all([*new, key])
     assert [answer.existing for answer in answers] == [False] * 6

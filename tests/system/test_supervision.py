@@ -24,7 +24,7 @@ DUTIES = {
     "claiming": "attempts.claim_due",
     "recording": "attempts.settle",
     "heartbeat": "workers.heartbeat",
-    "control": "queues.look",
+    "control": "queues.poll",
     "rescue": "attempts.lost",
     "reconcile": "attempts.running",
     "expiry": "retention.expire",

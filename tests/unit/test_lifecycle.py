@@ -57,6 +57,7 @@ def test_the_law() -> None:
         (Outcome.CANCELED, RunState.CANCELED, 1, 0),
         (Outcome.INTERRUPTED, RunState.QUEUED, 1, 0),
         (Outcome.SNOOZED, RunState.SCHEDULED, 1, 0),
+        (Outcome.SUSPENDED, RunState.SCHEDULED, 1, 0),
         (Outcome.LOST, RunState.RETRYING, 1, 4),
     ],
 )
@@ -67,7 +68,7 @@ def test_only_failures_use_up_the_budget_and_any_outcome_ends_a_row_of_losses(
         AttemptCounters(failures=1, max_attempts=3, lost_attempts=3), AttemptResult(outcome=outcome, delay=7)
     )
     assert (decision.state, decision.failures, decision.lost_attempts) == (state, failures, lost_attempts)
-    waits = outcome in (Outcome.FAILED, Outcome.TIMED_OUT, Outcome.SNOOZED)
+    waits = outcome in (Outcome.FAILED, Outcome.TIMED_OUT, Outcome.SNOOZED, Outcome.SUSPENDED)
     assert decision.delay == (7 if waits else 8 if outcome is Outcome.LOST else 0)
 
 

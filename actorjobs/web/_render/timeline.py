@@ -35,6 +35,7 @@ _ICONS: Final = {
     Outcome.CANCELED: ("wait", "canceled"),
     Outcome.INTERRUPTED: ("wait", "retrying"),
     Outcome.SNOOZED: ("wait", "sleep"),
+    Outcome.SUSPENDED: ("wait", "sleep"),
 }
 _CHILDREN: Final = {
     RunState.SUCCEEDED: ("good", "good"),
@@ -159,7 +160,7 @@ def _wait(why: tuple[str, str, str], began: datetime, ended: datetime) -> Iterat
 def _why_it_waited(attempt: Attempt, steps: Sequence[StepRecord], began: datetime) -> tuple[str, str, str]:
     """What the run waits for after this attempt: an icon, words, and a note."""
     match attempt.outcome:
-        case Outcome.SNOOZED:
+        case Outcome.SNOOZED | Outcome.SUSPENDED:
             return _sleep(steps, began, attempt.ended_at)
         case Outcome.SUCCEEDED | Outcome.CANCELED:
             return "queued", "Was over", "until somebody started it again"

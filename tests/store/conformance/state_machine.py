@@ -285,14 +285,14 @@ class StoreMachine:
         fresh = f"worker-{run_id()}"
         return self._random.choice(
             [
-                verb("workers.join", worker(fresh)),
+                verb("workers.register", worker(fresh)),
                 verb("workers.heartbeat", owner),
-                verb("workers.leave", owner),
-                verb("workers.blame", owner, self._some_id()),
+                verb("workers.unregister", owner),
+                verb("workers.set_blocking_run", owner, self._some_id()),
                 verb("workers.list"),
                 verb("workers.declare_dead", self._random.sample(self._workers, min(2, len(self._workers)))),
                 verb("attempts.lost", self._random.choice([1, 3, 100])),
-                verb("queues.look", owner, QUEUES),
+                verb("queues.poll", owner, QUEUES),
                 verb("attempts.running", owner),
             ]
         )
