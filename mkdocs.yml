@@ -1,6 +1,6 @@
-# The site: `scripts/docs` builds it into site/, `scripts/docs serve` shows it while you write.
+# `scripts/docs` builds the site into site/. `scripts/docs serve` previews it while you write.
 site_name: actorjobs
-site_description: Background jobs for asyncio that commit together with your data, with every attempt on record.
+site_description: An asyncio-native, actor-style runtime for background jobs in Python.
 strict: true
 hooks: [docs/hooks.py]
 watch: [README.md, actorjobs, deploy, examples]
@@ -9,22 +9,28 @@ theme:
   name: material
   custom_dir: docs/theme
   static_templates: [llms.txt, llms-full.txt]
-  font: false # the reader's own: nothing is loaded from elsewhere
-  logo: actorjobs/web/static/icon.svg # the dashboard's
+  font: false # Use system fonts, so that the site makes no third-party requests.
+  logo: actorjobs/web/static/icon.svg
   favicon: actorjobs/web/static/icon.svg
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
-      primary: custom # docs/site.css
+      primary: custom # See docs/site.css.
       toggle: { icon: material/weather-night, name: Dark }
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       primary: custom
       toggle: { icon: material/weather-sunny, name: Light }
-  features: [content.code.copy, navigation.tabs, navigation.top, search.highlight, toc.follow]
+  features: [content.code.copy, navigation.sections, navigation.tabs, navigation.top, search.highlight, toc.follow]
 
 extra_css: [docs/site.css]
 extra: { generator: false }
+
+# These pages are for contributors. They are built so that links to them work, but are neither listed nor indexed.
+not_in_nav: |
+  /docs/dev/
+  /CONTRIBUTING.md
+  /SECURITY.md
 
 validation:
   nav: { omitted_files: warn, not_found: warn, absolute_links: warn }
@@ -40,7 +46,8 @@ markdown_extensions:
         - { name: mermaid, class: mermaid, format: !!python/name:pymdownx.superfences.fence_code_format }
 
 plugins:
-  - search
+  - search:
+      separator: '[\s\-,:()/]+' # Split at parentheses too, so that "(DLQ)" can be found.
   - mkdocstrings:
       handlers:
         python:
@@ -57,56 +64,90 @@ plugins:
             show_source: false
             signature_crossrefs: true
 
-# Paths are those of the repository. One line adds a page; its title comes from the page.
+# Paths are relative to the repository root. Each title comes from its page.
 nav:
-  - README.md
-  - Tutorial: [docs/tutorial/*.md]
-  - How to: [docs/how-to/*.md, docs/from-*.md]
-  - Guide:
-      - docs/concepts.md
-      - docs/guide.md
-      - docs/batches.md
-      - docs/durable.md
-      - docs/limits.md
-      - docs/schedules.md
-      - docs/embedding.md
-      - docs/django.md
-      - docs/testing.md
-      - examples/README.md
-  - Operating:
-      - docs/operating.md
-      - deploy/README.md
-      - docs/runbooks.md
-      - docs/rabbitmq.md
-      - docs/dashboard.md
-      - docs/security.md
-      - docs/encryption.md
-      - docs/privacy.md
-      - docs/audit.md
-      - docs/metrics.md
-      - docs/telemetry.md
-      - docs/scaling.md
-      - docs/performance.md
+  - Home: README.md
+  - Tutorial:
+      - docs/tutorial/1-first-job.md
+      - docs/tutorial/2-web-app.md
+      - docs/tutorial/3-tests.md
+      - docs/tutorial/4-deploy.md
+  - How-to guides:
+      - Jobs:
+          - docs/jobs/define.md
+          - docs/jobs/dispatch.md
+          - docs/jobs/transactions.md
+          - docs/jobs/retries.md
+          - docs/jobs/deduplication.md
+          - docs/jobs/progress.md
+          - docs/jobs/actors.md
+          - docs/jobs/multi-tenancy.md
+          - docs/jobs/cpu-bound.md
+          - docs/jobs/events.md
+          - docs/jobs/middleware.md
+          - docs/jobs/cron.md
+          - docs/jobs/limits.md
+          - docs/jobs/workflows.md
+          - docs/jobs/durable-steps.md
+          - docs/jobs/testing.md
+      - Frameworks:
+          - docs/integrations/web.md
+          - docs/integrations/embedding.md
+          - docs/integrations/django.md
+          - docs/integrations/flask.md
+          - docs/integrations/alembic.md
+      - Recipes:
+          - docs/recipes/email.md
+          - docs/recipes/webhooks.md
+          - docs/recipes/imports.md
+          - docs/recipes/throttled-api.md
+          - docs/recipes/approvals.md
+          - docs/recipes/sagas.md
+          - examples/README.md
+      - Production:
+          - docs/production/workers.md
+          - docs/production/databases.md
+          - docs/production/rabbitmq.md
+          - docs/production/deploys.md
+          - docs/production/kubernetes.md
+          - deploy/README.md
+          - docs/production/dead-letters.md
+          - docs/production/dashboard.md
+          - docs/production/tracing.md
+          - docs/production/logging.md
+          - docs/production/metrics.md
+          - docs/production/troubleshooting.md
+          - docs/production/scaling.md
+      - Security:
+          - docs/security/permissions.md
+          - docs/security/encryption.md
+          - docs/security/gdpr.md
+          - docs/security/audit-log.md
+      - Migration:
+          - docs/migrate/celery.md
+          - docs/migrate/dramatiq.md
+          - docs/migrate/rq.md
+          - docs/migrate/temporal.md
   - Reference:
-      - docs/reference/jobs.md
-      - docs/reference/retries-and-limits.md
-      - docs/reference/runtime.md
-      - docs/reference/runs.md
-      - docs/reference/errors.md
-      - docs/reference/testing.md
-      - docs/reference/integrations.md
-      - docs/reference/settings.md
-      - docs/reference/command-line.md
-  - About:
-      - docs/why-actors.md
-      - docs/comparison.md
-      - docs/maturity.md
-      - docs/delivery.md
-      - docs/lifecycle.md
-      - docs/architecture.md
-      - benchmarks/README.md
-      - docs/seeds.md
-      - CONTRIBUTING.md
-      - docs/releasing.md
-      - SECURITY.md
+      - Python API:
+          - docs/reference/jobs.md
+          - docs/reference/retries-and-limits.md
+          - docs/reference/runtime.md
+          - docs/reference/runs.md
+          - docs/reference/errors.md
+          - docs/reference/testing.md
+          - docs/reference/integrations.md
+      - docs/reference/cli.md
+      - docs/reference/configuration.md
+      - docs/reference/admin-api.md
+      - docs/reference/run-states.md
+      - docs/reference/defaults.md
       - CHANGELOG.md
+  - Explanation:
+      - docs/explanation/concepts.md
+      - docs/explanation/actor-model.md
+      - docs/explanation/delivery.md
+      - docs/explanation/threat-model.md
+      - docs/explanation/comparison.md
+      - docs/explanation/status.md
+      - benchmarks/README.md

@@ -1,4 +1,4 @@
-"""Writes docs/lifecycle.md from the table of transitions: `make docs`."""
+"""Writes docs/reference/run-states.md from the table of transitions: `make docs`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""What mkdocs does besides its own: see mkdocs.yml."""
+"""MkDocs hooks that build the site from the repository's Markdown files."""
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 import typer
 from markdown import Extension, Markdown
 from markdown.blockprocessors import build_block_parser
+from markdownify import markdownify
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
@@ -18,17 +20,20 @@ from typer.cli import get_docs_for_click
 from actorjobs._cli.app import app
 
 ROOT = Path(__file__).parents[1]
-PARTS = (
+PUBLISHED = (
     *("*.md", "docs/**/*.md", "docs/images/*", "docs/*.css", "deploy/**/*", "examples/*", "benchmarks/*.*"),
     "actorjobs/web/static/icon.svg",
     "compose.yaml",
 )
-COMMANDS = "<!-- commands: written when the site is built -->"
+CLI_PLACEHOLDER = "<!-- commands: written when the site is built -->"
 MERMAID = "docs/mermaid.min.js"
+TEST_BLOCK = re.compile(r"^ *<!-- \w+\n.*?-->\n*", re.DOTALL | re.MULTILINE)
+API_DIRECTIVE = re.compile(r"^::: ", re.MULTILINE)
+PERMALINK = re.compile(r'<a class="headerlink".*?</a>')
 
 
-class Indentation(Extension):
-    """Two spaces make a part of a list, as in the repository."""
+class TwoSpaceIndentation(Extension):
+    """Nest lists at two spaces, as CommonMark does, instead of four."""
 
     def extendMarkdown(self, md: Markdown) -> None:
         md.tab_length = 2
@@ -36,46 +41,45 @@ class Indentation(Extension):
 
 
 def on_config(config: MkDocsConfig) -> None:
-    """An asterisk in the navigation stands for all pages whose paths match."""
-    config.markdown_extensions.insert(0, Indentation())
-    for section in config.nav:
-        for title, entries in section.items() if isinstance(section, dict) else ():
-            section[title] = [page for entry in entries for page in (matching(entry) if "*" in entry else [entry])]
-
-
-def matching(pattern: str) -> list[str]:
-    return sorted(path.relative_to(ROOT).as_posix() for path in ROOT.glob(pattern))
+    config.markdown_extensions.insert(0, TwoSpaceIndentation())
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
-    """The site has the folders of the repository, so that links between pages work in both."""
+    """Mirror the repository's layout, so that relative links work in both."""
     for file in [file for file in files if file.src_dir == config.docs_dir]:
         files.remove(file)
-    for path in sorted({path for part in PARTS for path in ROOT.glob(part) if path.is_file()}):
+    for path in sorted({path for pattern in PUBLISHED for path in ROOT.glob(pattern) if path.is_file()}):
         name = path.relative_to(ROOT).as_posix()
         files.append(File(name, str(ROOT), config.site_dir, config.use_directory_urls))
     files.append(File.generated(config, MERMAID, abs_src_path=str(Path(sys.prefix, "mermaid.min.js"))))
 
 
-def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, **_: Any) -> str:
-    """With the commands of the command line. The first page has no menu at its left: it would name only itself."""
+def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
+    """Remove the hidden test blocks and insert the CLI reference."""
     if page.is_homepage:
         page.meta["hide"] = ["navigation"]
-    shown = markdown.replace(COMMANDS, commands()) if COMMANDS in markdown else markdown
-    copy = Path(config.site_dir, page.file.src_uri)  # llms.txt links to it
+    if not page.file.inclusion.is_in_nav():
+        page.meta["search"] = {"exclude": True}
+    markdown = TEST_BLOCK.sub("", markdown)
+    return markdown.replace(CLI_PLACEHOLDER, render_cli_reference()) if CLI_PLACEHOLDER in markdown else markdown
+
+
+def on_page_content(html: str, page: Page, config: MkDocsConfig, **_: Any) -> str:
+    """Publish the page as Markdown for llms.txt, and load Mermaid from the site itself."""
+    text = page.markdown or ""
+    if API_DIRECTIVE.search(text):
+        text = markdownify(PERMALINK.sub("", html), heading_style="ATX", escape_underscores=False)
+    page.meta["text"] = text
+    copy = Path(config.site_dir, page.file.src_uri)
     copy.parent.mkdir(parents=True, exist_ok=True)
-    copy.write_text(shown, encoding="utf-8")
-    return shown
+    copy.write_text(text, encoding="utf-8")
 
-
-def on_page_content(html: str, page: Page, **_: Any) -> str:
-    """The theme would load Mermaid from elsewhere."""
     if 'class="mermaid"' not in html:
         return html
     return f'{html}<script src="{get_relative_url(MERMAID, page.url)}"></script>'
 
 
-def commands() -> str:
+def render_cli_reference() -> str:
     root = typer.main.get_command(app)
     page = get_docs_for_click(obj=root, ctx=typer.Context(root, info_name="actorjobs"), name="actorjobs")
     return page.partition("\n")[2]

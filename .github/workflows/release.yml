@@ -1,4 +1,4 @@
-# See docs/releasing.md.
+# See docs/dev/releasing.md.
 name: Release
 
 on:

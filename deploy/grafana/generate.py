@@ -1,4 +1,4 @@
-"""Writes Grafana's dashboards, and the table of docs/metrics.md, from the list of metrics: `make docs`.
+"""Writes Grafana's dashboards, and the table of docs/production/metrics.md, from the list of metrics: `make docs`.
 
 A panel names metrics and attributes as the list has them: one that the list does not have is an error here, and not an
 empty panel later.

@@ -1,4 +1,4 @@
-# Alert rules for actorjobs, on the metrics of docs/metrics.md. Tested by rules_test.yaml: promtool test rules rules_test.yaml
+# Alert rules for actorjobs, on the metrics of docs/production/metrics.md. Tested by rules_test.yaml: promtool test rules rules_test.yaml
 #
 # What one worker tells for all (queue_depth, queue_oldest_age) is looked at by max, never by sum.
 groups:

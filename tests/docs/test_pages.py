@@ -18,9 +18,9 @@ from tests.docs.command_line import check_mention
 
 ROOT = Path(__file__).parents[2]
 PAGES = [str(path.relative_to(ROOT)) for path in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]]
-QUICK = {"docs/guide.md"}
+QUICK = {"docs/jobs/define.md"}
 """Pages with only Python blocks. The others run under `scripts/test --all`."""
-NEEDS_PYTHON = {"docs/django.md": (3, 12)}  # for Django 6
+NEEDS_PYTHON = {"docs/integrations/django.md": (3, 12)}  # for Django 6
 
 
 @pytest.mark.parametrize(
@@ -70,5 +70,5 @@ def test_every_command_in_the_text_exists(page: str) -> None:
 def test_runbooks_tell_what_to_do_about_each_urgent_alert() -> None:
     [group] = yaml.safe_load((ROOT / "deploy/prometheus/rules.yaml").read_text(encoding="utf-8"))["groups"]
     alerts = {rule["alert"]: rule["labels"]["severity"] for rule in group["rules"] if "alert" in rule}
-    named = set(re.findall(r"`(Actorjobs\w+)`", (ROOT / "docs/runbooks.md").read_text(encoding="utf-8")))
+    named = set(re.findall(r"`(Actorjobs\w+)`", (ROOT / "docs/production/troubleshooting.md").read_text(encoding="utf-8")))
     assert {alert for alert, severity in alerts.items() if severity == "page"} <= named <= alerts.keys()

@@ -86,7 +86,7 @@ FRAMEWORK_MODULES = {
 # A page for contributors, and the scripts that build documentation from the internals.
 MAINTAINER_FILES = {
     "deploy/grafana/generate.py",
-    "docs/architecture.md",
+    "docs/dev/architecture.md",
     "docs/generate.py",
     "docs/hooks.py",
     "docs/teashop.py",

@@ -1,4 +1,4 @@
-"""What belongs together, in memory: runs, chains, batches, unique runs, replays, schedules. See docs/batches.md.
+"""What belongs together, in memory: runs, chains, batches, unique runs, replays, schedules. See docs/jobs/workflows.md.
 
 It knows nothing of databases, workers and transactions, and says only which work is done, and when.
 """

@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_every_row_has_a_test_that_exists() -> None:
-    done = subprocess.run([sys.executable, ROOT / "scripts/seeds"], capture_output=True, text=True, check=False)
+    done = subprocess.run([sys.executable, ROOT / "scripts/requirements"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
 
 
@@ -33,6 +33,6 @@ def test_what_is_wrong_is_named() -> None:
     assert seeds.errors(untested) == ["SQ-05 has no test"]
     mistaken = table.replace("::test_registration`", "::test_registering`", 1)
     assert seeds.errors(mistaken) == ["FRJ-01: there is no tests/runtime/test_runtime.py::test_registering"]
-    assert seeds.errors(table + "\n| SQ-99 | x | `tests/docs/test_seeds.py::test_what_is_wrong_is_named` |") == [
+    assert seeds.errors(table + "\n| SQ-99 | x | `tests/docs/test_requirements.py::test_what_is_wrong_is_named` |") == [
         "SQ-99 is no row of a seed"
     ]
