@@ -1,6 +1,7 @@
-"""Tasks, work that starts again after an error, functions that are called again and again, and a log of their problems.
+"""Helpers for background tasks, periodic calls, and logging their errors.
 
-All tasks of this library are started here."""
+Every task in this library is started through `start_task`.
+"""
 
 from __future__ import annotations
 
@@ -29,25 +30,35 @@ T = TypeVar("T")
 logger = logging.getLogger("actorjobs.background")
 
 RESTART_SECONDS = 1.0
-NEW_PROBLEM_SECONDS = 60.0
-"""The same error is logged again if the work has gone on for so long in between."""
-LONGEST_CALL_SECONDS = 30.0
+ERROR_RESET_SECONDS = 60.0
+"""Seconds that a task must run without failing to count as recovered.
+
+If the task fails after that, its error is logged even if it is the same as before.
+"""
+CALL_TIMEOUT = 30.0
 MAX_BACKOFF = 5.0
-"""The longest pause after a failed call. What the function needs may be back at any moment."""
+"""The maximum delay after a failed call, in seconds.
+
+The value is low because a service that the call depends on may recover at any time.
+"""
 
 
 def start_task(
     work: Coroutine[Any, Any, T], *, name: str | None = None, context: Context | None = None
 ) -> asyncio.Task[T]:
-    """Start a task on the running event loop. It takes its first step only after this returns, so the caller can store
-    it first. `create_task` does not guarantee that: an eager task factory runs the work at once."""
+    """Start a task on the running event loop, but never eagerly.
+
+    The task takes its first step only after this function returns, so the caller can
+    store it first. `create_task` does not guarantee this, because an eager task factory
+    runs the coroutine immediately.
+    """
     loop = asyncio.get_running_loop()
     if loop.get_task_factory() is not None:
-        work = _on_the_next_turn(work)
+        work = _run_after_yield(work)
     return loop.create_task(work, name=name, context=context)
 
 
-async def _on_the_next_turn(work: Coroutine[Any, Any, T]) -> T:
+async def _run_after_yield(work: Coroutine[Any, Any, T]) -> T:
     try:
         await asyncio.sleep(0)
     except BaseException:
@@ -56,9 +67,9 @@ async def _on_the_next_turn(work: Coroutine[Any, Any, T]) -> T:
     return await work
 
 
-async def run_concurrently(*works: Coroutine[Any, Any, None]) -> None:
-    """Run them at the same time. The first one that fails, or is canceled, ends the others."""
-    tasks = [start_task(work) for work in works]
+async def run_concurrently(*coroutines: Coroutine[Any, Any, None]) -> None:
+    """Run the coroutines concurrently. If one fails or is canceled, cancel the rest."""
+    tasks = [start_task(work) for work in coroutines]
     try:
         await asyncio.gather(*tasks)
     finally:
@@ -68,36 +79,43 @@ async def run_concurrently(*works: Coroutine[Any, Any, None]) -> None:
 
 
 async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
-    """Wait for the event for at most so long. Whether it was set."""
+    """Wait up to `seconds` for the event, and return whether it is set."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()
     return event.is_set()
 
 
-FORKED = (
-    "this process was forked after its runtime was opened, which does not work here: open a runtime in this process "
-    "(with gunicorn in post_fork, or without --preload), or start it with multiprocessing's 'spawn'"
+FORKED_MESSAGE = (
+    "This process was forked after its runtime was opened, so it cannot use that runtime. Open a runtime in this "
+    "process (with gunicorn, use the post_fork hook or remove --preload), or start the process with "
+    "multiprocessing's 'spawn' method."
 )
 
-_answering = WeakSet[asyncio.AbstractEventLoop]()
-os.register_at_fork(after_in_child=_answering.clear)
+_portal_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+os.register_at_fork(after_in_child=_portal_loops.clear)
 
 
 def portal_loop() -> asyncio.AbstractEventLoop:
-    """The running event loop, for calls of `run_on_loop`."""
+    """Return the running event loop, and register it for use with `run_on_loop`."""
     loop = asyncio.get_running_loop()
-    _answering.add(loop)
+    _portal_loops.add(loop)
     return loop
 
 
 def run_on_loop(loop: asyncio.AbstractEventLoop, make: Callable[[], Awaitable[T]]) -> T:
-    """From another thread: await `make()` on an `portal_loop` and return its result. `NoRuntime` in a process that
-    was forked since, because the loop's thread is not there. `InvalidOption` on the loop itself, which would block."""
-    if loop not in _answering:
-        raise NoRuntime(FORKED)
+    """Await `make()` on `loop` from another thread, and return its result.
+
+    `loop` must come from `portal_loop`.
+
+    Raises:
+        NoRuntime: This process was forked, so the loop's thread does not exist here.
+        InvalidOption: The caller is running on `loop`, which would deadlock.
+    """
+    if loop not in _portal_loops:
+        raise NoRuntime(FORKED_MESSAGE)
     if asyncio._get_running_loop() is loop:
-        raise InvalidOption("this would block the event loop that has to answer: use await here")
+        raise InvalidOption("Cannot make a blocking call on the runtime's event loop. Use `await` instead.")
 
     async def work() -> T:
         return await make()
@@ -106,7 +124,10 @@ def run_on_loop(loop: asyncio.AbstractEventLoop, make: Callable[[], Awaitable[T]
 
 
 def run_in_new_loop(make: Callable[[], Awaitable[T]]) -> T:
-    """Await `make()` in a thread with an event loop of its own, so that it works everywhere, and return its result."""
+    """Await `make()` on a new event loop in a separate thread, and return its result.
+
+    This works whether or not the calling thread has a running loop.
+    """
     if is_gevent_patched():
         return wait_for_result(start_native_loop(make))
 
@@ -118,25 +139,32 @@ def run_in_new_loop(make: Callable[[], Awaitable[T]]) -> T:
 
 
 class Canceled(ActorJobsError):
-    """Something that a task waited for was canceled, not the task itself."""
+    """An awaited future was canceled, but the task that awaited it was not."""
 
 
 class ErrorLog:
-    """The present problem of one part. It is logged when it changes and when it is over, not each time it occurs."""
+    """The current error of one component.
+
+    An error is logged when it changes and when it clears, not every time it occurs.
+    """
 
     def __init__(self, logger: logging.Logger, *, failed: str, recovered: str = "") -> None:
-        """`failed` begins the log line of a problem. `recovered` is logged when it is over."""
+        """Create an error log.
+
+        `failed` is the prefix for each logged error. `recovered` is logged when the
+        error clears.
+        """
         self._logger = logger
         self._failed = failed
         self._recovered = recovered
         self.last_error: str | None = None
-        """Type and message of the error; None when nothing is wrong."""
+        """The type and message of the current error, or `None`."""
 
     def record(self, error: BaseException | str) -> None:
-        problem, stack = (error, "") if isinstance(error, str) else _text_of(error)
-        if problem != self.last_error:
-            self._logger.error("%s: %s%s", self._failed, problem, stack)
-        self.last_error = problem
+        message, stack = (error, "") if isinstance(error, str) else _format_error(error)
+        if message != self.last_error:
+            self._logger.error("%s: %s%s", self._failed, message, stack)
+        self.last_error = message
 
     def clear(self) -> None:
         if self.last_error is not None and self._recovered:
@@ -144,149 +172,164 @@ class ErrorLog:
         self.last_error = None
 
 
-def _text_of(error: BaseException) -> tuple[str, str]:
-    """Type and message, and the traceback, without passwords in addresses. Known conditions, such as a store that does
-    not answer, need no traceback."""
-    told = truncate_error(error)
-    return f"{told.name}: {told.message}", "" if isinstance(error, ActorJobsError) else f"\n{told.stack}"
+def _format_error(error: BaseException) -> tuple[str, str]:
+    """Return the error's summary and traceback, with passwords in URLs redacted.
+
+    The traceback is omitted for expected errors, such as an unavailable store.
+    """
+    info = truncate_error(error)
+    return f"{info.name}: {info.message}", "" if isinstance(error, ActorJobsError) else f"\n{info.stack}"
 
 
 class Background:
-    """One task that runs `work()`. It starts again when the work fails, or when other code cancels the task.
+    """A supervised task that runs `work()`.
 
-    When the work returns, the task has ended. Calling `start` twice or `stop` twice is fine.
+    The task is restarted if the work fails or if other code cancels the task, but not
+    if the work returns. `start` and `stop` are idempotent.
     """
 
     def __init__(self, *, name: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self.name = name
         self._work = work
         self._task: asyncio.Task[None] | None = None
-        self._pause: asyncio.TimerHandle | None = None
-        """Starts the task again after a failure."""
-        self._is_wanted = False
+        self._restart_timer: asyncio.TimerHandle | None = None
+        """The timer that restarts the task after a failure."""
+        self._should_run = False
         self._is_idle = False
-        self._log = ErrorLog(logger, failed=f"{name} failed, it is started again")
+        self._log = ErrorLog(logger, failed=f"Task {name!r} failed and will be restarted")
         self._started_at = 0.0
 
     @property
     def is_running(self) -> bool:
-        return self._pause is not None or (self._task is not None and not self._task.done())
+        return self._restart_timer is not None or (self._task is not None and not self._task.done())
 
     @property
     def last_error(self) -> str | None:
-        """The latest error, until the work calls `works`. None without one."""
+        """The latest error since the work last called `mark_healthy`, or `None`."""
         return self._log.last_error
 
     def mark_healthy(self) -> None:
-        """For the work itself: what failed before has just succeeded."""
+        """Clear the last error. The work calls this once it has recovered."""
         self._log.clear()
 
     def start(self) -> None:
-        """Start the task. If it is still ending, it starts again afterwards."""
-        self._is_wanted = True
+        """Start the task. If it is still stopping, restart it afterward."""
+        self._should_run = True
         if not self.is_running:
             self._started_at = time.monotonic()
-            # Its own context: the task outlives the code that starts it.
+            # Use an empty context, because the task outlives the code that starts it.
             self._task = start_task(self._work(), name=self.name, context=Context())
-            self._task.add_done_callback(self._ended)
+            self._task.add_done_callback(self._on_task_done)
 
     def retire(self) -> None:
-        """End after the work in hand. Does not wait for that."""
-        self._call_off()
+        """Stop the task the next time it is idle, without waiting for it."""
+        self._disable_restart()
         if self._task is not None and self._is_idle:
             self._task.cancel()
 
     def cancel(self) -> None:
-        """Cancel the work. Does not wait for its end."""
-        self._call_off()
-        if self._task is not None and not self._task.cancelling():  # a second cancellation would interrupt its cleanup
+        """Cancel the task without waiting for it."""
+        self._disable_restart()
+        # A second cancellation would interrupt the task's cleanup.
+        if self._task is not None and not self._task.cancelling():
             self._task.cancel()
 
-    def _call_off(self) -> None:
-        self._is_wanted = False
-        if self._pause is not None:
-            self._pause.cancel()
-            self._pause = None
+    def _disable_restart(self) -> None:
+        self._should_run = False
+        if self._restart_timer is not None:
+            self._restart_timer.cancel()
+            self._restart_timer = None
 
-    async def ended(self) -> None:
-        """Wait until the task has ended."""
+    async def wait_stopped(self) -> None:
+        """Wait until the task has stopped."""
         if self._task is not None:
             await asyncio.wait({self._task})
 
     async def stop(self) -> None:
-        """Cancel the work and wait until it has ended."""
+        """Cancel the task and wait until it has stopped."""
         self.cancel()
-        await self.ended()
+        await self.wait_stopped()
 
     async def idle(self, wait: Callable[[], Awaitable[T]]) -> T:
-        """For the work itself: wait while nothing is in hand. Only here may `retire` interrupt it."""
+        """Await `wait()` at a point where `retire` may interrupt the work.
+
+        The work calls this whenever it has nothing in progress.
+        """
         self._is_idle = True
         try:
-            if not self._is_wanted:
+            if not self._should_run:
                 self.retire()
-                await asyncio.sleep(0)  # the cancellation arrives here
+                await asyncio.sleep(0)  # The cancellation is delivered here.
             return await wait()
         finally:
             self._is_idle = False
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        """Start the task again: at once if other code has canceled it, after a pause if the work has failed."""
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """Restart the task: immediately if it was canceled, or later if it failed."""
         is_canceled = task.cancelled()
-        error = Canceled("what it waited for was canceled") if is_canceled else task.exception()
-        if task is not self._task or (is_canceled and not self._is_wanted):
+        error = Canceled("An awaited task or future was canceled.") if is_canceled else task.exception()
+        if task is not self._task or (is_canceled and not self._should_run):
             return
         if is_canceled and task.cancelling():
-            if _is_loop_ending(task.get_loop()):
+            if _is_loop_closing(task.get_loop()):
                 return
-            logger.error("%s was canceled, it is started again", self.name)
+            logger.error("Task %r was canceled and will be restarted", self.name)
             self.start()
         elif isinstance(error, Exception):
-            if time.monotonic() - self._started_at > NEW_PROBLEM_SECONDS:
+            if time.monotonic() - self._started_at > ERROR_RESET_SECONDS:
                 self._log.clear()
             self._log.record(error)
-            if self._is_wanted:
-                # many processes must not start again at the same time
+            if self._should_run:
+                # Jitter keeps many processes from restarting simultaneously.
                 seconds = RESTART_SECONDS * random.uniform(0.5, 1.5)
-                self._pause = asyncio.get_running_loop().call_later(seconds, self._start_again)
+                self._restart_timer = asyncio.get_running_loop().call_later(seconds, self._restart)
 
-    def _start_again(self) -> None:
-        self._pause = None
+    def _restart(self) -> None:
+        self._restart_timer = None
         self.start()
 
 
-_ending = WeakSet[asyncio.AbstractEventLoop]()
-"""Loops that ended before what runs on them was stopped. Each is logged once."""
+_closing_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+"""Loops that shut down with a runtime still open. Each is logged only once."""
 
 
-def _is_loop_ending(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether all tasks were canceled, as `asyncio.run` does when its function has returned."""
+def _is_loop_closing(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether all tasks are being canceled, as when `asyncio.run` exits."""
     if not all(task.cancelling() for task in asyncio.all_tasks(loop)):
         return False
-    if loop not in _ending:
-        _ending.add(loop)
-        logger.error("the event loop ends while a runtime is open: use `async with`, or `await runtime.close()` before")
+    if loop not in _closing_loops:
+        _closing_loops.add(loop)
+        logger.error(
+            "The event loop is shutting down while a runtime is still open. "
+            "Use `async with`, or call `await runtime.close()` first."
+        )
     return True
 
 
-async def uncanceled(work: Awaitable[T]) -> T:
-    """Return what `work` returns. Raises `Canceled` if something that it waited for was canceled. So a CancelledError
-    always means that the current task was canceled."""
+async def guard_cancellation(work: Awaitable[T]) -> T:
+    """Await `work`, raising `CancelledError` only if the current task was canceled.
+
+    Raises:
+        Canceled: A task or future that `work` was awaiting was canceled.
+    """
     try:
         return await work
     except asyncio.CancelledError as error:
         task = asyncio.current_task()
         if task is None or task.cancelling():
             raise
-        raise Canceled("what it waited for was canceled") from error
+        raise Canceled("An awaited task or future was canceled.") from error
 
 
 class Periodic:
-    """Calls `fn()` at the start, and again `interval` seconds after the end of each call.
+    """A task that calls `fn()` on start, and again `interval` seconds after each call.
 
-    If `fn` returns True, there is more to do, and it is called again at once. A number is another interval, in seconds,
-    if that is shorter. Each failure in a row doubles the pause, up to `MAX_BACKOFF`. A call that takes longer
-    than `LONGEST_CALL_SECONDS` is canceled and has failed.
-    `jitter` is the fraction by which a pause may be longer.
+    `fn` can return `True` to be called again immediately, or a number of seconds to be
+    called sooner than `interval`. `jitter` is the maximum random time to add, as a
+    fraction of the delay.
+
+    Each consecutive failure doubles the delay, up to `MAX_BACKOFF`. A call that takes
+    longer than `CALL_TIMEOUT` is canceled and counts as a failure.
     """
 
     def __init__(
@@ -302,72 +345,74 @@ class Periodic:
         self.name = name
         self._fn = fn
         self._interval = Exponential(interval, cap=interval, jitter=jitter)
-        self._retries = Exponential(min(interval, MAX_BACKOFF), cap=MAX_BACKOFF, jitter=jitter)
+        self._backoff = Exponential(min(interval, MAX_BACKOFF), cap=MAX_BACKOFF, jitter=jitter)
         self._clock = clock
         self._random = random
         self._background = Background(name=name, work=self._repeat)
-        self._log = ErrorLog(logger, failed=f"{name} failed", recovered=f"{name} succeeded again")
-        self._failures_in_a_row = 0
+        self._log = ErrorLog(logger, failed=f"Task {name!r} failed", recovered=f"Task {name!r} recovered")
+        self._consecutive_failures = 0
         self._is_due = asyncio.Event()
         self.is_calling = False
-        """True while a call of `fn` is under way."""
-        self.calls = self.failures = 0
-        """Calls that ended, and how many of them failed."""
+        """Whether a call to `fn` is in progress."""
+        self.calls = 0
+        """The number of finished calls, including failed calls."""
+        self.failures = 0
         self.last_seconds: float | None = None
-        """How long the latest call took."""
+        """The duration of the latest call, in seconds."""
 
     @property
     def last_error(self) -> str | None:
-        """Why the latest call failed; None if it did not."""
+        """The error from the latest call, or `None` if it succeeded."""
         return self._log.last_error
 
     def start(self) -> None:
         self._background.start()
 
     async def stop(self) -> None:
-        """Cancel the present call and wait for its end."""
+        """Cancel the current call and wait until the task has stopped."""
         await self._background.stop()
 
     def run_soon(self) -> None:
-        """End the present pause, or leave out the next one if a call is under way."""
+        """Call `fn` now, or as soon as the current call has finished."""
         self._is_due.set()
 
     async def _repeat(self) -> None:
         while True:
             self._is_due.clear()
-            if (again := await self._call()) is True:
+            result = await self._call()
+            if result is True:
                 await asyncio.sleep(0)
                 continue
-            timer = self._clock.call_later(min(self._pause(), again or math.inf), self._is_due.set)
+            timer = self._clock.call_later(min(self._next_delay(), result or math.inf), self._is_due.set)
             try:
                 await self._background.idle(self._is_due.wait)
             finally:
                 timer.cancel()
 
-    def _pause(self) -> float:
-        if self._failures_in_a_row:
-            return self._retries.after(self._failures_in_a_row + 1, self._random.random)
+    def _next_delay(self) -> float:
+        if self._consecutive_failures:
+            return self._backoff.after(self._consecutive_failures + 1, self._random.random)
         return self._interval.after(1, self._random.random)
 
     async def _call(self) -> bool | float | None:
-        """What `fn` returned. None if it failed."""
-        began = self._clock.monotonic()
+        """Call `fn` and return its result, or `None` if it failed."""
+        started_at = self._clock.monotonic()
         self.is_calling = True
         try:
-            async with asyncio.timeout(LONGEST_CALL_SECONDS):
-                again = await uncanceled(self._fn())
+            async with asyncio.timeout(CALL_TIMEOUT):
+                result = await guard_cancellation(self._fn())
         except Exception as error:
-            self._note_failure(error)
+            self._record_failure(error)
             return None
         finally:
             self.is_calling = False
             self.calls += 1
-            self.last_seconds = self._clock.monotonic() - began
-        self._failures_in_a_row = 0
+            self.last_seconds = self._clock.monotonic() - started_at
+        self._consecutive_failures = 0
         self._log.clear()
-        return again
+        return result
 
-    def _note_failure(self, error: Exception) -> None:
+    def _record_failure(self, error: Exception) -> None:
         self.failures += 1
-        self._failures_in_a_row += 1
+        self._consecutive_failures += 1
         self._log.record(error)

@@ -1,5 +1,9 @@
-"""The settings, from defaults, pyproject.toml, environment variables, code and command line. Later ones win. Nothing is
-read at import."""
+"""Runtime settings and their sources.
+
+Settings come from these sources, in increasing order of precedence: the defaults,
+`[tool.actorjobs]` in `pyproject.toml`, `ACTORJOBS_*` environment variables, arguments
+in code, and command-line options. Nothing is read at import time.
+"""
 
 from __future__ import annotations
 
@@ -19,41 +23,47 @@ from actorjobs.errors import InvalidOption
 __all__ = ["DEFAULT_STORE", "EMBEDDED", "Settings", "load_settings"]
 
 DEFAULT_STORE = "sqlite:///actorjobs.db"
+"""The default database URL, a SQLite file in the current directory."""
 EMBEDDED = "embedded"
+"""The `broker_url` value that selects no external broker."""
 PREFIX = "ACTORJOBS_"
 FROM_FILES = ("store_url", "broker_url", "encryption_keys")
-"""They hold secrets. `ACTORJOBS_<NAME>_FILE` names a file with the value, and wins over `ACTORJOBS_<NAME>`."""
-_LONGEST_FILE = 8192
-_ALIKE = 0.7
-"""Above this ratio of difflib, a variable is taken for a misspelled setting."""
+"""The settings that contain secrets.
+
+Each can be read from the file named by `ACTORJOBS_<NAME>_FILE`. That variable takes
+precedence over `ACTORJOBS_<NAME>`.
+"""
+_MAX_FILE_LENGTH = 8192
+_MIN_SIMILARITY = 0.7
+"""The `difflib` similarity at which a variable counts as a misspelled setting."""
 
 logger = logging.getLogger("actorjobs")
 
 
-_parsed = lru_cache(maxsize=1)(tomllib.loads)
-"""Each runtime loads the settings, and most of that time went into parsing the same text."""
+_parse_toml = lru_cache(maxsize=1)(tomllib.loads)
+"""A cached TOML parser. Without the cache, parsing dominates the loading time."""
 
 
 class _PyprojectSource(PydanticBaseSettingsSource):
-    """Reads `[tool.actorjobs]` from pyproject.toml in the current directory."""
+    """The `[tool.actorjobs]` table of `pyproject.toml` in the current directory."""
 
     def __call__(self) -> dict[str, Any]:
         path = Path("pyproject.toml")
         if not path.is_file():
             return {}
         try:
-            document = _parsed(path.read_text(encoding="utf-8"))
+            document = _parse_toml(path.read_text(encoding="utf-8"))
         except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-            raise InvalidOption(f"pyproject.toml cannot be read: {error}") from None
+            raise InvalidOption(f"Cannot read pyproject.toml: {error}") from None
         try:
             table: dict[str, Any] = {**document.get("tool", {}).get("actorjobs", {})}
         except (AttributeError, TypeError):
-            raise InvalidOption("[tool.actorjobs] in pyproject.toml is not a table") from None
-        known = set(self.settings_cls.model_fields)
+            raise InvalidOption("Expected [tool.actorjobs] in pyproject.toml to be a table.") from None
+        setting_names = set(self.settings_cls.model_fields)
         for name in table:
-            if name not in known:
-                hint = did_you_mean(name, known)
-                raise InvalidOption(f"[tool.actorjobs] in pyproject.toml has an unknown setting {name!r}{hint}")
+            if name not in setting_names:
+                hint = did_you_mean(name, setting_names)
+                raise InvalidOption(f"Unknown setting {name!r} in the [tool.actorjobs] table of pyproject.toml.{hint}")
         return table
 
     def get_field_value(self, field: Any, field_name: str) -> tuple[Any, str, bool]:
@@ -61,41 +71,72 @@ class _PyprojectSource(PydanticBaseSettingsSource):
 
 
 class Settings(BaseSettings):
-    """All settings. Each has a variable `ACTORJOBS_<NAME>`. Durations are seconds."""
+    """The immutable configuration of a runtime.
+
+    Each setting can be set in the environment as `ACTORJOBS_<NAME>`, or in the
+    `[tool.actorjobs]` table of `pyproject.toml` in the current directory. The
+    environment takes precedence. Durations are in seconds.
+
+    Use `load_settings()` or `Runtime.settings` to get an instance. Both also read
+    `store_url`, `broker_url`, and `encryption_keys` from the file named by
+    `ACTORJOBS_<NAME>_FILE`, if that variable is set.
+    """
 
     model_config = SettingsConfigDict(
         env_prefix=PREFIX, extra="ignore", frozen=True, hide_input_in_errors=True, allow_inf_nan=False
     )
 
     app: str | None = None
-    """The runtime that the command line uses, as `module:attribute`."""
+    """The runtime that the CLI loads, as `module:attribute`."""
     store_url: str = Field(default=DEFAULT_STORE, min_length=1)
-    """The address of the database that keeps the runs."""
+    """The URL of the SQLite, PostgreSQL, or MySQL database that stores the runs."""
     broker_url: str = Field(default=EMBEDDED, min_length=1)
-    """The address of RabbitMQ, or `embedded` for none."""
+    """The RabbitMQ URL, or `embedded` to run without a broker."""
     broker_declare: bool = True
-    """Whether missing exchanges and queues are declared in RabbitMQ. Turn it off for a user without the right to
-    configure."""
+    """Whether to declare missing RabbitMQ exchanges and queues.
+
+    Disable this if the RabbitMQ user lacks the `configure` permission.
+    """
     broker_on_mismatch: Literal["use", "error"] = "use"
-    """What to do with a RabbitMQ queue that has other arguments: use it and warn, or refuse to start."""
+    """The behavior when an existing RabbitMQ queue has unexpected arguments.
+
+    `use` logs a warning and uses the queue. `error` raises `TopologyMismatch` at
+    startup.
+    """
     encryption_keys: SecretStr | None = None
-    """The keys that encrypt payloads, results and errors, with commas between them. The first one encrypts."""
+    """The comma-separated keys that encrypt payloads, results, and errors.
+
+    The first key encrypts, and all keys decrypt.
+    """
     namespace: str = Field(default="default", pattern=r"^[a-z0-9][a-z0-9_.-]{0,63}$")
-    """Separates applications that share a store."""
+    """The name that isolates this application from others in the same database.
+
+    It has up to 64 lowercase letters, digits, underscores, periods, and hyphens, and
+    starts with a letter or digit.
+    """
     grace: float = Field(default=25.0, ge=0, le=86400)
-    """How long running handlers may go on after the runtime was told to stop."""
+    """The grace period for running handlers at shutdown, up to 86,400 seconds."""
     count_lost_attempts: bool = True
-    """Whether a run that loses its worker again and again is held back, and dead-lettered in the end. Turn it off where
-    machines are taken away all the time."""
+    """Whether to delay, and eventually dead-letter, a run that keeps losing its worker.
+
+    Disable this where machines are routinely preempted, as with spot instances.
+    """
     keep_succeeded: float | None = Field(default=7 * 86400.0, ge=0)
-    """How long runs are kept after they ended, by state. None or "none" keeps them for ever."""
+    """The retention of succeeded runs, 7 days by default.
+
+    Retention is measured from the time a run finishes. For each `keep_*` setting,
+    `None`, `"none"`, or `"forever"` keeps runs indefinitely.
+    """
     keep_dead_lettered: float | None = Field(default=30 * 86400.0, ge=0)
+    """The retention of dead-lettered runs, 30 days by default."""
     keep_canceled: float | None = Field(default=7 * 86400.0, ge=0)
+    """The retention of canceled runs, 7 days by default."""
     keep_expired: float | None = Field(default=7 * 86400.0, ge=0)
+    """The retention of expired runs, 7 days by default."""
 
     @field_validator("keep_succeeded", "keep_dead_lettered", "keep_canceled", "keep_expired", mode="before")
     @classmethod
-    def _for_ever(cls, value: Any) -> Any:
+    def _parse_forever(cls, value: Any) -> Any:
         return None if isinstance(value, str) and value.strip().lower() in ("none", "forever") else value
 
     @classmethod
@@ -107,47 +148,85 @@ class Settings(BaseSettings):
         dotenv_settings: PydanticBaseSettingsSource,
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
+        """Return the sources by priority: arguments, environment, `pyproject.toml`."""
         return (init_settings, env_settings, _PyprojectSource(settings_cls))
 
 
 @lru_cache
-def _tell_of_misspelled(variables: tuple[str, ...]) -> None:
-    """Warn once of variables that look like a setting. Others may be there for good reasons: Kubernetes sets some."""
-    known = {*Settings.model_fields, *(f"{name}_file" for name in FROM_FILES)}
+def _warn_about_misspellings(variables: tuple[str, ...]) -> None:
+    """Warn once about variables that resemble a setting.
+
+    Other unknown variables are ignored, because platforms such as Kubernetes set some
+    with the same prefix.
+    """
+    setting_names = {*Settings.model_fields, *(f"{name}_file" for name in FROM_FILES)}
     for variable in variables:
         name = variable.removeprefix(PREFIX).lower()
-        close = closest_match(name, known, _ALIKE)
-        if name not in known and close:
-            logger.warning("%s is not a setting: did you mean %s%s?", variable, PREFIX, close.upper())
+        suggestion = closest_match(name, setting_names, _MIN_SIMILARITY)
+        if name not in setting_names and suggestion:
+            logger.warning("%s is not a setting. Did you mean %s%s?", variable, PREFIX, suggestion.upper())
 
 
 def _read_secret(variable: str) -> str:
-    """The line in the file that this variable names. Errors show neither: the variable may hold the secret by
-    mistake."""
+    """Read a one-line secret from the file that an environment variable points to.
+
+    Errors omit both the path and the contents, because the variable may have been set
+    to the secret itself by mistake.
+
+    Returns:
+        The secret.
+
+    Raises:
+        InvalidOption: The file is unreadable, is too long, or does not have exactly one
+            line.
+    """
+    if not os.environ[variable]:
+        raise InvalidOption(f"Expected {variable} to be a file path, got an empty string. Set a path, or unset it.")
     try:
         with Path(os.environ[variable]).open(encoding="utf-8-sig") as file:
-            text = file.read(_LONGEST_FILE)
+            text = file.read(_MAX_FILE_LENGTH)
     except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "it is no UTF-8 text"
-        raise InvalidOption(f"{variable} must name a file that this user can read: {why}") from None
-    if len(text) == _LONGEST_FILE or len(text.strip().splitlines()) != 1:
-        raise InvalidOption(f"{variable} must name a file with one line")
+        reason = error.strerror if isinstance(error, OSError) else "Not valid UTF-8"
+        raise InvalidOption(f"Cannot read the file that {variable} points to: {reason}.") from None
+    if len(text) == _MAX_FILE_LENGTH or len(text.strip().splitlines()) != 1:
+        raise InvalidOption(
+            f"Expected {variable} to point to a file with one line of under {_MAX_FILE_LENGTH:,} characters."
+        )
     return text.strip()
 
 
-def load_settings(**given: Any) -> Settings:
-    """The settings in force. `given` wins over everything else; None leaves a setting out. `InvalidOption` for a wrong
-    value."""
-    _tell_of_misspelled(tuple(sorted(name for name in os.environ if name.startswith(PREFIX))))
-    code = {name: value for name, value in given.items() if value is not None}
+def load_settings(**overrides: Any) -> Settings:
+    """Load and validate the settings from all sources.
+
+    Logs a warning for each `ACTORJOBS_*` variable that looks like a misspelled setting.
+
+    Args:
+        **overrides: Values for `Settings` fields, which take precedence over all other
+            sources. A value of `None` is ignored.
+
+    Returns:
+        The effective settings.
+
+    Raises:
+        InvalidOption: A value is invalid, `pyproject.toml` is malformed or has an
+            unknown setting, or a secret file cannot be read.
+
+    Example:
+        ```python
+        settings = load_settings(namespace="billing")
+        print(settings.grace)
+        ```
+    """
+    _warn_about_misspellings(tuple(sorted(name for name in os.environ if name.startswith(PREFIX))))
+    values = {name: value for name, value in overrides.items() if value is not None}
     for setting in FROM_FILES:
-        # An empty one is a mistake, too: to go on would use another store, or write plain text.
-        if setting not in code and (variable := f"{PREFIX}{setting.upper()}_FILE") in os.environ:
-            code[setting] = _read_secret(variable)
+        # An empty variable is an error too. Ignoring it would use the wrong store or write plaintext.
+        if setting not in values and (variable := f"{PREFIX}{setting.upper()}_FILE") in os.environ:
+            values[setting] = _read_secret(variable)
     try:
-        return Settings(**code)
+        return Settings(**values)
     except ValidationError as error:
-        first = error.errors(include_input=False, include_url=False)[0]
-        name = str(first["loc"][0]) if first["loc"] else "settings"
-        source = name if name in code else f"ACTORJOBS_{name.upper()}"
-        raise InvalidOption(f"{source}: {first['msg']}") from None
+        first_error = error.errors(include_input=False, include_url=False)[0]
+        name = str(first_error["loc"][0]) if first_error["loc"] else "settings"
+        source = name if name in values else f"ACTORJOBS_{name.upper()}"
+        raise InvalidOption(f"Invalid value for {source}: {first_error['msg']}.") from None

@@ -1,6 +1,8 @@
-"""All errors that the library raises, and the exceptions that a handler raises to control its run.
+"""Exceptions raised by the library, and exceptions that let a handler control its run.
 
-A message says what was wrong and what to do, and never shows a secret. This module imports nothing from the package.
+Library errors derive from `ActorJobsError`. A handler raises a `FlowControl` exception
+(`Snooze`, `RetryLater`, `Fail`, or `Cancel`) to choose what happens to its run. All of
+these exceptions can be pickled, and the library's messages never contain secrets.
 """
 
 from __future__ import annotations
@@ -53,21 +55,21 @@ __all__ = [
 
 
 class _Picklable(BaseException):
-    """Can be pickled and copied whatever arguments its constructor takes, for example out of a process pool."""
+    """An exception that can be pickled and copied regardless of its constructor."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _restored, (type(self), self.args, vars(self))
+        return _restore, (type(self), self.args, vars(self))
 
 
-def _restored(kind: type[BaseException], args: tuple[Any, ...], facts: dict[str, Any]) -> BaseException:
+def _restore(kind: type[BaseException], args: tuple[Any, ...], attributes: dict[str, Any]) -> BaseException:
     error = kind.__new__(kind, *args)
     error.args = args
-    vars(error).update(facts)
+    vars(error).update(attributes)
     return error
 
 
 class ActorJobsError(_Picklable, Exception):
-    """Base class of all errors of the library."""
+    """The base class for all errors raised by the library."""
 
 
 class InvalidOption(ActorJobsError, ValueError):
@@ -75,23 +77,23 @@ class InvalidOption(ActorJobsError, ValueError):
 
 
 class PayloadInvalid(ActorJobsError, ValueError):
-    """A payload does not fit its job, or cannot be stored as JSON without loss."""
+    """A payload fails validation or cannot be stored as JSON without loss."""
 
 
 class ResultInvalid(ActorJobsError, ValueError):
-    """A result does not fit the declared type, or cannot be stored as JSON without loss."""
+    """A result does not match its declared type or cannot be stored without loss."""
 
 
 class UnknownJob(ActorJobsError, LookupError):
-    """No job with this name is registered."""
+    """No job is registered under the requested name."""
 
 
 class UnknownQueue(ActorJobsError, LookupError):
-    """The runtime has no queue with this name."""
+    """The runtime has no queue with the requested name."""
 
 
 class UnknownSchedule(ActorJobsError, LookupError):
-    """The namespace has no schedule with this name."""
+    """The namespace has no schedule with the requested name."""
 
 
 class DuplicateJob(ActorJobsError):
@@ -99,31 +101,41 @@ class DuplicateJob(ActorJobsError):
 
 
 class RegistrationClosed(ActorJobsError):
-    """The runtime is open: jobs must be registered before."""
+    """A job was registered after the runtime had started its pools."""
 
 
 class NoRuntime(ActorJobsError):
-    """No runtime is open in this process."""
+    """The operation requires an open runtime.
+
+    Open one with `async with runtime:` or `async with runtime.client():`.
+    """
 
 
 class AmbiguousRuntime(ActorJobsError):
-    """Several runtimes are open, and it is not clear which one should dispatch."""
+    """Several open runtimes could handle a dispatch.
+
+    Choose one with `runtime.dispatch(...)` or `with runtime.override():`.
+    """
 
 
 class ContextMissing(ActorJobsError):
-    """This works only inside a running handler."""
+    """The operation is available only inside a running handler."""
 
 
 class RunNotFound(ActorJobsError, LookupError):
-    """No run with this id exists in the namespace."""
+    """The namespace has no run with the requested ID."""
 
 
 class RunStateConflict(ActorJobsError):
-    """The operation is not possible in the current state of the run."""
+    """The operation is not allowed in the run's current state."""
 
 
 class IdempotencyConflict(ActorJobsError):
-    """The idempotency key belongs to a run with another payload: `run_id`."""
+    """An idempotency key was reused with a different payload.
+
+    Attributes:
+        run_id: The ID of the existing run that has the key.
+    """
 
     def __init__(self, message: str, *, run_id: str) -> None:
         super().__init__(message)
@@ -131,7 +143,11 @@ class IdempotencyConflict(ActorJobsError):
 
 
 class DuplicateRun(ActorJobsError):
-    """The job is unique, and an equal run exists: `run_id`."""
+    """A dispatch of a unique job was rejected because a duplicate exists.
+
+    Attributes:
+        run_id: The ID of the run that holds the unique key.
+    """
 
     def __init__(self, message: str, *, run_id: str) -> None:
         super().__init__(message)
@@ -139,31 +155,44 @@ class DuplicateRun(ActorJobsError):
 
 
 class PolicyDenied(ActorJobsError):
-    """The application's policy does not allow the operation."""
+    """The application's `Policy` denied the operation."""
 
 
 class BrokerUnavailable(ActorJobsError):
-    """The broker cannot be reached or does not answer."""
+    """The broker is unreachable or not responding."""
 
 
 class StoreUnavailable(ActorJobsError):
-    """The database is unreachable or locked, or it failed a statement. The message names the cause."""
+    """The database is unreachable or locked, or a statement failed.
+
+    The message names the cause.
+
+    Attributes:
+        may_have_committed: `True` if the request was sent but the response was lost. A
+            dispatched run may then exist, so retry with the same idempotency key or the
+            same envelope.
+    """
 
     may_have_committed = False
-    """Whether the database got what was asked, and its answer was lost. A run that was dispatched may exist then."""
 
 
 class TransactionRolledBack(ActorJobsError):
-    """The database has rolled back the transaction that a dispatch was given with `tx=`, because of a deadlock or a
-    change by another transaction. Nothing of it is kept: begin the whole transaction again."""
+    """The database rolled back the transaction that was passed as `tx=`.
+
+    The cause is a deadlock or a conflict with a concurrent transaction. None of the
+    transaction's changes were saved, so retry it from the beginning.
+    """
 
 
 class StorePermissionDenied(StoreUnavailable):
-    """The database user lacks a permission."""
+    """The database user lacks a required privilege."""
 
 
 class ValueRejected(ActorJobsError, ValueError):
-    """The database cannot store a value, for example because it is too long. Trying again does not help."""
+    """The database cannot store a value, for example because it is too long.
+
+    Retrying with the same value fails again.
+    """
 
 
 class EncryptionKeyMissing(ActorJobsError):
@@ -171,23 +200,32 @@ class EncryptionKeyMissing(ActorJobsError):
 
 
 class SchemaOutdated(ActorJobsError):
-    """The schema of the database does not fit this version of the library."""
+    """The database schema is incompatible with this version of the library."""
 
 
 class TopologyMismatch(ActorJobsError):
-    """A RabbitMQ queue or exchange exists with other arguments than needed."""
+    """A RabbitMQ queue or exchange is missing, inaccessible, or declared differently."""
 
 
 class ResultTimeout(ActorJobsError, TimeoutError):
-    """The run did not end in time. It continues."""
+    """The wait for a run's result timed out. The run itself is unaffected."""
 
 
 class StepFailed(ActorJobsError):
-    """A step has failed in an earlier attempt, and the handler went on. Raised again if its own exception is gone."""
+    """A durable step failed in an earlier attempt, and the handler caught the error.
+
+    When the handler is resumed, the step raises its recorded error again. This
+    exception is raised instead if the original exception cannot be reconstructed.
+    """
 
 
 class RunFailed(ActorJobsError):
-    """The run ended without a result. `state` is its last state."""
+    """A run finished without producing a result.
+
+    Attributes:
+        run_id: The ID of the run.
+        state: The run's terminal state, such as `dead_lettered` or `canceled`.
+    """
 
     def __init__(self, message: str, *, run_id: str, state: str) -> None:
         super().__init__(message)
@@ -196,7 +234,7 @@ class RunFailed(ActorJobsError):
 
 
 class AttemptTimedOut(ActorJobsError, TimeoutError):
-    """The attempt took longer than its `timeout`."""
+    """An attempt exceeded its `timeout`."""
 
 
 class LeaseLost(ActorJobsError):
@@ -212,73 +250,139 @@ class UnexpectedCancellation(ActorJobsError):
 
 
 class ProcessDied(ActorJobsError):
-    """The child process of a handler could not start, or ended before the handler."""
+    """A handler's child process failed to start or exited before the handler finished."""
 
 
 class RestartActor(ActorJobsError):
-    """Raised by a handler whose actor is of no more use, as when its connection is gone. The actors of the queue are
-    replaced, and the run starts again at once. This is a failure only if the attempt before ended so too."""
+    """A request from a handler to replace the actors of its queue.
+
+    Raise it when an actor is no longer usable, for example after it has lost its
+    connection. The run restarts immediately. The attempt counts as a failure only if
+    the previous attempt also raised `RestartActor`.
+    """
 
 
 class FlowControl(_Picklable, Exception):
-    """Base class of the exceptions that a handler raises to control its run."""
+    """The base class for exceptions that a handler raises to control its run."""
 
 
-def _seconds(delay: object) -> float:
+def _delay_seconds(delay: object) -> float:
     if isinstance(delay, bool) or not isinstance(delay, int | float | timedelta):
-        raise InvalidOption(f"delay must be seconds or a timedelta, not a value of type {type(delay).__name__}")
+        raise InvalidOption(
+            f"Expected delay to be a number of seconds or a timedelta, got a value of type {type(delay).__name__}."
+        )
     seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
     if not 0 <= seconds <= 10 * 365 * 86400:
-        raise InvalidOption(f"delay must be between 0 seconds and ten years, not {seconds!r}")
+        raise InvalidOption(f"Expected delay to be from 0 seconds to 10 years, got {seconds!r} seconds.")
     return seconds
 
 
 class Snooze(FlowControl):
-    """Run again after `delay` seconds. This attempt does not count."""
+    """A request to run again later without using up an attempt.
+
+    Attributes:
+        delay: The delay in seconds.
+
+    Example:
+        ```python
+        if not await export.is_ready():
+            raise Snooze(30)
+        ```
+    """
 
     def __init__(self, delay: float | timedelta = 0.0) -> None:
-        self.delay = _seconds(delay)
-        super().__init__(f"snoozed for {self.delay:g} s")
+        """Create a snooze request.
+
+        Args:
+            delay: The time until the next attempt, in seconds or as a `timedelta`.
+
+        Raises:
+            InvalidOption: `delay` is not a duration from 0 seconds to 10 years.
+        """
+        self.delay = _delay_seconds(delay)
+        super().__init__(f"Snoozed for {self.delay:g} s.")
 
 
 class RetryLater(FlowControl):
-    """Fail this attempt and retry after `delay` seconds, if attempts are left."""
+    """A request to fail this attempt and retry after a specific delay.
+
+    The delay replaces the job's backoff. Unlike `Snooze`, this uses up an attempt, so
+    the run is dead-lettered if it has none left.
+
+    Attributes:
+        delay: The delay in seconds.
+    """
 
     def __init__(self, delay: float | timedelta, reason: str = "retry later") -> None:
-        self.delay = _seconds(delay)
+        """Create a retry request.
+
+        Args:
+            delay: The time until the next attempt, in seconds or as a `timedelta`.
+            reason: The error message to record for this attempt.
+
+        Raises:
+            InvalidOption: `delay` is not a duration from 0 seconds to 10 years.
+        """
+        self.delay = _delay_seconds(delay)
         super().__init__(reason)
 
 
 class Fail(FlowControl):
-    """Fail the run without further attempts."""
+    """A request to dead-letter the run without further attempts."""
 
-    def __init__(self, reason: str = "failed for good") -> None:
+    def __init__(self, reason: str = "failed permanently") -> None:
+        """Create a request to fail permanently.
+
+        Args:
+            reason: The error message to record for this attempt.
+        """
         super().__init__(reason)
 
 
 class Cancel(FlowControl):
-    """Cancel the run."""
+    """A request from a handler to cancel its own run.
+
+    Attributes:
+        reason: The reason for the cancellation.
+    """
 
     def __init__(self, reason: str = "canceled by its handler") -> None:
+        """Create a cancellation request.
+
+        Args:
+            reason: The reason to record for the cancellation.
+        """
         super().__init__(reason)
         self.reason = reason
 
 
 class AttemptCanceled(_Picklable):
-    """`ctx.check_canceled()` raises this in a `def` handler whose attempt is being canceled.
+    """The cancellation signal that `ctx.check_canceled()` raises in a `def` handler.
 
-    It is not an `Exception`, like `asyncio.CancelledError`, so `except Exception` does not catch it.
+    Like `asyncio.CancelledError`, it derives from `BaseException`, so
+    `except Exception` does not catch it.
+
+    Attributes:
+        reason: The cause of the cancellation, a `CancelReason` value.
     """
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"the attempt is being canceled: {reason}")
+        super().__init__(f"The attempt is being canceled (reason: {reason}).")
         self.reason = reason
 
 
 def describe(value: object) -> str:
-    """The value for an error message: numbers as they are, anything else by its type."""
+    """Describe a value for an error message without revealing secrets.
+
+    Args:
+        value: Any value.
+
+    Returns:
+        The value as text if it is a number or a `timedelta`. Otherwise, a lowercase
+        phrase such as "a value of type str".
+    """
     if isinstance(value, timedelta):
         return str(value)
     if isinstance(value, int | float) and (isinstance(value, bool | float) or abs(value) < 10**18):
         return repr(value)
-    return "so large a number" if isinstance(value, int) else f"a value of type {type(value).__name__}"
+    return "a very large integer" if isinstance(value, int) else f"a value of type {type(value).__name__}"

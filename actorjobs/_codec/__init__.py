@@ -1,4 +1,4 @@
-"""Converts payloads, results and errors to JSON text and back, and checks their size and content."""
+"""JSON encoding, validation, and size limits for payloads, results, and errors."""
 
 from __future__ import annotations
 

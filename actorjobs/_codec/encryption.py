@@ -1,9 +1,12 @@
-"""Keys that encrypt what runs are given and what they return, and the form in which that is stored.
+"""Encryption keys and the storage format of encrypted values.
 
-An encrypted value is JSON text: `{"$encrypted": "<base64>"}`, maybe with readable fields after the first one. The bytes
-are the id of the key (4), a salt (12), a nonce (12), and the text under AES-256-GCM with its tag. The AES key is
-derived from the key and the salt by HKDF-SHA256. The associated data is the value's owner, such as the id of its run:
-so nobody can move a value to another run, and read it there.
+An encrypted value is the JSON text `{"$encrypted": "<base64>"}`, optionally followed by
+plaintext fields in the same object. The decoded bytes are the key ID (4 bytes), a salt
+(12), a nonce (12), and the AES-256-GCM ciphertext with its tag. The AES key is derived
+from the key and the salt with HKDF-SHA256.
+
+The associated data is the value's owner, such as its run ID, so a value that is copied
+to another run cannot be decrypted there.
 """
 
 from __future__ import annotations
@@ -22,70 +25,128 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 ENCRYPTED: Final = '{"$encrypted": "'
-"""Each encrypted value begins with this. No other does, because our JSON has no space after a colon."""
+"""The prefix of every encrypted value.
+
+Plaintext values never match it, because the codec writes no space after a colon.
+"""
 
 MISSING_KEY_DELAY: Final = 60.0
-"""A worker that lacks the key of a run puts the run off for so long."""
+"""Seconds by which a worker postpones a run if it lacks the run's encryption key."""
 
-_KEY_BYTES, _ID_BYTES, _HEADER_BYTES, _NONCE_BYTES = 32, 4, 16, 12
-_USES_OF_A_SALT: Final = 2**28
-"""With random nonces one AES key may encrypt 2**32 values (NIST SP 800-38D, 8.3). A large fleet makes more."""
+_KEY_BYTES = 32
+_ID_BYTES = 4
+_HEADER_BYTES = 16
+_NONCE_BYTES = 12
+_MAX_SALT_USES: Final = 2**28
+"""The number of encryptions after which the salt, and thus the AES key, changes.
+
+With random nonces, one AES key may encrypt at most 2**32 values (NIST SP 800-38D,
+section 8.3), which a large fleet would exceed.
+"""
 
 
 class Keys:
-    """The keys for `Runtime(encryption=...)`. The first one encrypts, all of them decrypt.
+    """The keys that encrypt stored payloads, results, and errors with AES-256-GCM.
 
-    A key is 32 random bytes in base64, as `Keys.generate()` and `actorjobs keys new` make it. `InvalidOption` for
-    anything else, and if the package `cryptography` is missing."""
+    The first key encrypts, and all keys decrypt. To rotate keys, put the new key first
+    and call `Runtime.rotate_keys()`. See `docs/security/encryption.md`.
+
+    Example:
+        ```python
+        runtime = Runtime(encryption=Keys(os.environ["NEW_KEY"], os.environ["OLD_KEY"]))
+        ```
+    """
 
     def __init__(self, *keys: str) -> None:
+        """Create a key set.
+
+        Args:
+            *keys: One or more keys, each 32 random bytes in base64. Create a key with
+                `Keys.generate()` or `actorjobs keys new`.
+
+        Raises:
+            InvalidOption: No key was passed, a key is malformed, or the `cryptography`
+                package is not installed.
+        """
         try:
             from cryptography.exceptions import InvalidTag
         except ImportError:
-            raise InvalidOption("encryption needs cryptography: install actorjobs[encryption]") from None
+            raise InvalidOption(
+                "Encryption requires the cryptography package. Install actorjobs[encryption]."
+            ) from None
         if not keys:
-            raise InvalidOption("Keys takes at least one key: `actorjobs keys new` makes one")
-        secrets = [_secret_of(key, number) for number, key in enumerate(keys, 1)]
-        self._secrets = {sha256(b"actorjobs key id" + one).digest()[:_ID_BYTES]: one for one in secrets}
-        self._damaged = (InvalidTag, ValueError)
+            raise InvalidOption("Expected at least one encryption key. Generate one with `actorjobs keys new`.")
+        secrets = [_decode_key(key, number) for number, key in enumerate(keys, 1)]
+        self._secrets = {sha256(b"actorjobs key id" + secret).digest()[:_ID_BYTES]: secret for secret in secrets}
+        self._decryption_errors = (InvalidTag, ValueError)
         self._aes = lru_cache(maxsize=4096)(self._derive)
-        self._header, self._uses_left = b"", 0
+        self._header = b""
+        self._uses_left = 0
 
     @staticmethod
     def generate() -> str:
-        """A new key."""
+        """Generate a key.
+
+        Returns:
+            32 random bytes in URL-safe base64.
+        """
         return urlsafe_b64encode(os.urandom(_KEY_BYTES)).decode()
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """The names of the keys in errors and reports, in their order: eight hex digits that tell nothing of a key."""
-        return tuple(one.hex() for one in self._secrets)
+        """The IDs that identify the keys in errors and reports, in key order.
+
+        An ID is eight hexadecimal digits and reveals nothing about its key.
+        """
+        return tuple(key_id.hex() for key_id in self._secrets)
 
     def __repr__(self) -> str:
         return f"<Keys {', '.join(self.ids)}>"
 
     def encrypt(self, text: str, owner: str, readable: str = "{}") -> str:
-        """The stored form of this text. `readable` is a JSON object, whose fields stand beside it."""
+        """Encrypt text with the first key.
+
+        Args:
+            text: The plaintext.
+            owner: The associated data, such as a run ID. Decryption requires the same
+                value.
+            readable: The text of a JSON object whose fields are stored as plaintext
+                alongside the ciphertext.
+
+        Returns:
+            The JSON text to store.
+        """
         if self._uses_left <= 0:
             self._header = next(iter(self._secrets)) + os.urandom(_HEADER_BYTES - _ID_BYTES)
-            self._uses_left = _USES_OF_A_SALT
+            self._uses_left = _MAX_SALT_USES
         self._uses_left -= 1
-        header, nonce = self._header, os.urandom(_NONCE_BYTES)
+        header = self._header
+        nonce = os.urandom(_NONCE_BYTES)
         stored = header + nonce + self._aes(header).encrypt(nonce, text.encode(), owner.encode())
-        rest = "}" if readable == "{}" else f",{readable[1:]}"
-        return f'{ENCRYPTED}{b2a_base64(stored, newline=False).decode()}"{rest}'
+        suffix = "}" if readable == "{}" else f",{readable[1:]}"
+        return f'{ENCRYPTED}{b2a_base64(stored, newline=False).decode()}"{suffix}'
 
     def decrypt(self, stored: str, owner: str) -> str | None:
-        """The text of an encrypted value; None if the value is damaged, or has another owner. Without its key it stays
-        as it is."""
+        """Decrypt a stored value.
+
+        Args:
+            stored: The output of `encrypt()`.
+            owner: The associated data that was passed to `encrypt()`.
+
+        Returns:
+            The plaintext, `stored` unchanged if its key is missing, or `None` if the
+            value is corrupt or belongs to another owner.
+        """
         try:
             raw = a2b_base64(stored[len(ENCRYPTED) : stored.index('"', len(ENCRYPTED))])
             if len(raw) > _HEADER_BYTES and raw[:_ID_BYTES] not in self._secrets:
                 return stored
-            begin = _HEADER_BYTES + _NONCE_BYTES
-            header, nonce, rest = raw[:_HEADER_BYTES], raw[_HEADER_BYTES:begin], raw[begin:]
-            return self._aes(header).decrypt(nonce, rest, owner.encode()).decode()
-        except (*self._damaged, KeyError):
+            start = _HEADER_BYTES + _NONCE_BYTES
+            header = raw[:_HEADER_BYTES]
+            nonce = raw[_HEADER_BYTES:start]
+            ciphertext = raw[start:]
+            return self._aes(header).decrypt(nonce, ciphertext, owner.encode()).decode()
+        except (*self._decryption_errors, KeyError):
             return None
 
     def _derive(self, header: bytes) -> AESGCM:
@@ -97,11 +158,13 @@ class Keys:
         return AESGCM(derivation.derive(self._secrets[header[:_ID_BYTES]]))
 
 
-def _secret_of(key: object, number: int) -> bytes:
+def _decode_key(key: object, number: int) -> bytes:
     with suppress(ValueError):
         if isinstance(key, str) and len(secret := urlsafe_b64decode(key.strip())) == _KEY_BYTES:
             return secret
-    raise InvalidOption(f"encryption key {number} is not 32 bytes in base64: `actorjobs keys new` makes one")
+    raise InvalidOption(
+        f"Expected encryption key {number} to be 32 bytes in base64. Generate a key with `actorjobs keys new`."
+    )
 
 
 def is_encrypted(value: object) -> bool:
@@ -110,22 +173,22 @@ def is_encrypted(value: object) -> bool:
 
 
 def parse_key_id(stored: str) -> str:
-    """The id of the key that an encrypted value needs."""
+    """Return the ID of the key that encrypted a value, or `""` if it is malformed."""
     with suppress(ValueError):
         return a2b_base64(stored[len(ENCRYPTED) :][:8])[:_ID_BYTES].hex()
     return ""
 
 
 def missing_key_error(key_id: str) -> EncryptionKeyMissing:
-    """The error for a value that needs this key."""
+    """Build the error for a value whose key this process lacks."""
     return EncryptionKeyMissing(
-        f"it is encrypted with the key {key_id}, which this process does not have: "
-        "add that to Runtime(encryption=...) or ACTORJOBS_ENCRYPTION_KEYS"
+        f"The value is encrypted with key {key_id}, which this process does not have. "
+        "Add the key to Runtime(encryption=...) or ACTORJOBS_ENCRYPTION_KEYS."
     )
 
 
 def check_decrypted(*texts: str | None) -> None:
-    """`EncryptionKeyMissing` if one of these is still encrypted."""
+    """Raise `EncryptionKeyMissing` if any of the texts is still encrypted."""
     for text in texts:
         if text is not None and is_encrypted(text):
             raise missing_key_error(parse_key_id(text))

@@ -1,5 +1,9 @@
-"""Groups errors by their cause: the same exception class from the same place in the application, with a message that
-differs in numbers, ids, addresses and quoted words only."""
+"""Group errors by cause.
+
+Errors belong to the same group if they have the same job, exception class, and
+application frames, and their messages differ only in numbers, IDs, email addresses, and
+quoted strings.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +14,12 @@ from typing import Final
 from actorjobs._model.run import ErrorInfo
 
 FRAMES: Final = 3
-"""How many of the application's own frames, the last ones, tell one place from another."""
+"""The number of innermost application frames that identify an error's location."""
 MAX_MESSAGE_LENGTH: Final = 300
 
 _FRAME = re.compile(r'^[^\S\n]*File "([^"\n]+)", line \d+, in (.+)$', re.MULTILINE)
 LIBRARY = re.compile(r"[/\\](site-packages|dist-packages|lib[/\\]python3\.\d+)[/\\]|^<")
-"""The path of a file that is not the application's."""
+"""A pattern for file paths outside the application's own code."""
 _VARIABLE = re.compile(
     r"""(?<!\w)(["'`]).*?\1(?!\w)|\S+@\S+|[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|0x[0-9a-f]+|\d[\d.,]*""",
     re.IGNORECASE,
@@ -23,14 +27,17 @@ _VARIABLE = re.compile(
 
 
 def error_group(job: str, error: ErrorInfo) -> str:
-    """16 hex digits that all errors of one cause share. Line numbers do not count, so that an edit elsewhere in the
-    file does not make a new group."""
+    """Return the ID of the error's group, as 16 hexadecimal digits.
+
+    Line numbers are ignored, so that an unrelated edit to the file does not start a new
+    group.
+    """
     frames = [(path, function) for path, function in _FRAME.findall(error.stack) if not LIBRARY.search(path)]
-    places = [f"{path}:{function}" for path, function in frames[-FRAMES:]]
-    cause = "\n".join([job, error.name, message_of_group(error.message), *places])
+    locations = [f"{path}:{function}" for path, function in frames[-FRAMES:]]
+    cause = "\n".join([job, error.name, message_of_group(error.message), *locations])
     return blake2b(cause.encode(errors="replace"), digest_size=8).hexdigest()
 
 
 def message_of_group(message: str) -> str:
-    """The first line of the message without what differs from run to run: numbers, ids, addresses, quoted words."""
+    """Return the message's first line, with run-specific values replaced by `#`."""
     return _VARIABLE.sub("#", message.partition("\n")[0][:MAX_MESSAGE_LENGTH])

@@ -1,7 +1,8 @@
 """Detect records that are written as one class and would be read as another.
 
-A round-trip check needs the writer and the reader to use the same type. The links of a
-chain and undeclared messages do not, so their classes are compared instead.
+A round-trip check needs the writer and the reader to use the same type. That is not the
+case for chain links and undeclared messages, so the writer's and the reader's classes
+are compared instead.
 """
 
 from __future__ import annotations
@@ -13,20 +14,21 @@ from typing import Annotated, Any, get_args, get_origin
 
 from pydantic import BaseModel, Discriminator
 
-from actorjobs._support.annotations import unaliased
+from actorjobs._support.annotations import resolve_alias
 
 
 def find_misreading(written: Any, read: Any) -> str | None:
-    """Explain how a record of the type `written` would change when it is read as `read`."""
+    """Explain how a record of type `written` would change if decoded as `read`."""
     members = list(_record_classes(read))
     for sent in _record_classes(written):
-        if (received := _misread_as(sent, members)) is not None:
+        received = _misread_as(sent, members)
+        if received is not None:
             return _explain(sent, received)
     return None
 
 
 def find_ambiguity(data: object, received: object, read: Any) -> str | None:
-    """Explain how `received`, decoded from the JSON value `data`, may differ from what was sent."""
+    """Explain how `received`, decoded from `data`, may differ from what was sent."""
     members = list(_record_classes(read))
     for keys, record in _find_records(data, received) if members else ():
         for sent in (*members, *_subclasses(record)):
@@ -36,7 +38,7 @@ def find_ambiguity(data: object, received: object, read: Any) -> str | None:
 
 
 def field_types(annotation: Any, name: str) -> list[Any]:
-    """Return the type of a field in each of the annotation's record classes that has the field."""
+    """Return the field's type in each of the annotation's record classes that has it."""
     return [fields[name].annotation for fields in map(_fields, _record_classes(annotation)) if name in fields]
 
 
@@ -96,14 +98,17 @@ def _fields(record: Any) -> Mapping[str, _Field]:
 
 def _record_classes(annotation: Any) -> Iterator[type]:
     """Yield the models and dataclasses that can occupy the same position in a value."""
-    annotation = unaliased(annotation)
+    annotation = resolve_alias(annotation)
     origin = get_origin(annotation)
     arguments = get_args(annotation)
     if origin is None:
         if _is_record_class(annotation):
             yield annotation
     elif origin is Annotated:
-        if not any(isinstance(mark, Discriminator) or getattr(mark, "discriminator", None) for mark in arguments[1:]):
+        if not any(
+            isinstance(metadata, Discriminator) or getattr(metadata, "discriminator", None)
+            for metadata in arguments[1:]
+        ):
             yield from _record_classes(arguments[0])
     elif origin is not tuple or Ellipsis in arguments:
         for argument in arguments:

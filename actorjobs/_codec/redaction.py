@@ -1,7 +1,9 @@
-"""Decides what may be shown of a run's contents in the dashboard and its API, by commands, in logs and in traces.
+"""Redact a run's secrets for the dashboard, the admin API, the CLI, logs, and traces.
 
-Secret are the fields that a job marks (`SecretStr` and the like, `Field(repr=False)`), and those whose names say so,
-such as `password`. Their values are hidden wherever else they appear."""
+A field is secret if its job marks it, for example with `SecretStr` or
+`Field(repr=False)`, or if it has a name such as `password`. The value of a secret field
+is also redacted wherever else it appears.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +20,24 @@ from actorjobs._codec.url_credentials import CREDENTIAL_NAMES, redact_urls
 from actorjobs._codec.url_credentials import REDACTED as REDACTED
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run
 
-UNKNOWN: Final = "hidden: nothing here knows what is secret in it. Start a worker that knows the job, or use --app"
+UNKNOWN: Final = "Redacted because this job's secret fields are unknown. Start a worker for the job, or use --app."
 MAX_TEXT_LENGTH: Final = 200_000
-SHORTEST_SECRET: Final = 4
-"""Shorter values are redacted in their fields, and in error text only as whole tokens."""
-MOST_SECRETS: Final = 200
-"""If a run has more, the texts of its errors are hidden as a whole: looking for each would take too long."""
-OBJECTS: Final[Mapping[str, Any]] = {"constructor_args": {}, "meta": {}, "checkpoint": None, "progress": None}
-"""Further contents of a run, with what is shown in their place if they are hidden."""
-_TELLING = re.compile(
+MIN_SECRET_LENGTH: Final = 4
+"""The minimum length at which a secret is also redacted inside longer words.
+
+A shorter secret is redacted in its own field, and in error text only as a whole token.
+"""
+MAX_SECRETS: Final = 200
+"""The maximum number of secrets to search for in error text.
+
+With more secrets, searching would be too slow, so the whole text is hidden instead.
+"""
+OTHER_JSON_FIELDS: Final[Mapping[str, Any]] = {"constructor_args": {}, "meta": {}, "checkpoint": None, "progress": None}
+"""The JSON fields of a run besides its payload and result.
+
+Each name maps to the value that is shown instead if the run's job is unknown.
+"""
+_SECRET_NAME = re.compile(
     r"passw|passphrase|pwd|secret|token(?!s_)|(api|access|client|private)_?key|authorization|bearer|cookie|credential"
     r"|(^|_)otp(_|$)",
     re.IGNORECASE,
@@ -36,13 +47,23 @@ _ASSIGNED = re.compile(
     r"""(?:[bfru]?"[^"\n]*+"|[bfru]?'[^'\n]*+'|[^\s&;,]++)""",
     re.IGNORECASE,
 )
-"""A secret in a text, such as `password=...` in an address or in a line of code. Nothing is read twice (`++`): texts
-may be long."""
+"""A pattern for an assigned secret, such as `password=...` in a URL or source line.
+
+Possessive quantifiers (`++`) prevent backtracking on long texts.
+"""
 _TOKEN_START: Final = r"(?:(?<!\w)(?<!\d\.)|(?<=\\[nrt])|(?<=%[0-9A-F]{2}))"
-"""A token may follow an escaped separator, but is never part of a word or a decimal number."""
+"""A pattern for the start of a token.
+
+A token may follow an escaped separator such as `%20`, but it never starts inside a word
+or a decimal number.
+"""
 _TOKEN_END: Final = r"(?!\w|(?<=\d)\.\d)"
 _STACK_FRAME: Final = r'^[ |]++(?:File "[^"\n]*+", line \d++, in .*+(?:\n[ |]*?    .*+)*+|\+-- \d++ of \d++$)'
-"""The lines of a traceback that contain no values. Redacting a line number would reveal the secret that equals it."""
+"""A pattern for traceback lines that contain no values.
+
+These lines are left intact, because redacting a line number that happens to equal a
+secret would reveal that secret.
+"""
 
 
 def _is_number(value: object) -> bool:
@@ -50,24 +71,30 @@ def _is_number(value: object) -> bool:
 
 
 def spellings(value: str) -> Iterator[str]:
-    """The value, also as Python, JSON and addresses quote it."""
+    """Yield the value and its escaped forms in Python, JSON, and URLs."""
     raw = value.encode(errors="replace")
     yield from (value, quote(raw), quote(raw, safe=""), quote_plus(raw), repr(raw)[2:-1])
-    yield from (repr(value)[1:-1], repr(value + '"')[1:-2])  # beside a ", repr() escapes a '
+    yield from (repr(value)[1:-1], repr(value + '"')[1:-2])  # Appending " makes repr() escape single quotes.
     yield from (json.dumps(value, ensure_ascii=is_ascii)[1:-1] for is_ascii in (True, False))
 
 
 def is_secret_name(name: str) -> bool:
-    """Whether the name of a field says that it is secret."""
-    return _TELLING.search(name) is not None
+    """Return `True` if a field's name suggests that it contains a secret."""
+    return _SECRET_NAME.search(name) is not None
 
 
 class Redactor:
-    """Hides the secrets of one run."""
+    """A redactor for the secrets of one run."""
 
     def __init__(self, names: frozenset[str] | None, *contents: Any) -> None:
-        """`names` has the marked fields, or "" if the whole payload or result is marked. None if nobody knows them:
-        then all contents are hidden. The secret values are looked for in `contents`, which are JSON values."""
+        """Create a redactor.
+
+        Args:
+            names: The fields that the job marks as secret. `""` marks the whole payload
+                or result. `None` means that the fields are unknown, so all contents are
+                redacted.
+            *contents: The JSON values to collect secret values from.
+        """
         self._names = names
         self._contents = contents
 
@@ -76,11 +103,11 @@ class Redactor:
     @cached_property
     def _all_values(self) -> frozenset[str]:
         is_marked = "" in self._marked
-        return frozenset(value for one in self._contents for value in self._secrets(one, is_marked=is_marked))
+        return frozenset(value for content in self._contents for value in self._find_secrets(content, marked=is_marked))
 
     @cached_property
     def _values(self) -> frozenset[str]:
-        return frozenset(value for value in self._all_values if len(value) >= SHORTEST_SECRET)
+        return frozenset(value for value in self._all_values if len(value) >= MIN_SECRET_LENGTH)
 
     @cached_property
     def _short_values(self) -> frozenset[str]:
@@ -94,108 +121,111 @@ class Redactor:
 
     @cached_property
     def _longest_first(self) -> Sequence[str]:
-        """The secrets, also as Python, JSON and addresses quote them. One may be a part of another."""
-        texts = {one for value in self._values for one in spellings(value)}
+        """All spellings of the secrets, longest first because one may contain another."""
+        texts = {spelling for value in self._values for spelling in spellings(value)}
         # `clip` may already have redacted part of a secret that is a URL, or is in one. The rest must still match.
         remainders = {redact_urls(prefix + text).removeprefix(prefix) for text in texts for prefix in ("", "?token=")}
         return sorted(texts | remainders, key=len, reverse=True)
 
-    def _secrets(self, value: Any, *, is_marked: bool = False, is_telling_name: bool = False) -> Iterator[str]:
+    def _find_secrets(self, value: Any, *, marked: bool = False, secret_name: bool = False) -> Iterator[str]:
         if isinstance(value, Mapping):
             for key, item in cast("Mapping[str, Any]", value).items():
-                yield from self._secrets(
+                yield from self._find_secrets(
                     item,
-                    is_marked=is_marked or key in self._marked,
-                    is_telling_name=is_telling_name or is_secret_name(key),
+                    marked=marked or key in self._marked,
+                    secret_name=secret_name or is_secret_name(key),
                 )
         elif isinstance(value, list):
             for item in value:  # pyright: ignore[reportUnknownVariableType]
-                yield from self._secrets(item, is_marked=is_marked, is_telling_name=is_telling_name)
-        elif (is_marked and _is_number(value)) or ((is_marked or is_telling_name) and isinstance(value, str)):
+                yield from self._find_secrets(item, marked=marked, secret_name=secret_name)
+        elif (marked and _is_number(value)) or ((marked or secret_name) and isinstance(value, str)):
             yield str(value)
 
     def content(self, value: Any) -> Any:
-        """A JSON value without its secrets."""
+        """Redact a JSON value."""
         if value in (None, {}):
             return value
         if self._names is None:
             return UNKNOWN
-        return REDACTED if "" in self._names else self._masked(value)
+        return REDACTED if "" in self._names else self._redact_value(value)
 
-    def _masked(self, value: Any) -> Any:
+    def _redact_value(self, value: Any) -> Any:
         if isinstance(value, Mapping):
-            masked = dict[str, Any]()
+            redacted: dict[str, Any] = {}
             for key, item in cast("Mapping[str, Any]", value).items():
                 is_hidden = item is not None and (key in self._marked or is_secret_name(key))
-                masked[self._key(key, len(masked))] = REDACTED if is_hidden else self._masked(item)
-            return masked
+                redacted[self._redact_key(key, len(redacted))] = REDACTED if is_hidden else self._redact_value(item)
+            return redacted
         if isinstance(value, list | tuple):
-            return [self._masked(item) for item in cast("list[Any]", value)]
+            return [self._redact_value(item) for item in cast("list[Any]", value)]
         if (isinstance(value, str) or _is_number(value)) and str(value) in self._values:
             return REDACTED
         if not isinstance(value, str):
             return value
-        text = clip(value, MAX_TEXT_LENGTH)  # hides passwords in addresses, too
-        return _ASSIGNED.sub(rf"\1{REDACTED}", text) if len(self._values) > MOST_SECRETS else self._redact_content(text)
+        text = clip(value, MAX_TEXT_LENGTH)  # This also redacts passwords in URLs.
+        return _ASSIGNED.sub(rf"\1{REDACTED}", text) if len(self._values) > MAX_SECRETS else self._redact_content(text)
 
-    def _key(self, key: str, position: int) -> str:
-        """A secret may be a key, too. Its position keeps it apart from others."""
-        has_secret = key in self._values or (len(self._values) <= MOST_SECRETS and self._without_values(key) != key)
+    def _redact_key(self, key: str, position: int) -> str:
+        """Redact a key that contains a secret, appending its position to keep it unique."""
+        has_secret = key in self._values or (len(self._values) <= MAX_SECRETS and self._replace_secrets(key) != key)
         return f"{REDACTED} {position + 1}" if has_secret and key not in self._marked else key
 
     def text(self, text: str) -> str:
-        """A text, such as the message of an error, without the secrets."""
+        """Redact free text, such as an error message."""
         return self._redact_short_values(self._redact_content(text))
 
     def _redact_content(self, text: str) -> str:
-        return _ASSIGNED.sub(rf"\1{REDACTED}", redact_urls(self._without_values(text)))
+        return _ASSIGNED.sub(rf"\1{REDACTED}", redact_urls(self._replace_secrets(text)))
 
     def _redact_short_values(self, text: str) -> str:
         if not text or not self._short_values:
             return text
-        if len(self._short_values) > MOST_SECRETS:
+        if len(self._short_values) > MAX_SECRETS:
             return REDACTED
         return self._short_tokens.sub(lambda match: match["frame"] or REDACTED, text)
 
-    def _without_values(self, text: str) -> str:
-        if text and len(self._values) > MOST_SECRETS:
+    def _replace_secrets(self, text: str) -> str:
+        if text and len(self._values) > MAX_SECRETS:
             return REDACTED
         for value in self._longest_first:
             text = text.replace(value, REDACTED)
         return text
 
     def error(self, error: ErrorInfo) -> ErrorInfo:
-        """An error without the secrets."""
+        """Redact an error for display."""
         return self._redact_error(error, self._redact_content)
 
     def recorded_error(self, error: ErrorInfo) -> ErrorInfo:
-        """An error as it is written to the record, the log and the trace. Its traceback keeps lines of code such as
-        `token = load()`."""
-        return self._redact_error(error, self._without_values)
+        """Redact an error for the store, logs, and traces."""
+        # Unlike `error`, this preserves source lines such as `token = load()`.
+        return self._redact_error(error, self._replace_secrets)
 
     def _redact_error(self, error: ErrorInfo, redact: Callable[[str], str]) -> ErrorInfo:
-        error = _changed(error, redact)
+        error = _map_text(error, redact)
         # Source code is left alone, because a short token in it matches a secret only by coincidence.
         message = self._redact_short_values(error.message)
         return replace(error, message=message, stack=self._redact_short_values(error.stack))
 
     def run(self, run: Run) -> Run:
-        """A run without the secrets."""
+        """Redact a run."""
         is_known = self._names is not None
-        more = {name: self.content(getattr(run, name)) if is_known else hidden for name, hidden in OBJECTS.items()}
+        fields = {
+            name: self.content(getattr(run, name)) if is_known else substitute
+            for name, substitute in OTHER_JSON_FIELDS.items()
+        }
         errors = tuple(map(self.error, run.errors))
-        return replace(run, payload=self.content(run.payload), result=self.content(run.result), errors=errors, **more)
+        return replace(run, payload=self.content(run.payload), result=self.content(run.result), errors=errors, **fields)
 
     def attempt(self, attempt: Attempt) -> Attempt:
-        """An attempt without the secrets."""
+        """Redact an attempt."""
         return attempt if attempt.error is None else replace(attempt, error=self.error(attempt.error))
 
     def entry(self, entry: HistoryEntry) -> HistoryEntry:
-        """An entry of the history without the secrets."""
-        return replace(entry, detail=self._masked(entry.detail))
+        """Redact a history entry."""
+        return replace(entry, detail=self._redact_value(entry.detail))
 
 
-def _changed(error: ErrorInfo, change: Callable[[str], str]) -> ErrorInfo:
-    """The error with this change of its texts."""
-    frames = tuple(replace(frame, code=tuple(map(change, frame.code))) for frame in error.frames)
-    return replace(error, message=change(error.message), stack=change(error.stack), frames=frames)
+def _map_text(error: ErrorInfo, transform: Callable[[str], str]) -> ErrorInfo:
+    """Apply a function to the error's message, traceback, and source lines."""
+    frames = tuple(replace(frame, code=tuple(map(transform, frame.code))) for frame in error.frames)
+    return replace(error, message=transform(error.message), stack=transform(error.stack), frames=frames)

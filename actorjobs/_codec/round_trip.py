@@ -20,14 +20,14 @@ _LOSSLESS = frozenset(
     timedelta tuple typed-dict typed-dict-field uuid
     """.split()  # noqa: SIM905
 )
-"""The kinds of pydantic core schema that read back what they write."""
+"""The Pydantic core schema types that always survive a round trip."""
 _CUSTOMIZED = ("serialization", "serialization_exclude", "serialization_exclude_if", "custom_init", "post_init")
 _CHILDREN = ("schema", "items_schema", "keys_schema", "values_schema", "fields", "choices", "definitions")
 _JSON_TYPES = (type(None), bool, int, float, str, list, dict)
 
 
 class RoundTripRisk:
-    """Decides from a core schema whether the values of a type need a round-trip check."""
+    """A flag that is true if values of a core schema need a round-trip check."""
 
     def __init__(self, schema: Any) -> None:
         nodes = list(_walk(schema))
@@ -68,7 +68,7 @@ def _allows_extra(node: Mapping[str, Any]) -> bool:
 
 
 class Change(NamedTuple):
-    """The part of a value that would change, and an explanation that quotes no data."""
+    """The path to a value that would change, and an explanation that quotes no data."""
 
     path: Path
     reason: str
@@ -80,17 +80,17 @@ def find_change(sent: Any, received: Any, *, allow_untyped: bool, path: Path = (
     A tuple may arrive as a list. With `allow_untyped`, any value may arrive as plain JSON
     where its type is not declared.
     """
-    # A record may define equality by some of its fields, such as its ID.
+    # A record's `__eq__` may compare only some of its fields, such as its ID.
     if not _contains_records(received) and _are_equal(sent, received):
         return None
-    parts = _pair_parts(sent, received)
-    if parts is None and _kind_of(sent) is _kind_of(received) is dict:
+    pairs = _pair_children(sent, received)
+    if pairs is None and _comparison_type(sent) is _comparison_type(received) is dict:
         return _find_key_change(sent, received, allow_untyped=allow_untyped, path=path)
-    if parts is None:
+    if pairs is None:
         if allow_untyped and _became_json(sent, received):
             return _find_record_change(sent, received, path) if _is_record(sent) else None
         return Change(path, _explain(sent, received)) if _can_compare(sent) else None
-    for key, before, after in parts:
+    for key, before, after in pairs:
         change = find_change(before, after, allow_untyped=allow_untyped, path=(*path, key))
         if change is not None:
             return change
@@ -98,7 +98,7 @@ def find_change(sent: Any, received: Any, *, allow_untyped: bool, path: Path = (
 
 
 def _find_record_change(sent: object, data: object, path: Path) -> Change | None:
-    """Check a record in an untyped position, which its reader probably declares as its own class."""
+    """Check an untyped record by decoding it as its own class, as a reader would."""
     record: Any = type(sent)
     try:
         received = _get_adapter(record).validate_json(orjson.dumps(data), by_alias=False, by_name=True)
@@ -145,7 +145,7 @@ def _are_equal(sent: Any, received: Any) -> bool:
         return not sent - received
     try:
         return bool(sent == received) or (sent != sent and received != received)  # NaN
-    except Exception:  # an array has no single truth value
+    except Exception:  # An array comparison has no single truth value.
         return type(sent) is type(received)
 
 
@@ -154,16 +154,21 @@ def _can_compare(value: object) -> bool:
     return value is None or _is_record(value) or type(value).__eq__ is not object.__eq__ or hasattr(value, "_value_")
 
 
-def _pair_parts(sent: Any, received: Any) -> Sequence[tuple[Any, Any, Any]] | None:
-    """Return the key and both values of each part, or `None` if the shapes differ."""
-    before = _parts_of(sent)
-    after = _parts_of(received)
-    if before is None or after is None or _kind_of(sent) is not _kind_of(received) or before.keys() != after.keys():
+def _pair_children(sent: Any, received: Any) -> Sequence[tuple[Any, Any, Any]] | None:
+    """Return the key and both values of each child, or `None` if the shapes differ."""
+    before = _get_children(sent)
+    after = _get_children(received)
+    if (
+        before is None
+        or after is None
+        or _comparison_type(sent) is not _comparison_type(received)
+        or before.keys() != after.keys()
+    ):
         return None
     return [(key, value, after[key]) for key, value in before.items()]
 
 
-def _parts_of(value: Any) -> Mapping[Any, Any] | None:
+def _get_children(value: Any) -> Mapping[Any, Any] | None:
     if isinstance(value, BaseModel):
         fields = {name: getattr(value, name, None) for name in type(value).model_fields}
         return fields | (value.model_extra or {}) | (value.__pydantic_private__ or {})
@@ -174,7 +179,7 @@ def _parts_of(value: Any) -> Mapping[Any, Any] | None:
     return cast("Mapping[object, Any]", value) if isinstance(value, Mapping) else None
 
 
-def _kind_of(value: object) -> type:
+def _comparison_type(value: object) -> type:
     kind = type(value)
     if issubclass(kind, BaseModel):
         return kind.__pydantic_generic_metadata__["origin"] or kind
@@ -185,7 +190,7 @@ def _kind_of(value: object) -> type:
 
 def _explain(sent: object, received: object) -> str:
     arrives = f"is of type {type(sent).__name__}, but would arrive as {type(received).__name__}"
-    if _is_record(sent) and _is_record(received) and _kind_of(sent) is not _kind_of(received):
+    if _is_record(sent) and _is_record(received) and _comparison_type(sent) is not _comparison_type(received):
         return f"{arrives}. Declare its exact class, and give the members of a union a discriminator field."
     if _became_json(sent, received) and received is not None:
         return f"{arrives}. Declare its type in the annotation, or convert it to plain JSON first."

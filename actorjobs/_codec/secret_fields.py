@@ -1,4 +1,4 @@
-"""Finds the fields of a type that pydantic writes as asterisks: `SecretStr`, `SecretBytes` and `Secret[...]`."""
+"""Find the `SecretStr`, `SecretBytes`, and `Secret[...]` fields of a type."""
 
 from __future__ import annotations
 
@@ -13,9 +13,13 @@ _SKIPPED = frozenset({"serialization", "metadata", "config", "ref", "cls"})
 
 
 def secret_fields(adapter: TypeAdapter[Any], *, exposed_only: bool) -> list[Path]:
-    """The paths of the secret fields. `exposed_only` leaves out those that a serializer of the user writes."""
-    found = _search(adapter.core_schema, (), exposed_only)
-    return list(dict.fromkeys(found))
+    """Return the paths of the secret fields.
+
+    With `exposed_only`, skip the fields that have a custom serializer, leaving those
+    that Pydantic would serialize as asterisks.
+    """
+    paths = _search(adapter.core_schema, (), exposed_only)
+    return list(dict.fromkeys(paths))
 
 
 def _search(node: Any, path: Path, exposed_only: bool) -> Iterator[Path]:
@@ -25,9 +29,9 @@ def _search(node: Any, path: Path, exposed_only: bool) -> Iterator[Path]:
     if not isinstance(node, Mapping):
         return
     schema = cast("Mapping[str, Any]", node)
-    if schema.get("type") == "dataclass-field":  # those of models are named by their keys
+    if schema.get("type") == "dataclass-field":  # Model fields are named by their keys instead.
         path = (*path, schema["name"])
-    serializer = _function_of(schema.get("serialization"))
+    serializer = _get_serializer(schema.get("serialization"))
     if _writes_asterisks(serializer):
         yield path
     elif serializer is None or not exposed_only:
@@ -39,11 +43,15 @@ def _search(node: Any, path: Path, exposed_only: bool) -> Iterator[Path]:
                 yield from _search(child, path, exposed_only)
 
 
-def _function_of(serialization: Any) -> Any:
+def _get_serializer(serialization: Any) -> Any:
     return cast("Mapping[str, Any]", serialization).get("function") if isinstance(serialization, Mapping) else None
 
 
 def _writes_asterisks(serializer: Any) -> bool:
-    """Recognizes pydantic's serializer of secrets by its name, because there is no public way. A test guards this."""
-    is_pydantics = getattr(serializer, "__module__", None) == "pydantic.types"
-    return is_pydantics and "secret" in getattr(serializer, "__name__", "")
+    """Return `True` for Pydantic's serializer for secrets.
+
+    There is no public API for this, so the function is matched by name. A test guards
+    against changes in Pydantic.
+    """
+    is_builtin = getattr(serializer, "__module__", None) == "pydantic.types"
+    return is_builtin and "secret" in getattr(serializer, "__name__", "")

@@ -1,4 +1,4 @@
-"""Size limits of stored data, in bytes of UTF-8."""
+"""Size limits for stored data, in UTF-8 bytes."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Final
 KIB: Final = 1024
 
 MAX_DEPTH: Final = 32
-"""How deep JSON may be nested. Some parsers and databases fail at about 200 levels."""
+"""The maximum JSON nesting depth. Some parsers and databases fail at about 200 levels."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SizeLimits:
-    """The limits of one run: of JSON text, of the message and traceback of an error, and of a progress message."""
+    """The maximum size of each value that is stored with a run."""
 
     payload: int = 256 * KIB
     constructor_args: int = 16 * KIB

@@ -1,4 +1,4 @@
-"""Redact credentials in URLs, by the same rule in stored errors, logs, spans and the dashboard."""
+"""Redact URL credentials consistently in errors, logs, spans, and the dashboard."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages for pydantic's validation errors that do not show the value."""
+"""Format Pydantic validation errors without revealing the input."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from pydantic_core import core_schema
 from actorjobs._codec.invalid_values import format_path
 from actorjobs._support.text import one_line
 
-_SHOWN_PROBLEMS: Final = 5
-_PIECE_LENGTH: Final = 6
-_MOST_ITEMS: Final = 1_000
-_LONGEST_REASON: Final = 200
+_MAX_ERRORS: Final = 5
+_FRAGMENT_LENGTH: Final = 6
+_MAX_ITEMS: Final = 1_000
+_MAX_REASON_LENGTH: Final = 200
 _TYPES_WITH_INPUT: Final = {
     "value_error",
     "assertion_error",
@@ -23,46 +23,47 @@ _TYPES_WITH_INPUT: Final = {
     "json_invalid",
 }
 _SAFE_TYPES: Final = frozenset(get_args(core_schema.ErrorType)) - _TYPES_WITH_INPUT
-"""pydantic's types of errors whose messages never contain the input."""
+"""The Pydantic error types whose messages never contain the input."""
 
 
 def explain(failure: ValidationError, what: str) -> str:
-    """All errors in one line, as in `payload.title: String should have at least 3 characters`."""
-    problems = failure.errors(include_url=False, include_context=False)
-    lines = [f"{format_path(what, problem['loc'])}: {_reason(problem)}" for problem in problems[:_SHOWN_PROBLEMS]]
-    hidden = len(problems) - len(lines)
-    return "; ".join(lines) + (f"; and {hidden} more" if hidden else "")
+    """Format the errors on one line, such as `payload.title: Field required`."""
+    errors = failure.errors(include_url=False, include_context=False)
+    lines = [f"{format_path(what, error['loc'])}: {_safe_message(error)}" for error in errors[:_MAX_ERRORS]]
+    omitted = len(errors) - len(lines)
+    return "; ".join(lines) + (f"; and {omitted} more" if omitted else "")
 
 
-def _reason(problem: Any) -> str:
-    """The validator's message, unless it contains a part of the input: messages end up in logs."""
-    message = one_line(str(problem["msg"]))[:_LONGEST_REASON]
-    if problem["type"] in _SAFE_TYPES or not _repeats_any(message, problem["input"]):
+def _safe_message(error: Any) -> str:
+    """Return the validator's message, unless it would leak the input into logs."""
+    message = one_line(str(error["msg"]))[:_MAX_REASON_LENGTH]
+    if error["type"] in _SAFE_TYPES or not _leaks_input(message, error["input"]):
         return message
-    return f"refused by its validator ({problem['type']}; the message is hidden because it shows the value)"
+    return f"Rejected by a validator ({error['type']}, message omitted because it contains the value)"
 
 
-def _repeats_any(message: str, value: Any) -> bool:
-    """Whether the message contains a string or number of the input. Also true if the input is too large to search.
+def _leaks_input(message: str, value: Any) -> bool:
+    """Return `True` if the message may contain a string or number from the input.
 
-    Keys are not searched: every message shows them anyway, as the path.
+    An input that is too large to search counts as a match. Keys are not searched,
+    because they already appear in the error's path.
     """
-    pieces = {message[i : i + _PIECE_LENGTH] for i in range(len(message) - _PIECE_LENGTH + 1)}
-    waiting: list[Any] = [value]
-    for _ in range(_MOST_ITEMS):
-        if not waiting:
+    fragments = {message[i : i + _FRAGMENT_LENGTH] for i in range(len(message) - _FRAGMENT_LENGTH + 1)}
+    pending: list[Any] = [value]
+    for _ in range(_MAX_ITEMS):
+        if not pending:
             return False
-        item = waiting.pop()
+        item = pending.pop()
         if isinstance(item, dict):
-            waiting.extend(cast("dict[object, object]", item).values())
+            pending.extend(cast("dict[object, object]", item).values())
         elif isinstance(item, list | tuple | set | frozenset):
-            waiting.extend(cast("list[object]", item))
-        elif _repeats(message, pieces, item.decode("latin-1") if isinstance(item, bytes) else str(item)):
+            pending.extend(cast("list[object]", item))
+        elif _leaks_text(message, fragments, item.decode("latin-1") if isinstance(item, bytes) else str(item)):
             return True
     return True
 
 
-def _repeats(message: str, pieces: set[str], text: str) -> bool:
-    if len(text) < _PIECE_LENGTH:
+def _leaks_text(message: str, fragments: set[str], text: str) -> bool:
+    if len(text) < _FRAGMENT_LENGTH:
         return bool(text) and re.search(rf"(?<!\w){re.escape(text)}(?!\w)", message) is not None
-    return any(piece in text for piece in pieces)
+    return any(fragment in text for fragment in fragments)

@@ -1,1 +1,1 @@
-"""Values and pure decisions. Nothing here does I/O."""
+"""Value types and pure decision logic, with no I/O."""

@@ -1,7 +1,7 @@
-"""What the store and the workers exchange: runs that are claimed for an attempt, and settled after it.
+"""The claims and settlements that workers exchange with the store.
 
-The attempt number is the fencing token. Every write of an attempt names its `Fence` and changes nothing if another
-attempt owns the run by now.
+The attempt number is the fencing token. Every write by an attempt includes its `Fence`
+and has no effect if another attempt has since claimed the run.
 """
 
 from __future__ import annotations
@@ -17,19 +17,21 @@ from actorjobs._support.frozen import frozen
 
 @frozen
 class Fence:
-    """Proves that a write comes from the attempt that owns the run."""
+    """The fencing token that identifies the attempt behind a write."""
 
     run_id: str
     attempt: int
     owner: str
     job: str = field(default="", compare=False)
-    """It decides whether what the attempt writes is encrypted."""
+    """The job name, which determines whether the attempt's writes are encrypted."""
 
 
 @frozen
 class Claim(AttemptCounters):
-    """A run that a worker has claimed for one attempt, with everything that the attempt needs. JSON columns stay text
-    until they are used."""
+    """A run that a worker has claimed, with all the data needed for one attempt.
+
+    JSON columns remain text until they are used.
+    """
 
     run_id: str
     seq: int
@@ -65,12 +67,15 @@ class Claim(AttemptCounters):
 
 @frozen
 class ClaimRequest:
-    """Asks for up to `limit` due runs of `queue`.
+    """A request to claim up to `limit` due runs from `queue`.
 
-    `jobs` maps each job that this process knows to the newest version of its payloads. `poison_candidates` asks only
-    for runs that were lost twice, of which a process performs one at a time. With `partitioned`, the limits and
-    fair shares of the queue apply; without, only runs are claimed that have none. Without `include_next_due` the answer may
-    leave out what comes next.
+    Attributes:
+        jobs: The newest supported payload version of each job in this process.
+        poison_candidates: Whether to claim only runs that were lost twice. A process
+            performs these runs one at a time.
+        partitioned: Whether to apply the queue's limits and fair queueing. If `False`,
+            only runs without a partition key are claimed.
+        include_next_due: Whether the result must report when the next run is due.
     """
 
     queue: str
@@ -82,17 +87,20 @@ class ClaimRequest:
 
     @property
     def may_block(self) -> bool:
-        """Whether the claim may wait for a lock, as it does for the keys of limits."""
+        """Whether the claim may wait for a lock on a limit key."""
         return self.partitioned
 
 
 @frozen
 class ClaimResult:
-    """The claimed runs.
+    """The result of a claim request.
 
-    `next_due` is the number of seconds until the next run of the queue is due, or None if none waits. After runs were
-    claimed it is 0: start these, then ask again. `has_poison_candidates` is True if a due run was left out because it
-    was lost twice.
+    Attributes:
+        claims: The claimed runs.
+        next_due: Seconds until the queue's next run is due, or `None` if no run is
+            waiting. It is 0 after a successful claim, so that the caller starts those
+            runs and claims again.
+        has_poison_candidates: Whether a due run was skipped because it was lost twice.
     """
 
     claims: Sequence[Claim]
@@ -102,10 +110,14 @@ class ClaimResult:
 
 @frozen
 class Settlement:
-    """The end of an attempt, and what happens to its run. `result` is JSON text.
+    """The outcome of an attempt and the resulting change to its run.
 
-    `started_after` is the number of seconds between the claim and the handler's first line, `seconds` how long the
-    attempt took. `trace_id` is set if the attempt has another trace than the run.
+    Attributes:
+        result: The handler's result as JSON text.
+        started_after: Seconds between the claim and the start of the handler.
+        seconds: The duration of the attempt.
+        trace_id: The attempt's trace ID, if it differs from the run's.
+        awaits: The names of the messages that the run is waiting for.
     """
 
     claim: Claim
@@ -119,7 +131,6 @@ class Settlement:
     span_id: str | None = None
     trace_id: str | None = None
     awaits: tuple[str, ...] = ()
-    """The messages that the run waits for."""
 
     @property
     def fence(self) -> Fence:
@@ -127,13 +138,14 @@ class Settlement:
 
     @property
     def ends_expiry(self) -> bool:
-        """Whether the run waits again after its handler has begun. What has begun does not expire."""
-        is_begun = self.outcome is not Outcome.INTERRUPTED or self.seconds is not None
-        return is_begun and self.decision.state in WAITING
+        """Whether to clear the expiry time, because a started run never expires."""
+        has_started = self.outcome is not Outcome.INTERRUPTED or self.seconds is not None
+        return has_started and self.decision.state in WAITING
 
 
 def release_claim(claim: Claim) -> Settlement:
-    """The end of a claim whose run was not begun."""
+    """Build the settlement that releases a claim whose handler never started."""
     decision = decide(claim, AttemptResult(outcome=Outcome.INTERRUPTED))
-    decision = replace(decision, lost_attempts=claim.lost_attempts)  # nothing was tried that could have cleared them
+    # The handler never ran, so keep the count of lost attempts instead of resetting it.
+    decision = replace(decision, lost_attempts=claim.lost_attempts)
     return Settlement(claim=claim, outcome=Outcome.INTERRUPTED, decision=decision)

@@ -1,7 +1,7 @@
-"""Cron expressions on the wall clock of a time zone, with the rules of Debian's cron where that clock changes.
+"""Evaluate cron expressions in a time zone.
 
-cronsim finds the times on a clock that never changes. What a change does to them is decided here: see
-`docs/schedules.md`.
+cronsim computes naive wall-clock times. This module maps them to instants, following
+Debian cron's rules for daylight saving time (DST). See `docs/jobs/cron.md`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from actorjobs.errors import InvalidOption
+from actorjobs.errors import InvalidOption, describe
 
 _MACROS: Final = {
     "@hourly": "0 * * * *",
@@ -30,42 +30,63 @@ _MACROS: Final = {
     "@annually": "0 0 1 1 *",
 }
 _FIELDS: Final = {"minute": 60, "hour": 24, "day of month": 31, "month": 12, "day of week": 7}
-"""The fields in order, with the longest step of each."""
-_ALLOWED: Final = "numbers, names, lists, steps like */5, and ranges that go up"
-_LONGEST: Final = 255
+"""The cron fields in order, each with its maximum step."""
+_RANGES: Final = {
+    "minute": "minutes from 0 to 59",
+    "hour": "hours from 0 to 23",
+    "day-of-month": "days from 1 to 31 that exist in the selected months",
+    "month": "months from 1 to 12",
+    "day-of-week": "days from 0 to 7 (both mean Sunday)",
+}
+"""The valid values of each field, by the name that cronsim uses in its errors."""
+_ALLOWED: Final = "numbers, names, lists, steps such as */5, or ascending ranges"
+_MAX_LENGTH: Final = 255
 _ZONE: Final = re.compile(r"[A-Z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+)*")
-"""Names of the IANA. A host may have files beside them that others do not have."""
+"""The form of an IANA zone name. It excludes host-specific files such as `localtime`."""
 _SECOND: Final = timedelta(seconds=1)
 _DAY: Final = timedelta(days=1)
 _LONG_AGO: Final = datetime(2000, 1, 1, tzinfo=UTC)
 
 
 class Cron:
-    """A cron expression with five fields, or `@daily` and its like, and the time zone that it is read in."""
+    """A five-field cron expression or a macro such as `@daily`, with its time zone."""
 
     def __init__(self, expression: str, tz: str = "UTC") -> None:
-        """`InvalidOption` for an expression that is wrong, never fires or does not mean what it seems to say."""
+        """Parse the expression.
+
+        Raises:
+            InvalidOption: The time zone is unknown, or the expression is invalid, never
+                fires, or has a step larger than its field.
+        """
         self.expression = expression
         self.tz = tz
-        self._fields = _checked(expression)
+        self._fields = _normalize(expression)
         self._zone = load_zone(tz)
         self._is_interval = any(field.startswith("*") for field in self._fields.split()[:2])
         self.next_after(_LONG_AGO)
 
     def next_after(self, moment: datetime) -> datetime:
-        """The first tick later than `moment`, in UTC. `InvalidOption` if there is none within 50 years."""
+        """Return the first tick after `moment`, in UTC.
+
+        Raises:
+            InvalidOption: There is no tick within 50 years.
+        """
         try:
             return next(self.ticks_after(moment))
         except (StopIteration, OverflowError):
-            raise InvalidOption(f"cron={self.expression!r} never fires after {moment:%Y-%m-%d}") from None
+            raise InvalidOption(f"Cron expression {self.expression!r} never fires after {moment:%Y-%m-%d}.") from None
 
     def ticks_after(self, moment: datetime) -> Iterator[datetime]:
-        """All ticks later than `moment`, in UTC."""
+        """Iterate over all ticks after `moment`, in UTC."""
         now = moment.astimezone(UTC).replace(microsecond=0)
         return self._interval_ticks(now) if self._is_interval else self._fixed_ticks(now)
 
     def _fixed_ticks(self, now: datetime) -> Iterator[datetime]:
-        """A time that happens twice counts once. One that is skipped counts at the first minute after the change."""
+        """Yield the ticks of an expression with fixed times of day.
+
+        If a DST change repeats a time, that time fires only once. If the change skips a
+        time, that time fires immediately after the change.
+        """
         for time in self._times_after(self._wall_clock(now)):
             if (tick := self._first_instant(time)) > now:
                 yield tick
@@ -79,10 +100,15 @@ class Cron:
         return self._first_change(before_change, first) or first
 
     def _interval_ticks(self, now: datetime) -> Iterator[datetime]:
-        """Between two changes the wall clock runs evenly. So go from one change to the next."""
+        """Yield the ticks of an expression with a wildcard minute or hour.
+
+        Wall-clock time is linear between two UTC offset changes, so each such period is
+        evaluated separately.
+        """
         change: datetime | None = now + _SECOND
         while change is not None:
-            begin, change = change, None
+            begin = change
+            change = None
             offset = self._offset(begin)
             for time in self._times_after((begin - _SECOND + offset).replace(tzinfo=None)):
                 tick = time.replace(tzinfo=UTC) - offset
@@ -93,7 +119,7 @@ class Cron:
                 begin = tick
 
     def _first_change(self, begin: datetime, end: datetime) -> datetime | None:
-        """The first instant after `begin`, up to `end`, with another offset from UTC."""
+        """Return the first instant in `(begin, end]` at which the UTC offset changes."""
         offset = self._offset(begin)
         while begin < end:
             later = min(begin + _DAY, end)
@@ -101,7 +127,10 @@ class Cron:
                 while later - begin > _SECOND:
                     middle = begin + (later - begin) // 2
                     middle = middle.replace(microsecond=0)
-                    begin, later = (middle, later) if self._offset(middle) == offset else (begin, middle)
+                    if self._offset(middle) == offset:
+                        begin = middle
+                    else:
+                        later = middle
                 return later
             begin = later
         return None
@@ -119,43 +148,66 @@ class Cron:
         return f"Cron({self.expression!r}, {self.tz!r})"
 
 
-def _checked(expression: object) -> str:
-    """The five fields, in capitals."""
-    if not isinstance(expression, str) or len(expression) > _LONGEST:
-        raise InvalidOption(f"cron= takes a string of at most {_LONGEST} characters, as in cron='0 7 * * *'")
+def _normalize(expression: object) -> str:
+    """Validate an expression and return its five fields in uppercase."""
+    if not isinstance(expression, str) or len(expression) > _MAX_LENGTH:
+        received = f"{len(expression):,} characters" if isinstance(expression, str) else describe(expression)
+        raise InvalidOption(
+            f"Expected cron to be a string of at most {_MAX_LENGTH} characters, such as '0 7 * * *', got {received}."
+        )
     if not all(" " <= character <= "~" or character == "\t" for character in expression):
-        raise InvalidOption(f"cron={expression!a} has a line break or a character that is not ASCII")
+        raise InvalidOption(f"Expected cron to be a single line of printable ASCII, got {expression!a}.")
     text = _MACROS.get(expression.strip(), expression).upper()
     if text.lstrip().startswith("@"):
-        raise InvalidOption(f"cron={expression!r} is not known: {', '.join(_MACROS)}; every=timedelta(...) for others")
+        raise InvalidOption(
+            f"Unknown cron macro {expression!r}. Expected one of: {', '.join(_MACROS)}. "
+            "For other intervals, use every=timedelta(...)."
+        )
     fields = text.split()
     if len(fields) != len(_FIELDS):
-        raise InvalidOption(f"cron={expression!r} has {len(fields)} fields and not five: {', '.join(_FIELDS)}")
-    for field, (name, longest) in zip(fields, _FIELDS.items(), strict=True):
+        raise InvalidOption(
+            f"Expected cron to have {len(_FIELDS)} fields ({', '.join(_FIELDS)}), got {len(fields)} in {expression!r}."
+        )
+    for field, (name, max_step) in zip(fields, _FIELDS.items(), strict=True):
         steps = [int(step) for step in re.findall(r"/(\d+)", field)]
-        if any(step > longest for step in steps):
-            raise InvalidOption(f"cron={expression!r}: a step of the {name} is at most {longest}; every= has no limit")
+        if any(step > max_step for step in steps):
+            raise InvalidOption(
+                f"Expected the step of the {name.replace(' ', '-')} field to be at most {max_step}, "
+                f"got {max(steps)} in cron expression {expression!r}. For longer intervals, use every=."
+            )
     try:
         CronSim(text, _LONG_AGO)
     except CronSimError as error:
-        raise InvalidOption(f"cron={expression!r}: {str(error).lower()}, which takes {_ALLOWED}") from None
+        problem = str(error).lower()
+        values = _RANGES.get(problem.removeprefix("bad "))
+        expected = _ALLOWED if values is None else f"{values}, written as {_ALLOWED}"
+        raise InvalidOption(f"Invalid cron expression {expression!r}: {problem}. Expected {expected}.") from None
     return " ".join(fields)
 
 
 def load_zone(name: object) -> ZoneInfo:
-    """The time zone with this name of the IANA. `InvalidOption` if this host does not have it."""
+    """Load a time zone by its IANA name.
+
+    Returns:
+        The time zone.
+
+    Raises:
+        InvalidOption: The zone is not available on this host.
+    """
     try:
         if isinstance(name, str) and _ZONE.fullmatch(name):
             return ZoneInfo(name)
     except (LookupError, ValueError, OSError):
         pass
-    raise InvalidOption(f"there is no time zone {str(name)[:64]!a}: write it as in tz='Europe/Berlin'") from None
+    raise InvalidOption(
+        f"Unknown time zone {str(name)[:64]!a}. Use an IANA name, such as tz='Europe/Berlin'."
+    ) from None
 
 
 def zone_data_version() -> str | None:
-    """The release of the time zone data that this process uses, like 2026f. None if the data does not tell."""
-    folders = [*zoneinfo.TZPATH, str(files("tzdata") / "zoneinfo")]
-    folder = next(Path(folder) for folder in folders if Path(folder, "UTC").is_file())
-    with suppress(OSError), (folder / "tzdata.zi").open(encoding="ascii") as file:
+    """Return the version of the time zone database, such as `2026f`, if known."""
+    directories = [*zoneinfo.TZPATH, str(files("tzdata") / "zoneinfo")]
+    directory = next(Path(directory) for directory in directories if Path(directory, "UTC").is_file())
+    with suppress(OSError), (directory / "tzdata.zi").open(encoding="ascii") as file:
         return file.readline().removeprefix("# version ").strip()
     return None

@@ -1,17 +1,18 @@
-"""The life of a run: eight states, a table of transitions, and a pure function that decides what happens after an
-attempt.
+"""The run state machine, and the pure function that decides what follows an attempt.
 
-A run starts only from a waiting state. A finished run stays finished unless an operator retries it, and a succeeded run
-cannot be retried. What is not in `TABLE` is not allowed. `docs/lifecycle.md` is generated from this file.
+A run starts only from a waiting state. A finished run stays finished unless an operator
+retries it, and a succeeded run cannot be retried. `TABLE` lists every allowed
+transition. `docs/reference/run-states.md` is generated from this module.
 """
 
 from __future__ import annotations
 
-from actorjobs._model.run import ErrorInfo, Outcome, RunState, Transition
+from actorjobs._model.run import ErrorInfo, Outcome, RunState, Transition, describe_state
 from actorjobs._support.frozen import frozen
 from actorjobs.errors import RunStateConflict
 
-S, T = RunState, Transition
+S = RunState
+T = Transition
 
 TABLE: dict[tuple[RunState, Transition], RunState] = {
     (S.SCHEDULED, T.CLAIM): S.RUNNING,
@@ -49,32 +50,37 @@ POISON_THRESHOLD = 5
 RESCUE_BACKOFF_SECONDS = 2.0
 
 RESULT_REJECTED = "result rejected"
-"""The reason of a run that succeeded with a result that cannot be stored."""
+"""The `reason` of a run that succeeded but whose result could not be stored."""
 
 
-_OTHER_ENDS = {
+_TRANSITION_BY_OUTCOME = {
     Outcome.SUCCEEDED: T.SUCCEED,
     Outcome.CANCELED: T.CANCEL,
     Outcome.SNOOZED: T.SNOOZE,
     Outcome.SUSPENDED: T.SNOOZE,
     Outcome.INTERRUPTED: T.RELEASE,
 }
-"""What follows when an attempt neither failed nor was lost."""
+"""The transition for each outcome other than a failure, timeout, or lost attempt."""
 
 
 def advance(state: RunState, transition: Transition) -> RunState:
-    """The state after `transition`. `RunStateConflict` if the table does not allow it."""
+    """Return the state that follows `transition`.
+
+    Raises:
+        RunStateConflict: The transition is not allowed from `state`.
+    """
     try:
         return TABLE[state, transition]
     except KeyError:
-        allowed = " or ".join(sorted(s for s, t in TABLE if t is transition))
-        hint = ". To start it earlier, reschedule it" if transition is T.REOPEN and state in WAITING else ""
-        raise RunStateConflict(f"the run is {state}; this is only possible when it is {allowed}{hint}") from None
+        *others, last = sorted(s.replace("_", "-") for s, t in TABLE if t is transition)
+        allowed = f"{', '.join(others)} or {last}" if others else last
+        hint = " To start it earlier, reschedule it." if transition is T.REOPEN and state in WAITING else ""
+        raise RunStateConflict(f"Expected the run to be {allowed}, but it {describe_state(state)}.{hint}") from None
 
 
 @frozen
 class AttemptCounters:
-    """The counters of a run that decide what happens after an attempt."""
+    """The counters that determine what happens to a run after an attempt."""
 
     failures: int = 0
     max_attempts: int = 1
@@ -83,10 +89,15 @@ class AttemptCounters:
 
 @frozen
 class AttemptResult:
-    """How an attempt ended, with the error, or what the handler returned as JSON text.
+    """The outcome of an attempt, with its error or return value.
 
-    `delay` is the number of seconds before a retry. `permanent` excludes a retry. `counts` is False for a lost run if
-    another run of the same worker caused the loss. `awaits` names the messages that a sleeping run waits for.
+    Attributes:
+        delay: Seconds until the next attempt.
+        permanent: Whether the failure is non-retryable.
+        counts: Whether a lost attempt counts against the run. This is `False` if
+            another run caused the loss of the worker.
+        value: The handler's return value as JSON text.
+        awaits: The names of the messages that a suspended run is waiting for.
     """
 
     outcome: Outcome
@@ -100,9 +111,9 @@ class AttemptResult:
 
 @frozen
 class Decision:
-    """What happens to the run: the transition, the new state and the new counters.
+    """The transition to apply to a run, with its new state and counters.
 
-    `delay` is seconds from the commit, by the database's clock.
+    `delay` is in seconds from the commit, measured by the database's clock.
     """
 
     transition: Transition
@@ -114,11 +125,18 @@ class Decision:
 
 
 def decide(counters: AttemptCounters, result: AttemptResult) -> Decision:
-    """Decide what happens to a running run after its attempt. Pure.
+    """Decide what happens to a run after an attempt.
 
-    Only failures and time-outs use up attempts. A loss (the worker died) is counted separately: the first has no
-    consequence, later ones delay the run, and after `POISON_THRESHOLD` in a row the run is assumed to kill its
-    workers.
+    Only failures and timeouts use up attempts. Attempts that are lost because the
+    worker died are counted separately. The first lost attempt has no penalty, and each
+    later one delays the run. After `POISON_THRESHOLD` lost attempts in a row, the run
+    is assumed to be crashing its workers and is dead-lettered.
+
+    Returns:
+        The decision, which includes the run's next state.
+
+    Raises:
+        RunStateConflict: The attempt is still running.
     """
     match result.outcome:
         case Outcome.LOST:
@@ -126,9 +144,9 @@ def decide(counters: AttemptCounters, result: AttemptResult) -> Decision:
         case Outcome.FAILED | Outcome.TIMED_OUT:
             return _fail(counters, result)
         case Outcome.RUNNING:
-            raise RunStateConflict("an attempt that is still running has no outcome to decide on")
+            raise RunStateConflict("Cannot settle an attempt that is still running.")
         case _:
-            transition = _OTHER_ENDS[result.outcome]
+            transition = _TRANSITION_BY_OUTCOME[result.outcome]
     return Decision(
         transition=transition,
         state=TABLE[S.RUNNING, transition],
@@ -142,15 +160,18 @@ def decide(counters: AttemptCounters, result: AttemptResult) -> Decision:
 def _fail(counters: AttemptCounters, result: AttemptResult) -> Decision:
     failures = counters.failures + 1
     exhausted = failures >= counters.max_attempts
-    ends = result.permanent or exhausted
-    transition = T.DEAD_LETTER if ends else T.RETRY
+    is_final = result.permanent or exhausted
+    transition = T.DEAD_LETTER if is_final else T.RETRY
+    reason: str | None = None
+    if is_final:
+        reason = "permanent" if result.permanent else "exhausted"
     return Decision(
         transition=transition,
         state=TABLE[S.RUNNING, transition],
-        delay=0.0 if ends else result.delay,
+        delay=0.0 if is_final else result.delay,
         failures=failures,
         lost_attempts=0,
-        reason=None if not ends else "permanent" if result.permanent else "exhausted",
+        reason=reason,
     )
 
 

@@ -1,4 +1,4 @@
-"""Who changes runs, queues and schedules. The audit trail names them."""
+"""Track the principal that the audit log attributes changes to."""
 
 from __future__ import annotations
 
@@ -7,36 +7,57 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Literal, NamedTuple, TypeAlias, cast, get_args
 
-from actorjobs.errors import InvalidOption
+from actorjobs.errors import InvalidOption, describe
 
 Via: TypeAlias = Literal["dashboard", "api", "cli", "code"]
+"""The interface through which a principal made a change."""
 
 
 class Principal(NamedTuple):
-    """A person or a program, and the way by which its changes come."""
+    """A user or service, and the interface through which it makes changes."""
 
     name: str
     via: Via
 
 
-_operator: ContextVar[Principal | None] = ContextVar("actorjobs_operator", default=None)
+_principal: ContextVar[Principal | None] = ContextVar("actorjobs_operator", default=None)
 
 
 def current_principal() -> Principal | None:
-    """Who was named by `acting_as`; None outside of it."""
-    return _operator.get()
+    """Return the principal set by `acting_as`, or `None` outside such a block."""
+    return _principal.get()
 
 
 @contextmanager
 def acting_as(name: str, *, via: Via = "code") -> Generator[None]:
-    """Name who makes the changes inside the block, for the audit trail. Without this it says "code". Tasks that are
-    started inside inherit the name. `InvalidOption` for an empty one."""
+    """Attribute the changes made in a block to a principal in the audit log.
+
+    Tasks started in the block inherit the principal. Changes made outside such a block
+    are attributed to "code".
+
+    Args:
+        name: The name of the user or service.
+        via: The interface through which the changes are made.
+
+    Raises:
+        InvalidOption: `name` is not a non-empty string, or `via` is invalid.
+
+    Example:
+        ```python
+        with acting_as("ann@example.org"):
+            await runtime.queues.pause("emails")
+        ```
+    """
     if not name or not isinstance(cast(object, name), str):
-        raise InvalidOption('acting_as takes the name of a person or a program, like "ann@example.org"')
+        received = "an empty string" if name == "" else describe(name)
+        raise InvalidOption(
+            f"Expected the principal's name to be a non-empty string, such as 'ann@example.org', got {received}."
+        )
     if via not in get_args(Via):
-        raise InvalidOption(f"via is one of {', '.join(get_args(Via))}")
-    token = _operator.set(Principal(name, via))
+        received = repr(via[:64]) if isinstance(cast(object, via), str) else describe(via)
+        raise InvalidOption(f"Expected via to be one of: {', '.join(get_args(Via))}. Got {received}.")
+    token = _principal.set(Principal(name, via))
     try:
         yield
     finally:
-        _operator.reset(token)
+        _principal.reset(token)

@@ -1,7 +1,11 @@
-"""Retry policies: how often a run is tried and how long it waits between attempts.
+"""Retry policies and backoff strategies.
 
-Durations are given as seconds or a `timedelta` and kept as float seconds. A policy that cannot work raises
-`InvalidOption` when it is created, never when a run fails.
+A `Retry` policy decides whether a failed run gets another attempt. Its backoff strategy
+(`Fixed`, `Exponential`, or `Custom`) decides how long the run waits first.
+
+Durations are accepted as seconds or as a `timedelta`, stored as seconds, and limited to
+365 days. Arguments are validated on construction, so an invalid policy fails where it
+is defined instead of in a worker that is handling a failure.
 """
 
 from __future__ import annotations
@@ -17,31 +21,58 @@ from actorjobs._support.validation import check_integer, check_number, set_field
 from actorjobs.errors import InvalidOption, describe
 
 ErrorTypes: TypeAlias = type[BaseException] | tuple[type[BaseException], ...]
-"""What `isinstance` takes: one exception class or a tuple of them."""
+"""An exception class or a tuple of exception classes, as accepted by `isinstance`."""
 
-MOST_ATTEMPTS: Final = 10_000
-MOST_DELAYS: Final = 1_000
+MAX_ATTEMPTS: Final = 10_000
+"""The upper bound for `Retry.attempts`."""
+MAX_DELAYS: Final = 1_000
+"""The maximum number of delays in a `Custom` backoff."""
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class Fixed:
-    """Waits the same time after every failure."""
+    """Constant backoff: the same delay before every retry.
+
+    Attributes:
+        delay: The delay in seconds.
+    """
 
     delay: float
 
     def __init__(self, delay: Duration) -> None:
+        """Create a constant backoff.
+
+        Args:
+            delay: The delay, in seconds or as a `timedelta`. Zero retries immediately.
+
+        Raises:
+            InvalidOption: `delay` is not a duration between 0 and 365 days.
+        """
         set_fields(self, delay=seconds(delay, "the delay of Fixed"))
 
     def after(self, failures: int, random: Callable[[], float]) -> float:
-        """Seconds to wait after failure number `failures`, counted from 1."""
+        """Return the delay in seconds. Both arguments are ignored."""
         return self.delay
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class Exponential:
-    """Waits `base * factor ** (failures - 1)` seconds, at most `cap`, and up to `jitter` (a fraction) longer.
+    """Capped exponential backoff with jitter.
 
-    Jitter only lengthens a delay. `cap` limits the delay before jitter.
+    The delay is `min(base * factor ** (failures - 1), cap)`, plus a random amount of up
+    to `jitter` times that value. With the defaults, retries wait about 15, 30, 60, and
+    120 seconds.
+
+    Jitter keeps runs that failed together from retrying together. It is added after the
+    cap, so it still spreads out retries that have reached the cap, and a delay can
+    exceed `cap`. Unlike "full jitter" (Marc Brooker, "Exponential Backoff and Jitter,"
+    AWS Architecture Blog, 2015), it never shortens a delay.
+
+    Attributes:
+        base: The first delay, in seconds.
+        factor: The multiplier applied after each further failure.
+        cap: The maximum delay before jitter, in seconds.
+        jitter: The maximum random time to add, as a fraction of the delay.
     """
 
     base: float
@@ -50,6 +81,19 @@ class Exponential:
     jitter: float
 
     def __init__(self, base: Duration = 15, factor: float = 2, cap: Duration = 3600, jitter: float = 0.1) -> None:
+        """Create an exponential backoff.
+
+        Args:
+            base: The first delay, in seconds or as a `timedelta`. Must be positive.
+            factor: The multiplier applied after each further failure, from 1 to 1,000.
+            cap: The maximum delay before jitter, in seconds or as a `timedelta`. Must
+                be at least `base`.
+            jitter: The maximum random time to add, as a fraction of the delay, from 0
+                (none) to 1 (up to double the delay).
+
+        Raises:
+            InvalidOption: An argument is out of range, or `cap` is less than `base`.
+        """
         set_fields(
             self,
             base=seconds(base, "the base of Exponential", positive=True),
@@ -59,47 +103,95 @@ class Exponential:
         )
         if self.cap < self.base:
             raise InvalidOption(
-                f"the cap of Exponential ({self.cap:g} s) is below its base ({self.base:g} s): raise the cap"
+                f"Expected the cap of Exponential to be at least its base ({self.base:g} s), got {self.cap:g} s."
             )
 
     def after(self, failures: int, random: Callable[[], float]) -> float:
-        """Seconds to wait after failure number `failures`, counted from 1; `random()` lies in [0, 1)."""
+        """Compute the delay before the next attempt.
+
+        Args:
+            failures: The number of failures so far, including this one (at least 1).
+            random: A function that returns a number in [0, 1), such as `random.random`.
+
+        Returns:
+            The delay in seconds, including jitter.
+        """
         try:
-            grown = self.base * self.factor ** (failures - 1)
-        except OverflowError:
-            grown = self.cap
-        return min(grown, self.cap) * (1 + self.jitter * random())
+            uncapped = self.base * self.factor ** (failures - 1)
+        except OverflowError:  # Float exponentiation raises instead of returning infinity.
+            uncapped = self.cap
+        return min(uncapped, self.cap) * (1 + self.jitter * random())
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class Custom:
-    """Waits one delay after each failure in turn; the last one repeats."""
+    """Backoff from an explicit list of delays. The last delay repeats.
+
+    For example, `Custom(10, 30, 120)` waits 10 seconds after the first failure, 30
+    after the second, and 120 after every later failure.
+
+    Attributes:
+        delays: The delays in seconds, in order.
+    """
 
     delays: tuple[float, ...]
 
     def __init__(self, *delays: Duration) -> None:
-        if not 1 <= len(delays) <= MOST_DELAYS:
+        """Create a backoff from a list of delays.
+
+        Args:
+            *delays: From 1 to 1,000 delays, each in seconds or as a `timedelta`.
+
+        Raises:
+            InvalidOption: There are too few or too many delays, or a delay is not a
+                duration between 0 and 365 days.
+        """
+        if not 1 <= len(delays) <= MAX_DELAYS:
             raise InvalidOption(
-                f"Custom takes 1 to {MOST_DELAYS} delays, not {len(delays)}: write Custom(10, 30, 120)"
-                " (the last one repeats)"
+                f"Expected 1 to {MAX_DELAYS:,} delays for Custom, got {len(delays)}. "
+                "For example, use Custom(10, 30, 120). The last delay repeats."
             )
         set_fields(self, delays=tuple(seconds(delay, f"delay {i} of Custom") for i, delay in enumerate(delays, 1)))
 
     def after(self, failures: int, random: Callable[[], float]) -> float:
-        """Seconds to wait after failure number `failures`, counted from 1."""
+        """Look up the delay before the next attempt.
+
+        Args:
+            failures: The number of failures so far, including this one (at least 1).
+            random: Ignored. This strategy has no jitter.
+
+        Returns:
+            The delay in seconds.
+        """
         return self.delays[min(failures, len(self.delays)) - 1]
 
 
 Backoff: TypeAlias = Fixed | Exponential | Custom
+"""Any backoff strategy. The set is closed because a policy must be storable as JSON."""
 DEFAULT_BACKOFF: Final = Exponential()
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class Retry:
-    """How many attempts a run has (the first one counts) and how long it waits after each failure.
+    """A retry policy: which errors to retry, how many times, and with what backoff.
 
-    `on` limits retries to these exception classes. `never` excludes classes, even those in `on`. No retry starts later
-    than `max_elapsed` seconds after the run was accepted.
+    A run is dead-lettered when it has no attempts left, raises a non-retryable error,
+    or would exceed `max_elapsed`. Only failures and timeouts use up attempts. Snoozes,
+    suspensions, shutdowns, and worker crashes do not.
+
+    Attributes:
+        attempts: The maximum number of attempts, including the first.
+        backoff: The strategy that computes the delay before each retry.
+        on: The retryable exception classes, or `None` for all exceptions.
+        never: The non-retryable exception classes.
+        max_elapsed: The time limit for retries in seconds, or `None` for no limit.
+
+    Example:
+        ```python
+        policy = Retry(3, backoff=Fixed(30), on=OSError, never=PermissionError)
+        assert policy.allows(ConnectionError())
+        assert not policy.allows(PermissionError())
+        ```
     """
 
     attempts: int
@@ -116,102 +208,193 @@ class Retry:
         never: ErrorTypes = (),
         max_elapsed: Duration | None = None,
     ) -> None:
+        """Create a retry policy.
+
+        Args:
+            attempts: The maximum number of attempts, from 1 to 10,000. The first
+                attempt counts, so `attempts=1` disables retries.
+            backoff: The strategy that computes the delay before each retry.
+            on: Retry only these exception classes and their subclasses. By default, all
+                exceptions are retried.
+            never: Never retry these exception classes or their subclasses. Takes
+                precedence over `on`.
+            max_elapsed: The time limit for retries, in seconds or as a `timedelta`,
+                measured from the dispatch. A retry that would be due after the limit is
+                not scheduled, and the run is dead-lettered. For a job with durable
+                steps, the time is measured from the last recorded step.
+
+        Raises:
+            InvalidOption: An argument has the wrong type or is out of range.
+        """
         set_fields(
             self,
             attempts=check_integer(
-                attempts, "attempts", low=1, high=MOST_ATTEMPTS, hint="; the first attempt counts, so 1 means no retry"
+                attempts, "attempts", low=1, high=MAX_ATTEMPTS, hint="The first attempt counts, so 1 disables retries."
             ),
             backoff=_check_backoff(backoff),
-            on=None if on is None else _error_types(on, "on"),
-            never=never if never == () else _error_types(never, "never"),
+            on=None if on is None else _check_error_types(on, "on"),
+            never=never if never == () else _check_error_types(never, "never"),
             max_elapsed=None if max_elapsed is None else seconds(max_elapsed, "max_elapsed", positive=True),
         )
 
     def delay(self, failures: int, error: BaseException, random: Callable[[], float]) -> float:
-        """Seconds to wait after failure number `failures`, counted from 1; `random()` lies in [0, 1).
+        """Compute the delay before the next attempt.
 
-        An attribute `retry_after` of the exception (seconds or a timedelta) can lengthen the delay, never shorten it.
+        If `error` has a `retry_after` attribute (seconds or a `timedelta`), that value
+        is the minimum delay, even above the backoff's cap. Use it to honor an HTTP
+        `Retry-After` header (RFC 9110, section 10.2.3). Convert the header to a number
+        first: strings and other invalid values are ignored.
+
+        Args:
+            failures: The number of failures so far, including this one (at least 1).
+            error: The exception that the handler raised.
+            random: A function that returns a number in [0, 1), used for jitter.
+
+        Returns:
+            The backoff delay or `retry_after`, whichever is longer, in seconds.
         """
         return max(self.backoff.after(failures, random), _retry_after(error))
 
     def allows(self, error: BaseException) -> bool:
-        """Whether `on` and `never` allow a retry after this error."""
+        """Check whether an error is retryable, regardless of how many attempts are left.
+
+        Args:
+            error: The exception that the handler raised. An exception group that wraps
+                a single exception is unwrapped first.
+
+        Returns:
+            `True` if the error matches `on` (or `on` is `None`) and does not match
+            `never`.
+        """
         cause = sole_error(error)
         return not isinstance(cause, self.never) and (self.on is None or isinstance(cause, self.on))
 
     def exceeds_max_elapsed(self, elapsed: float, delay: float) -> bool:
-        """Whether a retry after another `delay` seconds would start later than `max_elapsed`."""
+        """Check whether the next retry would be due after `max_elapsed`.
+
+        Args:
+            elapsed: Seconds since the dispatch, or since the last recorded step.
+            delay: Seconds until the next retry.
+
+        Returns:
+            `True` if the run should give up. Always `False` without `max_elapsed`.
+        """
         return self.max_elapsed is not None and elapsed + delay > self.max_elapsed
 
     def to_json(self) -> dict[str, Any]:
-        """The policy as JSON, to store it with a run. `InvalidOption` if `on` or `never` is set."""
+        """Serialize the policy for storage with a run.
+
+        Returns:
+            A JSON-compatible dictionary with the keys `attempts`, `backoff`, and
+            `max_elapsed`. Durations are in seconds.
+
+        Raises:
+            InvalidOption: `on` or `never` is set. JSON cannot represent exception
+                classes.
+        """
         if self.on is not None or self.never != ():
             raise InvalidOption(
-                "on= and never= cannot be stored with a run, because they are exception classes: "
-                "set them in the retry= of the job's definition"
+                "on= and never= cannot be stored with a run, because they are exception classes. "
+                "Set them in the retry= option of the job's definition."
             )
-        return {name: getattr(self, name) for name in _STORED} | {"backoff": _backoff_to_json(self.backoff)}
+        return {name: getattr(self, name) for name in _STORED_FIELDS} | {"backoff": _backoff_to_json(self.backoff)}
 
     @classmethod
     def from_json(cls, data: object) -> Retry:
-        """The policy that `to_json` wrote; `InvalidOption` for anything else."""
+        """Deserialize a stored policy.
+
+        Args:
+            data: The output of `to_json`. Only `attempts` and `backoff` are required,
+                and unknown top-level keys are ignored, so that workers of different
+                versions can share a database during a deploy.
+
+        Returns:
+            The policy, with `on` and `never` at their defaults.
+
+        Raises:
+            InvalidOption: `data` is not a valid serialized policy.
+        """
         if not isinstance(data, Mapping):
-            raise InvalidOption(f"a stored retry policy is a JSON object, not {describe(data)}")
+            raise InvalidOption(f"Expected a stored retry policy to be a JSON object, got {describe(data)}.")
         stored = cast("Mapping[str, Any]", data)
         try:
-            kept = {name: stored[name] for name in _STORED if name in stored}  # an older release has written less
-            kept |= {"attempts": stored["attempts"], "backoff": _backoff_from_json(stored["backoff"])}
-            return cls(**kept)
+            arguments = {name: stored[name] for name in _STORED_FIELDS if name in stored}
+            arguments |= {"attempts": stored["attempts"], "backoff": _backoff_from_json(stored["backoff"])}
+            return cls(**arguments)
         except (KeyError, TypeError, AttributeError):
             raise InvalidOption(
-                f"a stored retry policy needs {', '.join(_STORED)} as Retry.to_json() writes them"
+                f"Expected a stored retry policy as written by Retry.to_json(), with keys {', '.join(_STORED_FIELDS)}."
             ) from None
 
     def overridden_by(self, data: object) -> Retry:
-        """The policy of a run that was dispatched with its own `retry=`. Only the exception classes are those of this
-        one."""
+        """Apply a per-run `retry=` override to this job-level policy.
+
+        Args:
+            data: The override that was stored with the run, as produced by `to_json`.
+
+        Returns:
+            A new policy that takes `on` and `never` from this policy and all other
+            fields from `data`.
+
+        Raises:
+            InvalidOption: `data` is not a valid serialized policy.
+        """
         return replace(Retry.from_json(data), on=self.on, never=self.never)
 
 
-_STORED = [field.name for field in fields(Retry) if field.name not in ("on", "never")]
-"""What is stored with a run. JSON cannot hold exception classes."""
+_STORED_FIELDS = [field.name for field in fields(Retry) if field.name not in ("on", "never")]
+"""The fields that are stored with a run. JSON cannot represent exception classes."""
 
 
 def sole_error(error: BaseException) -> BaseException:
-    """The one exception inside an exception group that holds no other; `error` itself otherwise."""
-    while len(parts := _parts(error)) == 1:
-        error = parts[0]
+    """Unwrap exception groups that contain a single exception.
+
+    `asyncio.TaskGroup` wraps even a single failure in an exception group (PEP 654),
+    which would otherwise hide the exception's class and its `retry_after` attribute.
+
+    Args:
+        error: Any exception.
+
+    Returns:
+        The innermost wrapped exception, or `error` itself if it is not a group with a
+        single member. A group with several members is never unwrapped.
+    """
+    while len(members := _group_members(error)) == 1:
+        error = members[0]
     return error
 
 
-def _parts(error: BaseException) -> tuple[BaseException, ...]:
+def _group_members(error: BaseException) -> tuple[BaseException, ...]:
     if not isinstance(error, BaseExceptionGroup):
         return ()
     return cast("BaseExceptionGroup[BaseException]", error).exceptions
 
 
 def _retry_after(error: BaseException) -> float:
+    """Return `error.retry_after` in seconds, capped at 365 days, or 0 if unusable."""
     try:
         value = getattr(sole_error(error), "retry_after", None)
         number = value.total_seconds() if isinstance(value, timedelta) else value
         is_valid = number != math.inf and is_between(number, 0, math.inf, above_low=True)
         return float(min(cast("float", number), MAX_DURATION)) if is_valid else 0.0
-    except Exception:  # `retry_after` may be a property of the user's: if it raises, the run is retried all the same
+    except Exception:  # `retry_after` can be a user-defined property. A bug in it must not prevent the retry.
         return 0.0
 
 
 def _check_backoff(value: object) -> Backoff:
     if not isinstance(value, Fixed | Exponential | Custom):
-        raise InvalidOption(f"backoff must be Fixed(...), Exponential(...) or Custom(...), not {describe(value)}")
+        raise InvalidOption(
+            f"Expected backoff to be Fixed(...), Exponential(...) or Custom(...), got {describe(value)}."
+        )
     return value
 
 
-def _error_types(value: object, what: str) -> ErrorTypes:
+def _check_error_types(value: object, name: str) -> ErrorTypes:
     classes = cast("tuple[object, ...]", value if isinstance(value, tuple) else (value,))
     if not classes or not all(isinstance(item, type) and issubclass(item, BaseException) for item in classes):
         raise InvalidOption(
-            f"{what} must be an exception class or a tuple of them, as in {what}=(TimeoutError, OSError); "
-            "to switch retries off use attempts=1"
+            f"Expected {name}= to be an exception class or a non-empty tuple of them, "
+            f"such as {name}=(TimeoutError, OSError). To disable retries, use attempts=1."
         )
     return cast("ErrorTypes", value)
 
@@ -227,13 +410,13 @@ def _backoff_to_json(backoff: Backoff) -> dict[str, Any]:
 
 
 def _backoff_from_json(data: Mapping[str, Any]) -> Backoff:
-    rest = {name: value for name, value in data.items() if name != "kind"}
+    arguments = {name: value for name, value in data.items() if name != "kind"}
     match data["kind"]:
         case "fixed":
-            return Fixed(**rest)
+            return Fixed(**arguments)
         case "exponential":
-            return Exponential(**rest)
+            return Exponential(**arguments)
         case "custom":
-            return Custom(*rest["delays"])
+            return Custom(*arguments["delays"])
         case _:
-            raise InvalidOption("a stored backoff is fixed, exponential or custom")
+            raise InvalidOption("Expected the kind of a stored backoff to be 'fixed', 'exponential' or 'custom'.")

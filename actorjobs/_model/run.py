@@ -1,4 +1,4 @@
-"""The values that the whole package uses: runs, attempts, envelopes. They are frozen and do no I/O."""
+"""Immutable value types for runs, attempts, envelopes, and batches."""
 
 from __future__ import annotations
 
@@ -17,11 +17,25 @@ from pydantic import AwareDatetime, BaseModel, ConfigDict, Field
 from actorjobs._support.frozen import frozen
 
 BLOCKED_UNTIL = datetime(9999, 1, 1, tzinfo=UTC)
-"""The `available_at` of a run that waits for others: see `After`."""
+"""The `available_at` of a run that is blocked by its dependencies (see `After`)."""
 
 
 class RunState(StrEnum):
-    """The state of a run. `scheduled`, `queued` and `retrying` runs wait; the last four states are final."""
+    """The state of a run.
+
+    `SCHEDULED`, `QUEUED`, and `RETRYING` are the waiting states. `SUCCEEDED`,
+    `DEAD_LETTERED`, `CANCELED`, and `EXPIRED` are terminal.
+
+    Attributes:
+        SCHEDULED: Delayed, snoozed, suspended, or blocked by a dependency.
+        QUEUED: Ready for a worker to claim.
+        RUNNING: Claimed by a worker.
+        RETRYING: Waiting for another attempt after a failed or lost attempt.
+        SUCCEEDED: The handler returned.
+        DEAD_LETTERED: Failed permanently. An operator can retry or replay the run.
+        CANCELED: Canceled before it could finish.
+        EXPIRED: Not started before its expiry time.
+    """
 
     SCHEDULED = "scheduled"
     QUEUED = "queued"
@@ -34,7 +48,7 @@ class RunState(StrEnum):
 
 
 class Transition(StrEnum):
-    """What can happen to a run."""
+    """An event that moves a run between states."""
 
     CLAIM = "claim"
     SUCCEED = "succeed"
@@ -51,7 +65,20 @@ class Transition(StrEnum):
 
 
 class Outcome(StrEnum):
-    """How an attempt ended, or that it is running."""
+    """The outcome of an attempt.
+
+    Attributes:
+        RUNNING: The attempt is still in progress.
+        SUCCEEDED: The handler returned.
+        FAILED: The handler raised an exception. This uses up an attempt.
+        TIMED_OUT: The attempt exceeded its timeout. This uses up an attempt.
+        CANCELED: The run was canceled.
+        INTERRUPTED: The worker released the run, for example at shutdown.
+        LOST: The worker died or lost its lease.
+        SNOOZED: The handler raised `Snooze`.
+        SUSPENDED: The handler is waiting in `ctx.sleep` or `ctx.wait_for` and will be
+            resumed.
+    """
 
     RUNNING = "running"
     SUCCEEDED = "succeeded"
@@ -62,24 +89,37 @@ class Outcome(StrEnum):
     LOST = "lost"
     SNOOZED = "snoozed"
     SUSPENDED = "suspended"
-    """The handler is waiting in `ctx.sleep` or `ctx.wait_for`, and will be resumed."""
 
 
 class CancelReason(StrEnum):
-    """Why a handler is being canceled."""
+    """The reason that a running handler is being canceled.
+
+    Attributes:
+        CANCELED: Cancellation of the run was requested.
+        TIMEOUT: The attempt exceeded its timeout.
+        SHUTDOWN: The worker is shutting down.
+        LOST: The worker no longer owns the run.
+        SUSPENDED: The run is being suspended by `ctx.sleep` or `ctx.wait_for`.
+    """
 
     CANCELED = "canceled"
     TIMEOUT = "timeout"
     SHUTDOWN = "shutdown"
     LOST = "lost"
-    SLEEPING = "sleeping"
-    """The run goes on later: `ctx.sleep` or `ctx.wait_for`."""
+    SUSPENDED = "suspended"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Frame:
-    """A place in the code of the application that an error came through. `file` is as in "shop/mail.py". `code` has the
-    lines around `line`, the `first` of them with this number. It is empty where the source is not at hand."""
+    """A traceback frame in application code, with the surrounding source.
+
+    Attributes:
+        file: The path relative to the import root, such as `shop/email.py`.
+        line: The number of the line that was executing.
+        function: The name of the function.
+        first_line: The line number of `code[0]`.
+        code: The source lines around `line`. Empty if the source is unavailable.
+    """
 
     file: str
     line: int
@@ -90,8 +130,18 @@ class Frame:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ErrorInfo:
-    """The error of a failed attempt. `attempt` counts from 1. `frames` has the last places in the code of the
-    application, without those in libraries."""
+    """The recorded error of a failed attempt.
+
+    Attributes:
+        name: The name of the exception class, without its module.
+        message: The exception message, truncated to 8 KiB.
+        stack: The formatted traceback, truncated to its last 32 KiB.
+        frames: Up to four of the innermost frames in application code, outermost first.
+            Library frames are excluded.
+        attempt: The attempt number, starting at 1.
+        attempt_by: The worker that made the attempt.
+        attempted_at: The start time of the attempt.
+    """
 
     name: str
     message: str
@@ -103,20 +153,33 @@ class ErrorInfo:
 
     @property
     def location(self) -> str | None:
-        """The last place in the code of the application, as in "shop/mail.py:52". None if it was not there."""
+        """The innermost application frame, such as `shop/email.py:52`, or `None`."""
         return f"{self.frames[-1].file}:{self.frames[-1].line}" if self.frames else None
 
     @property
     def path(self) -> str:
-        """Where its class is, as in "shop.errors.Declined"."""
-        # The class has its module only in the last line of the traceback, and only if it is none of Python's.
-        found = re.findall(rf"^([\w.]+\.{re.escape(self.name)})(?::|$)", self.stack, re.MULTILINE)
-        return found[-1] if found else f"builtins.{self.name}"
+        """The dotted path of the exception class, such as `shop.errors.Declined`."""
+        # The module appears only in the traceback's exception line, which omits it for built-in classes.
+        matches = re.findall(rf"^([\w.]+\.{re.escape(self.name)})(?::|$)", self.stack, re.MULTILINE)
+        return matches[-1] if matches else f"builtins.{self.name}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attempt:
-    """One attempt at a run."""
+    """One execution of a run's handler.
+
+    Attributes:
+        run_id: The ID of the run.
+        number: The attempt number, starting at 1.
+        outcome: The outcome, or `Outcome.RUNNING` while the attempt is in progress.
+        started_at: The start time, if known.
+        ended_at: The end time, or `None` while the attempt is in progress.
+        worker: The worker that claimed the run.
+        actor: The actor that called the handler.
+        error: The recorded error, if any.
+        trace_id: The trace ID, as 32 hexadecimal digits.
+        span_id: The ID of the attempt's span, as 16 hexadecimal digits.
+    """
 
     run_id: str
     number: int
@@ -132,8 +195,17 @@ class Attempt:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepRecord:
-    """A step that a run has done, or something that it waits for: that has neither `result` nor `error`. Both are JSON
-    text. `due_at` is when a sleep or a wait is over, `at` when the step was recorded."""
+    """The record of a durable step, sleep, or wait for a message.
+
+    A pending record has neither a `result` nor an `error`.
+
+    Attributes:
+        name: The name that identifies the record within its run.
+        result: The step's result or the received message, as JSON text.
+        error: The step's error, as JSON text.
+        due_at: The time at which a sleep ends or a wait times out.
+        at: The time at which the step was recorded.
+    """
 
     name: str
     result: str | None = None
@@ -143,13 +215,22 @@ class StepRecord:
 
     @property
     def is_finished(self) -> bool:
-        """Whether it was done, or has come."""
+        """Whether the record has a result or an error."""
         return self.result is not None or self.error is not None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HistoryEntry:
-    """One entry in the history of a run. If an operator acted, `detail` has the reason and the name."""
+    """One event in the history of a run.
+
+    Attributes:
+        at: The time of the event.
+        event: The event name, such as `accepted` or `succeeded`.
+        state: The state of the run after the event.
+        attempt: The attempt number, or 0 before the first attempt.
+        detail: Event-specific data. For an operator's action, it includes the reason
+            and the principal.
+    """
 
     at: datetime
     event: str
@@ -160,14 +241,36 @@ class HistoryEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observation:
-    """Something that has happened, for observers.
+    """An event that the runtime reports to its observers.
 
-    `event` is one of: `accepted`, `existing` or `replaced` for a dispatch (not reported for dispatches with `tx=`);
-    `started`; the outcome of an attempt (`succeeded`, `failed`, `timed_out`, `canceled`, `interrupted`, `lost`,
-    `snoozed`), or `stale` if another worker owned the run by then; `expired`; `dead_lettered` for a run whose input
-    is missing; what an operator did (`cancel_requested`, `canceled`, `reopened`, `rescheduled`, `deleted`);
-    `queue_paused`, `queue_resumed`, `queue_scaled`, `limit_changed`.
-    `state` is the run's state afterwards. `seconds` is how long an attempt took.
+    The event names are:
+
+    - Dispatches: `accepted`, `existing`, and `replaced`. Dispatches with `tx=` are not
+      reported.
+    - Attempts: `started`, followed by `succeeded`, `failed`, `timed_out`, `canceled`,
+      `interrupted`, `lost`, `snoozed`, or `suspended`. The outcome is `stale` if
+      another worker had taken over the run.
+    - Waiting runs: `expired`, and `dead_lettered` if the run's input is missing.
+    - Operator actions on runs: `cancel_requested`, `canceled`, `reopened`,
+      `rescheduled`, and `deleted`.
+    - Queues and limits: `queue_paused`, `queue_resumed`, `queue_scaled`, and
+      `limit_changed`.
+
+    Fields that do not apply to an event keep their defaults.
+
+    Attributes:
+        event: The event name.
+        at: The time of the event.
+        run_id: The ID of the run.
+        job: The job name.
+        queue: The queue name.
+        tenant: The run's tenant.
+        batch: The run's batch.
+        state: The state of the run after the event.
+        attempt: The attempt number.
+        error: The error of a failed attempt.
+        seconds: The duration of the attempt.
+        detail: Event-specific data.
     """
 
     event: str
@@ -186,7 +289,73 @@ class Observation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """A run as read from the store. Times are the database's, aware, in UTC. Durations are seconds."""
+    """A snapshot of one invocation of a job, as read from the store.
+
+    Times are timezone-aware UTC datetimes from the database's clock, and are `None` for
+    events that have not happened. Durations are in seconds.
+
+    Attributes:
+        id: The run ID, a time-ordered UUID (version 7).
+        namespace: The namespace that contains the run.
+        job: The job name.
+        version: The payload version.
+        queue: The queue name.
+        state: The state of the run when it was read.
+        tenant: The tenant that the run belongs to, if any.
+        priority: The priority within the queue, from 0 to 9.
+        payload: The payload, as a JSON value.
+        constructor_args: The constructor arguments of a class-based job, as JSON
+            values.
+        result: The handler's return value, as a JSON value.
+        progress: The last update saved by `ctx.progress()`.
+        progress_at: The time of the last progress update or checkpoint.
+        checkpoint: The last state saved by `ctx.checkpoint()`.
+        errors: The errors of failed attempts.
+        attempt: The number of the latest attempt, or 0 before the first. It increases
+            with every claim, including after a snooze or a shutdown.
+        failures: The number of attempts that failed or timed out.
+        lost_attempts: The number of consecutive attempts that lost their worker.
+        max_attempts: The number of failures at which the run is dead-lettered.
+        timeout: The time limit per attempt, or `None` for no limit.
+        inserted_at: The time at which the dispatch was accepted.
+        available_at: The time at which the run is due. For a blocked run, this is a
+            placeholder in the year 9999.
+        expires_at: The time at which the run expires unless it has started.
+        claimed_at: The time of the latest claim.
+        attempted_at: The start time of the latest attempt.
+        completed_at: The time at which the run succeeded.
+        failed_at: The time at which the run was dead-lettered.
+        canceled_at: The time at which the run was canceled.
+        expired_at: The time at which the run expired.
+        claimed_by: The worker that claimed the run.
+        cancel_requested_at: The time at which cancellation of the running attempt was
+            requested.
+        reason: The reason for the current state, such as `exhausted`, `permanent`,
+            `poison`, or the reason given for a cancellation.
+        script: The import path of the handler, as `module:qualname`.
+        unique_digest: The unique key of a unique run.
+        uniqueness_config: The job's `Unique` options, as a JSON object.
+        idempotency_key: The idempotency key passed at dispatch.
+        traceparent: The W3C `traceparent` of the dispatch.
+        trace_id: The trace ID, as 32 hexadecimal digits.
+        replay_of: The ID of the run that this run replays.
+        replayed_as: The ID of the run that superseded this run. It can be a replay, the
+            next run with the same idempotency key, or a newer duplicate.
+        parent: The ID of the run whose handler dispatched this run.
+        batch: The ID of the run's batch. For a batch callback it has a prefix, as in
+            `then:ID`.
+        limits: The limit keys that apply to the run, such as `crm-api` or
+            `customer_id=42`.
+        tags: The run's tags.
+        meta: Application metadata, as a JSON object.
+        corruption: A description of the columns that could not be decoded, for example
+            after a manual edit, or `None`. The affected fields contain substitute
+            values. A corrupt run can still be deleted.
+        missing_key: The ID of an encryption key that the run requires and this process
+            lacks, or `None`. Values encrypted with that key are omitted. The payload
+            and result then contain only their plaintext fields and a `$encrypted`
+            marker.
+    """
 
     id: str
     namespace: str
@@ -201,7 +370,6 @@ class Run:
     result: Any = None
     progress: Mapping[str, Any] | None = None
     progress_at: datetime | None = None
-    """When a handler last saved its progress or a checkpoint."""
     checkpoint: Mapping[str, Any] | None = None
     errors: tuple[ErrorInfo, ...] = ()
     attempt: int = 0
@@ -229,36 +397,34 @@ class Run:
     trace_id: str | None = None
     replay_of: str | None = None
     replayed_as: str | None = None
-    """The run that does its work now: its replay, the next one with its key, or a newer unique one."""
     parent: str | None = None
     batch: str | None = None
     limits: tuple[str, ...] = ()
-    """The keys of the limits that it waits for or counts for, as in "crm-api" or "customer_id=42"."""
     tags: tuple[str, ...]
     meta: Mapping[str, Any]
     corruption: str | None = None
-    """What cannot be read of its row, because somebody has changed it by hand. These fields then have another value.
-    Such a run can be deleted."""
     missing_key: str | None = None
-    """The id of a key that this process lacks. What is encrypted with it is left out. Payload and result then say so
-    in a field `$encrypted`, beside the readable fields."""
 
     @property
     def is_blocked(self) -> bool:
-        """Whether it was dispatched with `after=` and may not start yet."""
+        """Whether the run is waiting for a dependency that was set with `after=`."""
         return self.available_at >= BLOCKED_UNTIL and self.finished_at is None
 
     @property
     def finished_at(self) -> datetime | None:
-        """When the run reached its final state."""
+        """The time at which the run reached a terminal state, or `None`."""
         return self.completed_at or self.failed_at or self.canceled_at or self.expired_at
 
 
 class After(BaseModel):
-    """What a run waits for: the id of a run or of a batch. It starts when that has succeeded.
+    """A dependency on a run or batch that must succeed before the dependent run starts.
 
-    `input_fields` names the fields of the payload that come from the result of that run; an empty tuple takes the whole
-    payload, None takes nothing. A string is the one field that gets the whole result.
+    Attributes:
+        id: The ID of the run or batch.
+        input_fields: The payload fields to fill from the dependency's result. A tuple
+            names the fields to copy, and an empty tuple uses the result as the whole
+            payload. A string names one field that receives the whole result. `None`
+            passes nothing.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -268,9 +434,53 @@ class After(BaseModel):
 
 
 class Envelope(BaseModel):
-    """A run that is built and validated, but not accepted yet. Dispatching the same envelope twice creates one run.
+    """A serializable request to create a run.
 
-    `delay`, `timeout`, `expires_in`, `key_expires_in` and `retention` are seconds. `delay` counts from acceptance.
+    Build an envelope with `job.envelope(...)` or `Runtime.envelope(...)`, which
+    validate the payload. Dispatching the same envelope twice creates only one run.
+    Durations are in seconds.
+
+    Attributes:
+        v: The version of the envelope format.
+        id: The ID that the run will have.
+        job: The job name.
+        version: The payload version.
+        queue: The queue name.
+        payload: The payload, as a JSON value.
+        constructor_args: The constructor arguments of a class-based job, as JSON
+            values.
+        tenant: The tenant that the run belongs to, if any.
+        traceparent: The W3C `traceparent` header to propagate.
+        tracestate: The W3C `tracestate` header to propagate.
+        baggage: The W3C `baggage` header to propagate.
+        attempt: The number of attempts already made, normally 0.
+        max_attempts: The number of failures at which the run is dead-lettered.
+        retry: A retry policy for this run, in the format of `Retry.to_json()`.
+        timeout: The time limit per attempt, or `None` for no limit.
+        unique: The job's `Unique` options, as a JSON object.
+        retention: The time to keep the finished run, or `None` to use the settings.
+        parent: The ID of the run whose handler built this envelope.
+        batch: The batch that the run joins.
+        after: The dependencies that must succeed before the run starts.
+        replay_of: The ID of the run that this run replays.
+        replay_if: A precondition for a replay. The replay is rejected unless the
+            original run is in this state and has not already been replayed.
+        deduplication_key: The value of `ctx.idempotency_key`, if it differs from
+            `idempotency_key` and the run ID.
+        replay_from: The durable step at which a replay starts. Earlier steps are copied
+            from the original run.
+        delay: The time from acceptance until the run is due.
+        run_at: The time at which the run is due, as an aware datetime.
+        expires_in: The time after which the run expires unless it has started.
+        priority: The priority within the queue, from 0 to 9.
+        idempotency_key: A key that deduplicates dispatches of the same job and tenant.
+        key_expires_in: The lifetime of the idempotency key.
+        on_failed_key: The behavior if the idempotency key belongs to a failed run.
+            `new` creates another run, and `return` returns the failed run.
+        tags: Labels for searching and filtering.
+        meta: Application metadata, as a JSON object.
+        script: The import path of the handler, as `module:qualname`.
+        partition_key: The run's partition, derived from the job's limits on acceptance.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -297,10 +507,8 @@ class Envelope(BaseModel):
     after: tuple[After, ...] = ()
     replay_of: str | None = None
     replay_if: RunState | None = None
-    """The replay is refused unless the old run is in this state, and was not replayed by another."""
     deduplication_key: str | None = None
     replay_from: str | None = None
-    """The step of the old run with which the replay begins. It gets the records of the steps before."""
     delay: float | None = None
     run_at: AwareDatetime | None = None
     expires_in: float | None = None
@@ -312,18 +520,24 @@ class Envelope(BaseModel):
     meta: dict[str, Any] = Field(default_factory=dict)
     script: str | None = None
     partition_key: str = ""
-    """Derived from the job's limits when the run is accepted."""
 
     @property
     def trace_id(self) -> str | None:
-        """The 32 hex digits of the run's trace."""
+        """The trace ID as 32 hexadecimal digits, or `None` without a `traceparent`."""
         return parse_trace_id(self.traceparent)
 
 
 @frozen
 class Accepted:
-    """The answer to a dispatch. `existing`: the run was there before. `replaced`: it now does what this dispatch asks
-    for."""
+    """The result of dispatching an envelope.
+
+    Attributes:
+        run_id: The ID of the new or existing run.
+        existing: Whether the dispatch matched an existing run instead of creating a
+            run.
+        replaced: Whether the existing run was updated with the contents of this
+            dispatch.
+    """
 
     run_id: str
     existing: bool
@@ -332,11 +546,33 @@ class Accepted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunFilter:
-    """Which runs to list or count. None leaves a criterion out. `job` may end with `*`: "mail*" stands for all jobs
-    that begin with "mail". `search` has words, each of which is in the job, payload, key, tags or last error. `since`
-    and `until` limit `inserted_at`, and `ended_since` limits `finished_at`. `error` has the ids of error groups,
-    `worker` is who performs the run or has performed it, `payload` maps paths to texts: {"order.id": "1042"}. `jobs`
-    has names, of which the run's job is one; `queues` and `tenants` are alike."""
+    """Criteria for listing or counting runs.
+
+    A run must match every criterion that is not `None`.
+
+    Attributes:
+        state: The states to include.
+        job: A job name, or a prefix followed by `*`, such as `email*`.
+        jobs: The exact job names to include.
+        queue: A queue name.
+        queues: The queue names to include.
+        tenant: A tenant.
+        tenants: The tenants to include.
+        tag: A tag that the run must have.
+        since: The lower bound for `inserted_at`.
+        until: The upper bound for `inserted_at`.
+        finished_since: The lower bound for `finished_at`.
+        search: Space-separated terms. Each term must appear in the job name, payload,
+            idempotency key, tags, or last error.
+        parent: The ID of the run that dispatched the run.
+        batch: A batch ID.
+        replayed: Whether the run has been replayed.
+        error: The IDs of the error groups to include.
+        worker: A worker that is performing or has performed the run.
+        idempotency_key: An idempotency key.
+        payload: Payload values as strings, by dotted path, such as
+            `{"order.id": "1042"}`.
+    """
 
     state: tuple[RunState, ...] | None = None
     job: str | None = None
@@ -348,7 +584,7 @@ class RunFilter:
     tag: str | None = None
     since: datetime | None = None
     until: datetime | None = None
-    ended_since: datetime | None = None
+    finished_since: datetime | None = None
     search: str | None = None
     parent: str | None = None
     batch: str | None = None
@@ -360,7 +596,14 @@ class RunFilter:
 
 
 class BatchState(StrEnum):
-    """An open batch is being filled. A running one is sealed, and ends when all of it is over."""
+    """The state of a batch.
+
+    Attributes:
+        OPEN: Runs are still being added.
+        RUNNING: The batch is sealed and has unfinished runs.
+        SUCCEEDED: Every run succeeded.
+        FAILED: Every run has finished, and at least one did not succeed.
+    """
 
     OPEN = "open"
     RUNNING = "running"
@@ -370,8 +613,26 @@ class BatchState(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchInfo:
-    """A batch and its progress. Of `total` runs, `done` have succeeded, and `failed` have ended in another way. A batch
-    inside this one counts as one run. `parent` is the batch around this one. The `key` identifies it for its tenant."""
+    """A snapshot of a batch and its progress.
+
+    A nested batch counts as one run in its parent's counters.
+
+    Attributes:
+        id: The batch ID.
+        name: The name passed to `Runtime.batch()`.
+        key: The key that identifies the batch within its tenant, if any.
+        tenant: The tenant that the batch belongs to, if any.
+        state: The state of the batch when it was read.
+        done: The number of runs that succeeded.
+        failed: The number of runs that finished without succeeding.
+        total: The number of runs in the batch.
+        parent: The ID of the enclosing batch, if any.
+        created_at: The time at which the batch was created.
+        sealed_at: The time at which the batch was sealed, or `None`.
+        ended_at: The time at which the batch finished, or `None`.
+        corruption: A description of the columns that could not be decoded, or `None`.
+            See `Run.corruption`.
+    """
 
     id: str
     name: str
@@ -386,41 +647,60 @@ class BatchInfo:
     sealed_at: datetime | None = None
     ended_at: datetime | None = None
     corruption: str | None = None
-    """What cannot be read of its row: see `Run.corruption`."""
+
+
+_STATE_PHRASES = {
+    "succeeded": "has succeeded",
+    "dead_lettered": "was dead-lettered",
+    "canceled": "was canceled",
+    "expired": "has expired",
+    "failed": "has failed",
+    "deleted": "was deleted",
+}
+
+
+def describe_state(state: str) -> str:
+    """Return a run or batch state as a verb phrase, such as "was canceled"."""
+    return _STATE_PHRASES.get(state, f"is {state}")
 
 
 def has_exclusive_key(envelope: Envelope) -> bool:
-    """Return whether inserting the envelope may wait for a transaction with the same key."""
+    """Return `True` if the insert may block on another transaction with the same key."""
     return envelope.idempotency_key is not None or envelope.unique is not None
 
 
 def parse_batch_id(batch: str) -> str:
-    """The id in `Run.batch`. The callbacks of a batch have a word before it, as in `then:ID`."""
+    """Return the ID in `Run.batch`, without a callback prefix such as `then:`."""
     return batch[-36:]
 
 
 def parse_trace_id(traceparent: str | None) -> str | None:
-    """The trace id in a W3C `traceparent`. None without one."""
+    """Return the trace ID of a W3C `traceparent`, or `None` if there is none."""
     return traceparent[3:35] if traceparent and len(traceparent) >= 55 else None
 
 
-def in_trace(envelope: Envelope, traceparent: str) -> Envelope:
-    """The envelope in a trace that a span of the dispatch may replace. Only a `traceparent` that the user set is in
-    `model_fields_set`."""
+def with_inherited_trace(envelope: Envelope, traceparent: str) -> Envelope:
+    """Return a copy of the envelope with an inherited `traceparent`.
+
+    The dispatch span may replace an inherited value but not an explicit one. Only
+    explicit values appear in `model_fields_set`.
+    """
     traced = envelope.model_copy(update={"traceparent": traceparent})
     traced.model_fields_set.discard("traceparent")
     return traced
 
 
 def new_traceparent(parent: str | None = None) -> str:
-    """The W3C `traceparent` of a new span: in the trace of `parent` with its flags, or in a new, sampled trace."""
-    span = _random_bits(64) or 1  # zero is invalid
+    """Create the W3C `traceparent` of a new span."""
+    # The span inherits the trace and flags of `parent`. Without a parent, it starts a
+    # new sampled trace.
+    span = _random_bits(64) or 1  # An all-zero ID is invalid.
     if parent is not None and len(parent) >= 55:
         return f"{parent[:36]}{span:016x}{parent[52:55]}"
     return f"00-{_random_bits(128) or 1:032x}-{span:016x}-01"
 
 
-_random = Random()  # seeded by the system: asking it for each id would take ten times as long
+_random = Random()  # Seeded by the OS once. Reading OS randomness for each ID would be ten times slower.
 os.register_at_fork(after_in_child=_random.seed)
 _random_bits = _random.getrandbits
 
@@ -428,20 +708,22 @@ _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 def is_run_id(text: str) -> bool:
-    """Whether the text can be the id of a run."""
+    """Return `True` if the text has the format of a run ID."""
     return _ID.fullmatch(text) is not None
 
 
 def accepted_at(run_id: str) -> datetime:
-    """The time in the id of a run, to a millisecond."""
+    """Return the timestamp embedded in a run ID, with millisecond precision."""
     return datetime.fromtimestamp(int(run_id[:8] + run_id[9:13], 16) / 1000, UTC)
 
 
 def new_id() -> str:
-    """A UUID version 7 (RFC 9562, method 3): ordered by time to a quarter of a microsecond, 62 random bits."""
-    milliseconds, rest = divmod(time.time_ns(), 1_000_000)
-    fraction, random = (rest << 12) // 1_000_000, _random_bits(62)
-    return "%08x-%04x-%04x-%04x-%012x" % (  # noqa: UP031  # an f-string takes twice as long
+    """Generate a time-ordered UUID version 7 (RFC 9562, section 6.2, method 3)."""
+    # The ID has 62 random bits, and its timestamp has a resolution of about a quarter of a microsecond.
+    milliseconds, nanoseconds = divmod(time.time_ns(), 1_000_000)
+    fraction = (nanoseconds << 12) // 1_000_000
+    random = _random_bits(62)
+    return "%08x-%04x-%04x-%04x-%012x" % (  # noqa: UP031  # An f-string is twice as slow.
         milliseconds >> 16,
         milliseconds & 0xFFFF,
         0x7000 | fraction,

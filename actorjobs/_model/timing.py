@@ -1,4 +1,4 @@
-"""When a schedule ticks, and which of its ticks make a run. Pure: the store and the workers do the rest."""
+"""Compute a schedule's ticks and decide which of them create runs, without I/O."""
 
 from __future__ import annotations
 
@@ -15,31 +15,47 @@ from actorjobs._support.validation import check_choice, set_fields
 from actorjobs.errors import InvalidOption
 
 Misfire: TypeAlias = Literal["one", "all", "skip"]
+"""The policy for ticks that are more than 60 seconds overdue.
+
+- `one`: Create a single run for the latest missed tick, unless another tick is on time.
+- `all`: Create a run for each missed tick, up to the latest 100.
+- `skip`: Create no runs for missed ticks.
+"""
 Overlap: TypeAlias = Literal["allow", "skip", "queue", "cancel_running"]
+"""The policy for a tick that is due before the schedule's previous run has finished.
+
+- `allow`: Create the new run anyway.
+- `skip`: Skip the tick.
+- `queue`: Create the new run once the previous run has finished.
+- `cancel_running`: Cancel the previous run and create the new run.
+"""
 
 ON_TIME: Final = timedelta(seconds=60)
-"""A tick that is no later than this has not been missed."""
+"""The maximum lateness before a tick counts as missed."""
 MAX_CATCH_UP: Final = 100
-"""The most missed ticks for which `misfire="all"` makes runs."""
-MOST_COUNTED: Final = 1000
-"""Missed ticks are counted up to this number."""
+"""The maximum number of missed ticks for which `misfire="all"` creates runs."""
+MAX_COUNTED_TICKS: Final = 1000
+"""The cap on the reported number of missed ticks."""
 
 _ORIGIN: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _cron = lru_cache(maxsize=10_000)(Cron)
 
 
 @lru_cache(maxsize=10_000)
-def _next_of_cron(expression: str, tz: str, moment: datetime) -> datetime:
-    """Many schedules have the same times."""
+def _next_cron_tick(expression: str, tz: str, moment: datetime) -> datetime:
+    """Return the next tick, cached because many schedules share an expression."""
     return _cron(expression, tz).next_after(moment)
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class Timing:
-    """When a schedule ticks: by a cron expression in a time zone, or `every` so many seconds.
+    """The timing of a schedule, as a cron expression or a fixed interval.
 
-    `misfire` and `overlap` say what happens to ticks that were missed, and to those that come while the last run is not
-    over. `jitter` is the longest delay of a run, in seconds.
+    Attributes:
+        every: The interval in seconds.
+        misfire: The policy for missed ticks.
+        overlap: The policy for ticks that are due before the previous run has finished.
+        jitter: The maximum extra delay of a run, in seconds.
     """
 
     cron: str | None
@@ -59,11 +75,15 @@ class Timing:
         overlap: Overlap = "allow",
         jitter: Duration = 0.0,
     ) -> None:
-        """`InvalidOption` for what cannot work."""
+        """Validate the options.
+
+        Raises:
+            InvalidOption: An option is invalid or conflicts with another.
+        """
         if (cron is None) is (every is None):
-            raise InvalidOption("a schedule needs either cron= or every=, as in cron='0 7 * * *'")
+            raise InvalidOption("Expected exactly one of cron= and every=, such as cron='0 7 * * *'.")
         if cron is None and tz != "UTC":
-            raise InvalidOption("tz= goes with cron=: every= counts real time, which is the same everywhere")
+            raise InvalidOption("tz= requires cron=. An every= interval measures elapsed time and has no time zone.")
         set_fields(
             self,
             cron=cron,
@@ -77,11 +97,11 @@ class Timing:
             _cron(cron, tz)
 
     def next_after(self, moment: datetime) -> datetime:
-        """The first tick later than `moment`, in UTC."""
-        return next(self.ticks_after(moment)) if self.cron is None else _next_of_cron(self.cron, self.tz, moment)
+        """Return the first tick after `moment`, in UTC."""
+        return next(self.ticks_after(moment)) if self.cron is None else _next_cron_tick(self.cron, self.tz, moment)
 
     def ticks_after(self, moment: datetime) -> Iterator[datetime]:
-        """All ticks later than `moment`, in UTC."""
+        """Iterate over all ticks after `moment`, in UTC."""
         if self.every is None:
             return _cron(str(self.cron), self.tz).ticks_after(moment)
         step = timedelta(seconds=self.every)
@@ -90,10 +110,14 @@ class Timing:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TickPlan:
-    """What to do about the ticks of a schedule that are due.
+    """The plan for a schedule's due ticks.
 
-    `runs` has the nominal time of each run to make, `missed` the number of ticks that make none. The schedule goes on
-    with `next_at`; if `is_held`, that tick is due and waits for the end of the last run.
+    Attributes:
+        runs: The scheduled time of each run to create.
+        next_at: The next tick to process.
+        missed: The number of ticks that create no run.
+        is_held: Whether `next_at` is already due and is waiting for the previous run to
+            finish.
     """
 
     runs: Sequence[datetime]
@@ -103,18 +127,26 @@ class TickPlan:
 
 
 def plan(timing: Timing, first: datetime, now: datetime, *, is_active: bool, was_held: bool = False) -> TickPlan:
-    """Decide about all ticks from `first` to `now`. `is_active`: the last run is not over. `was_held`: `first` was on
-    time, but had to wait for the run before."""
+    """Apply the misfire and overlap policies to the ticks from `first` to `now`.
+
+    `is_active` means that the previous run has not finished. `was_held` means that
+    `first` was on time but had to wait for the previous run.
+
+    Returns:
+        The plan for these ticks.
+    """
     due, next_at, total = due_ticks(timing, first, now)
-    was_held = was_held and timing.overlap == "queue"  # else somebody has set `next_at` back by hand
-    punctual = due if was_held else [tick for tick in due if now - tick <= ON_TIME]
-    chosen = {"one": punctual or due[-1:], "all": due[-MAX_CATCH_UP:], "skip": punctual}[timing.misfire]
+    # Only `overlap="queue"` holds ticks. With any other policy, `next_at` must have been moved back manually.
+    was_held = was_held and timing.overlap == "queue"
+    on_time = due if was_held else [tick for tick in due if now - tick <= ON_TIME]
+    chosen = {"one": on_time or due[-1:], "all": due[-MAX_CATCH_UP:], "skip": on_time}[timing.misfire]
     waiting: list[datetime] = []
     match timing.overlap:
         case "allow":
             pass
         case "queue" if timing.misfire == "all":
-            chosen, waiting = chosen[:1], chosen[1:]
+            waiting = chosen[1:]
+            chosen = chosen[:1]
         case _:
             chosen = chosen[-1:]
     if chosen and is_active and timing.overlap == "queue":
@@ -126,23 +158,26 @@ def plan(timing: Timing, first: datetime, now: datetime, *, is_active: bool, was
 
 
 def due_ticks(timing: Timing, first: datetime, now: datetime) -> tuple[list[datetime], datetime, int]:
-    """The ticks from `first` to `now`, the one that follows, and their number. After a long time only the latest ticks
-    are listed, and there may have been more."""
+    """Return the ticks from `first` to `now`, the next tick, and the due tick count.
+
+    After a long gap, only the latest ticks are returned and the count is a lower bound.
+    """
     if (next_at := timing.next_after(first)) > now:
         return [first], next_at, 1
-    due, next_at = _until(now, chain([first], timing.ticks_after(first)), MOST_COUNTED)
-    if len(due) < MOST_COUNTED:
+    due, next_at = _take_due(now, chain([first], timing.ticks_after(first)), MAX_COUNTED_TICKS)
+    if len(due) < MAX_COUNTED_TICKS:
         return due, next_at, len(due)
-    latest, span = list[datetime](), timedelta(seconds=MOST_COUNTED * (timing.every or 60.0))
+    latest: list[datetime] = []
+    span = timedelta(seconds=MAX_COUNTED_TICKS * (timing.every or 60.0))
     while not latest:
-        latest, next_at = _until(now, timing.ticks_after(now - span))
+        latest, next_at = _take_due(now, timing.ticks_after(now - span))
         span *= 2
-    return latest, next_at, MOST_COUNTED
+    return latest, next_at, MAX_COUNTED_TICKS
 
 
-def _until(now: datetime, ticks: Iterator[datetime], most: int | None = None) -> tuple[list[datetime], datetime]:
-    """At most so many of the ticks up to `now`, and the one that follows."""
+def _take_due(now: datetime, ticks: Iterator[datetime], limit: int | None = None) -> tuple[list[datetime], datetime]:
+    """Return up to `limit` ticks that are due at `now`, and the tick after them."""
     due: list[datetime] = []
-    while (tick := next(ticks)) <= now and len(due) != most:
+    while (tick := next(ticks)) <= now and len(due) != limit:
         due.append(tick)
     return due, tick

@@ -1,8 +1,11 @@
-"""The member `actorjobs` in the W3C `tracestate` of a run. It says how the spans of attempts relate to the dispatch.
+"""Read and write the `actorjobs` member of a run's W3C `tracestate`.
 
-    actorjobs=link;replay_of:00-<trace id>-<span id>-01
+The member records how the spans of attempts relate to the dispatch span:
 
-The relation comes first, then further links by kind. Members of other vendors are kept.
+    actorjobs=link;replay_of:00-<trace ID>-<span ID>-01
+
+The relation comes first, followed by additional span links as `kind:traceparent`.
+Members from other vendors are preserved.
 """
 
 from __future__ import annotations
@@ -12,18 +15,22 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias, cast, get_args
 
 Relation: TypeAlias = Literal["parent", "link", "none"]
-"""`parent`: attempts are children of the dispatch, in its trace. `link`: each attempt has its own trace, linked to the
-dispatch. `none`: each attempt has its own trace, without a link."""
+"""The relationship between the spans of a run's attempts and its dispatch span.
+
+- `parent`: Attempts are children of the dispatch span, in the same trace.
+- `link`: Each attempt starts a new trace that links to the dispatch span.
+- `none`: Each attempt starts a new trace with no link.
+"""
 
 _KEY: Final = "actorjobs"
-_MOST_MEMBERS: Final = 32
-_LONGEST: Final = 512
-"""The most members and characters of a `tracestate` (W3C Trace Context, 3.3.1)."""
+_MAX_MEMBERS: Final = 32
+_MAX_LENGTH: Final = 512
+"""The limits on the size of a `tracestate` (W3C Trace Context, section 3.3.1)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """The content of our member. `links` maps a kind of link to a `traceparent`."""
+    """The parsed `actorjobs` member. `links` maps a link kind to a `traceparent`."""
 
     relation: Relation | None = None
     links: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -33,20 +40,21 @@ _EMPTY: Final = Member()
 
 
 def read_member(tracestate: str | None) -> Member:
-    """Our member, or an empty one. Invalid parts are ignored: the text may come from anywhere."""
+    """Parse the `actorjobs` member, or return an empty `Member` if it is absent."""
+    # The header is untrusted input, so invalid values are ignored.
     if not tracestate or _KEY not in tracestate:
         return _EMPTY
     for member in tracestate.split(","):
         key, _, value = member.strip().partition("=")
         if key == _KEY:
             relation, *links = value.split(";")
-            known = relation if relation in get_args(Relation) else None
-            return Member(cast("Relation | None", known), dict(_pair(link) for link in links))
+            valid_relation = relation if relation in get_args(Relation) else None
+            return Member(cast("Relation | None", valid_relation), dict(_parse_link(link) for link in links))
     return _EMPTY
 
 
 def other_members(tracestate: str | None) -> str | None:
-    """The `tracestate` without our member; None if nothing is left."""
+    """Return `tracestate` without the `actorjobs` member, or `None` if that is empty."""
     if not tracestate or _KEY not in tracestate:
         return tracestate or None
     members = (member.strip() for member in tracestate.split(","))
@@ -54,17 +62,19 @@ def other_members(tracestate: str | None) -> str | None:
 
 
 def with_member(tracestate: str | None, member: Member) -> str:
-    """The `tracestate` with our member first. Members beyond the limits are cut off at the end."""
-    value = ";".join([member.relation or "parent", *(f"{kind}:{to}" for kind, to in member.links.items())])
+    """Put `member` first in `tracestate`, dropping trailing members that do not fit."""
+    value = ";".join(
+        [member.relation or "parent", *(f"{kind}:{traceparent}" for kind, traceparent in member.links.items())]
+    )
     members = [f"{_KEY}={value}"]
     length = len(members[0])
     for other in (other_members(tracestate) or "").split(","):
         length += len(other) + 1
-        if other and len(members) < _MOST_MEMBERS and length <= _LONGEST:
+        if other and len(members) < _MAX_MEMBERS and length <= _MAX_LENGTH:
             members.append(other)
     return ",".join(members)
 
 
-def _pair(text: str) -> tuple[str, str]:
-    kind, _, to = text.partition(":")
-    return kind, to
+def _parse_link(text: str) -> tuple[str, str]:
+    kind, _, traceparent = text.partition(":")
+    return kind, traceparent

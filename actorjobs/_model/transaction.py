@@ -7,6 +7,12 @@ from typing import Protocol, runtime_checkable
 
 @runtime_checkable
 class Transaction(Protocol):
-    """A SQLAlchemy `Session`, `AsyncSession`, `Connection` or `AsyncConnection`, for `tx=`."""
+    """A database transaction that can be passed as `tx=`.
 
-    def in_transaction(self) -> bool: ...
+    SQLAlchemy's `Session`, `AsyncSession`, `Connection`, and `AsyncConnection` satisfy
+    this protocol.
+    """
+
+    def in_transaction(self) -> bool:
+        """Return `True` if a transaction is in progress."""
+        ...

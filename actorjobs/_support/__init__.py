@@ -1,1 +1,1 @@
-"""Small helpers that know nothing about jobs."""
+"""General-purpose helpers that do not depend on the job model."""

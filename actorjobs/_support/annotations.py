@@ -1,5 +1,9 @@
-"""Reads signatures and annotations on every Python. From 3.14 on, a name that was imported for type checking only would
-raise a NameError here."""
+"""Read signatures and annotations on every supported Python version.
+
+From Python 3.14, annotations are evaluated on access, which raises `NameError` for a
+name that is imported only for type checking. These helpers return such names as forward
+references.
+"""
 
 from __future__ import annotations
 
@@ -20,19 +24,19 @@ if sys.version_info >= (3, 14):
 
 
 def get_signature(function: Any) -> inspect.Signature:
-    """`inspect.signature`; raises the same errors."""
-    lazily = {} if _FORMAT is None else {"annotation_format": _FORMAT}
-    return inspect.signature(function, **lazily)
+    """Return `inspect.signature(function)`, tolerating undefined names."""
+    options = {} if _FORMAT is None else {"annotation_format": _FORMAT}
+    return inspect.signature(function, **options)
 
 
 def get_annotations(cls: type) -> Mapping[str, Any]:
-    """`inspect.get_annotations` of a class."""
-    lazily = {} if _FORMAT is None else {"format": _FORMAT}
-    return inspect.get_annotations(cls, **lazily)
+    """Return `inspect.get_annotations(cls)`, tolerating undefined names."""
+    options = {} if _FORMAT is None else {"format": _FORMAT}
+    return inspect.get_annotations(cls, **options)
 
 
-def unaliased(annotation: Any) -> Any:
-    """What `type Mail = Welcome` stands for."""
+def resolve_alias(annotation: Any) -> Any:
+    """Resolve an alias such as `type Email = Welcome` to its underlying type."""
     while isinstance(annotation, _ALIASES):
         annotation = annotation.__value__
     return annotation

@@ -1,7 +1,8 @@
-"""Durations, and the clock of a runtime, which tests can replace.
+"""Durations and clocks.
 
-`SystemClock` uses the machine's time; SQL statements then use the database's own `now`. `VirtualClock` only moves when
-told to and passes its time to the statements, so hours of retries take milliseconds.
+`SystemClock` uses real time. With it, SQL statements use the database's own clock.
+`VirtualClock` moves only when a test advances it, and SQL statements use the virtual
+time too, so hours of retries take milliseconds.
 """
 
 from __future__ import annotations
@@ -18,24 +19,33 @@ from typing import Final, Protocol, TypeAlias, cast
 from actorjobs.errors import InvalidOption, describe
 
 Duration: TypeAlias = float | timedelta
-"""Seconds, or a timedelta."""
+"""A length of time, in seconds or as a `timedelta`."""
 
 MAX_DURATION: Final = 365 * 86400.0
 
 
 def seconds(value: object, name: str, *, low: float = 0, high: float = MAX_DURATION, positive: bool = False) -> float:
-    """A duration in seconds, from `low` to `high`, and above 0 if `positive`."""
+    """Validate a duration.
+
+    The bounds are inclusive, except that `positive` excludes `low`.
+
+    Returns:
+        The duration in seconds.
+
+    Raises:
+        InvalidOption: The value is not a duration within the bounds.
+    """
     number = value.total_seconds() if isinstance(value, timedelta) else value
     if not is_between(number, low, high, above_low=positive):
-        bound = f"above {low:,.10g} and at most" if positive else f"from {low:,.10g} to"
+        bounds = f"greater than {low:,.10g} and at most" if positive else f"from {low:,.10g} to"
         raise InvalidOption(
-            f"{name} must be a number of seconds or a timedelta {bound} {high:,.10g} s, not {describe(value)}"
+            f"Expected {name} to be a number of seconds {bounds} {high:,.10g} (or a timedelta), got {describe(value)}."
         )
     return float(cast("float", number))
 
 
 def is_between(number: object, low: float, high: float, *, above_low: bool = False) -> bool:
-    """Whether this is a number in these bounds. -0.0 counts as negative."""
+    """Return `True` for a number within the bounds. -0.0 counts as negative."""
     if isinstance(number, bool) or not isinstance(number, int | float):
         return False
     if low >= 0 and math.copysign(1.0, number if isinstance(number, float) else 1.0) < 0:
@@ -44,59 +54,88 @@ def is_between(number: object, low: float, high: float, *, above_low: bool = Fal
 
 
 class Clock(Protocol):
-    """The interface of a clock. Seconds are floats, times are aware datetimes in UTC."""
+    """The source of time and timers for a runtime.
+
+    Durations are in seconds. Times are timezone-aware datetimes in UTC.
+    """
 
     @property
     def is_virtual(self) -> bool:
-        """True if SQL statements must use `now()` of this clock and not the database's."""
+        """Whether SQL statements use this clock's time instead of the database's."""
         ...
 
     def now(self) -> datetime:
-        """The time of day, aware, in UTC."""
+        """Return the current time in UTC."""
         ...
 
     def monotonic(self) -> float:
-        """Seconds since some moment, for measuring."""
+        """Return the seconds since an arbitrary origin, for measuring intervals."""
         ...
 
     async def sleep(self, seconds: float) -> None:
-        """Wait for so many seconds of this clock."""
+        """Wait for a duration, as measured by this clock.
+
+        Args:
+            seconds: The time to wait.
+        """
         ...
 
     def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer:
-        """Call `callback` on the event loop after so many seconds, unless the timer is canceled."""
+        """Schedule a callback on the event loop.
+
+        Args:
+            seconds: The delay, as measured by this clock.
+            callback: A function that takes no arguments.
+
+        Returns:
+            A timer that can cancel the call.
+        """
         ...
 
 
 class Timer(Protocol):
-    """A call in the future, which can be canceled."""
+    """A handle for a callback scheduled with `Clock.call_later`."""
 
-    def cancel(self) -> None: ...
+    def cancel(self) -> None:
+        """Cancel the callback if it has not run yet."""
+        ...
 
 
 class SystemClock:
-    """The machine's clock and the timers of the event loop."""
+    """The default clock, backed by system time and the event loop's timers."""
 
     is_virtual = False
     monotonic = staticmethod(time.monotonic)
 
     def now(self) -> datetime:
-        """The time of day, aware, in UTC."""
+        """Return the current system time in UTC."""
         return datetime.now(UTC)
 
     async def sleep(self, seconds: float) -> None:
-        """`asyncio.sleep`."""
+        """Wait with `asyncio.sleep`.
+
+        Args:
+            seconds: The time to wait.
+        """
         await asyncio.sleep(seconds)
 
     def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer:
-        """`loop.call_later`."""
+        """Schedule a callback on the running event loop.
+
+        Args:
+            seconds: The delay.
+            callback: A function that takes no arguments.
+
+        Returns:
+            A timer that can cancel the call.
+        """
         return asyncio.get_running_loop().call_later(seconds, callback)
 
     def __repr__(self) -> str:
         return "SystemClock()"
 
 
-LONGEST_SPAN_SECONDS = 10 * 365 * 86400.0
+MAX_ADVANCE_SECONDS = 10 * 365 * 86400.0
 
 
 class _VirtualTimer:
@@ -108,39 +147,63 @@ class _VirtualTimer:
 
 
 Settle = Callable[[bool], Awaitable[None]]
-"""Called with True when the test has just had its turn, and with False between two steps of `advance`."""
+"""A hook that waits until the work that is due has finished.
+
+The argument is `True` if test code may have run since the last call, and `False`
+between two steps of `advance`.
+"""
 
 
 STEP_SECONDS = 0.002
-"""Timers that are due within so short a time fire together."""
+"""Timers that are due within this interval of each other fire together."""
 
 
 class VirtualClock:
-    """A clock that moves only in `advance()`. Sleepers wake in the order of their deadlines.
+    """A clock for tests that moves only when `advance()` is called.
 
-    After each of them, `advance` waits for the functions registered with `add_settle_hook`. So the work of one moment is
-    done before the next begins.
+    Timers fire in deadline order. After each deadline, the clock waits for the
+    resulting work to finish before it moves on, so retries, delays, and schedules
+    happen in the same order as in real time. It cannot be combined with RabbitMQ.
+
+    Example:
+        ```python
+        clock = VirtualClock()
+        async with Runtime(store="sqlite:///test.db", jobs=[remind], clock=clock):
+            await remind.dispatch(delay=3600)
+            await clock.advance(hours=1)
+        ```
     """
 
     is_virtual = True
 
     def __init__(self, start: datetime | None = None) -> None:
+        """Create a virtual clock.
+
+        Args:
+            start: The initial time, as an aware datetime in UTC. Defaults to midnight
+                on January 1, 2030.
+        """
         self._start = start or datetime(2030, 1, 1, tzinfo=UTC)
         self._elapsed: float = 0.0
         self._order = itertools.count()
         self._timers: list[tuple[float, int, _VirtualTimer]] = []
-        self._settles: list[Settle] = []
+        self._settle_hooks: list[Settle] = []
 
     def now(self) -> datetime:
-        """The start, and all that `advance()` has added."""
+        """Return the current virtual time."""
         return self._start + timedelta(seconds=self._elapsed)
 
     def monotonic(self) -> float:
-        """The seconds that `advance()` has added."""
+        """Return the total number of seconds that the clock has advanced."""
         return self._elapsed
 
     async def sleep(self, seconds: float) -> None:
-        """Wait until `advance()` has moved the time by so many seconds."""
+        """Wait until the clock has advanced by a duration.
+
+        Args:
+            seconds: The virtual time to wait. Zero or less only yields to the event
+                loop.
+        """
         if seconds <= 0:
             await asyncio.sleep(0)
             return
@@ -152,23 +215,54 @@ class VirtualClock:
             timer.cancel()
 
     def call_later(self, seconds: float, callback: Callable[[], object]) -> Timer:
-        """Call `callback` when `advance()` has moved the time by so many seconds, unless the timer is canceled."""
+        """Schedule a callback to run once the clock has advanced by a duration.
+
+        Args:
+            seconds: The delay in virtual time.
+            callback: A function that takes no arguments.
+
+        Returns:
+            A timer that can cancel the call.
+        """
         timer = _VirtualTimer(callback)
         heapq.heappush(self._timers, (self._elapsed + max(0.0, seconds), next(self._order), timer))
         return timer
 
     def add_settle_hook(self, settle: Settle) -> Callable[[], None]:
-        """`advance` awaits `settle` at every moment. Returns a function that removes it."""
-        self._settles.append(settle)
-        return lambda: self._settles.remove(settle)
+        """Register a hook that the clock awaits before and after it moves.
+
+        An open runtime registers its own hook, so tests rarely need this method.
+
+        Args:
+            settle: An async function that returns once all due work has finished. It
+                receives `True` if test code may have run since its last call, and
+                `False` between two steps of `advance()`.
+
+        Returns:
+            A function that removes the hook.
+        """
+        self._settle_hooks.append(settle)
+        return lambda: self._settle_hooks.remove(settle)
 
     async def advance(
         self, seconds: float = 0.0, *, minutes: float = 0.0, hours: float = 0.0, days: float = 0.0
     ) -> None:
-        """Move the time forward and wake each sleeper at its own time."""
+        """Move time forward, firing each timer at its deadline.
+
+        The arguments are added together.
+
+        Args:
+            seconds: The number of seconds to advance.
+            minutes: The number of minutes to advance.
+            hours: The number of hours to advance.
+            days: The number of days to advance.
+
+        Raises:
+            InvalidOption: The total is negative or longer than 10 years.
+        """
         span = seconds + 60 * minutes + 3600 * hours + 86400 * days
-        if not 0 <= span <= LONGEST_SPAN_SECONDS:
-            raise InvalidOption(f"a clock advances by 0 seconds to ten years, not by {span!r}")
+        if not 0 <= span <= MAX_ADVANCE_SECONDS:
+            raise InvalidOption(f"Expected to advance the clock by 0 seconds to 10 years, got {span!r} seconds.")
         target = self._elapsed + span
         await self.settle()
         while (due := self._next_due()) is not None and due <= target:
@@ -179,13 +273,13 @@ class VirtualClock:
         await self.settle()
 
     async def settle(self) -> None:
-        """Wait until the work of this moment is done, without moving the time."""
+        """Wait for all due work to finish, without advancing the clock."""
         await self._settle(True)
 
-    async def _settle(self, is_after_test: bool) -> None:
+    async def _settle(self, after_test: bool) -> None:
         await asyncio.sleep(0)
-        for settle in list(self._settles):
-            await settle(is_after_test)
+        for settle in list(self._settle_hooks):
+            await settle(after_test)
 
     def _next_due(self) -> float | None:
         while self._timers and self._timers[0][2].callback is None:
@@ -193,10 +287,11 @@ class VirtualClock:
         return self._timers[0][0] if self._timers else None
 
     def _fire(self) -> None:
-        """Run everything that is due at this moment."""
+        """Run the callbacks of all due timers."""
         while (due := self._next_due()) is not None and due <= self._elapsed:
             _, _, timer = heapq.heappop(self._timers)
-            callback, timer.callback = timer.callback, None
+            callback = timer.callback
+            timer.callback = None
             if callback is not None:
                 callback()
 

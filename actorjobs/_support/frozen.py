@@ -1,4 +1,4 @@
-"""`@frozen`: a dataclass for small values that are created for every run."""
+"""A fast dataclass decorator for small values that are created for every run."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ T = TypeVar("T")
 
 @dataclass_transform(frozen_default=True, kw_only_default=True)
 def frozen(cls: type[T]) -> type[T]:
-    """A dataclass that only type checkers treat as frozen.
-
-    With `frozen=True` the interpreter would check it too, which makes creating one more than twice as slow.
-    """
+    """Create a dataclass that is frozen for type checkers only."""
+    # Enforcing `frozen=True` at run time would more than double the cost of creating an
+    # instance.
     return dataclass(slots=True, kw_only=True, unsafe_hash=True)(cls)

@@ -1,7 +1,8 @@
 """Run an event loop in a process that gevent has monkey-patched.
 
-There a `threading.Thread` is a greenlet, but asyncio tracks the running loop per native
-thread. A loop in such a thread would appear to be running in every request handler.
+In such a process a `threading.Thread` is a greenlet, but asyncio tracks the running
+loop per native thread. A loop started in a greenlet would appear to be running in every
+request handler.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def start_native_loop(make: Callable[[], Awaitable[T]]) -> Future[T]:
         with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(selectors.GeventSelector())) as runner:
             return runner.run(main())
 
-    # A pooled thread outlives the loop. A raw one cannot be joined, and crashes Python if it ends during exit.
+    # Use the thread pool, because a raw thread cannot be joined and crashes Python if it ends during exit.
     gevent.get_hub().threadpool.spawn(copy_context().run, _resolve, future, run)
     return future
 
@@ -82,10 +83,11 @@ def enter_on_native_loop(manager: AbstractAsyncContextManager[object]) -> Genera
 
 
 class _GreenletExecutor(ThreadPoolExecutor):
-    """An executor for name resolution and `to_thread` that starts one greenlet per call.
+    """An executor for name resolution and `to_thread` that starts a greenlet per call.
 
-    At exit Python joins the threads of a regular executor, which never completes for
-    greenlets of another native thread. asyncio accepts only subclasses of this type.
+    At exit, Python joins the threads of a regular executor, which hangs if they are
+    greenlets of another native thread. This class extends `ThreadPoolExecutor` only
+    because asyncio requires that type for its default executor.
     """
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:

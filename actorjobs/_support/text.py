@@ -9,7 +9,10 @@ from difflib import get_close_matches
 def plural(number: int, noun: str, format_number: Callable[[int], str] = str) -> str:
     """Return the number followed by the noun: `1 run`, `2 runs`, `3 retries`."""
     if number != 1:
-        noun = f"{noun[:-1]}ies" if noun.endswith("y") and noun[-2:-1] not in "aeiou" else f"{noun}s"
+        if noun.endswith("y") and noun[-2:-1] not in "aeiou":
+            noun = f"{noun[:-1]}ies"
+        else:
+            noun += "es" if noun.endswith(("s", "x", "ch", "sh")) else "s"
     return f"{format_number(number)} {noun}"
 
 
@@ -37,6 +40,6 @@ def closest_match(name: str, candidates: Iterable[str], cutoff: float = 0.6) -> 
 
 
 def did_you_mean(name: str, candidates: Iterable[str]) -> str:
-    """Return a suggestion to append to an error about an unknown name, or `""`."""
+    """Return `" Did you mean 'x'?"` to append to a full sentence, or `""`."""
     match = closest_match(name, candidates)
-    return "" if match is None else f": did you mean {match!r}?"
+    return "" if match is None else f" Did you mean {match!r}?"

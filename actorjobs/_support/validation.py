@@ -1,7 +1,8 @@
-"""Checks of values that users give: numbers and fixed choices. (`clock.seconds` checks durations.)
+"""Validate user-supplied numbers and choices. For durations, see `clock.seconds`.
 
-Each returns the value to use and raises `InvalidOption` for one that cannot work. Messages show numbers, never text:
-that may be a secret.
+Each check returns the value to use or raises `InvalidOption`. Its `name` argument is an
+option name or a lowercase noun phrase. Messages show numbers but never strings, which
+may be secrets.
 """
 
 from __future__ import annotations
@@ -13,29 +14,39 @@ from actorjobs.errors import InvalidOption, describe
 
 
 def check_number(value: object, name: str, *, low: float, high: float) -> float:
-    """A number from `low` to `high`."""
+    """Validate a number from `low` to `high`, inclusive."""
     if not is_between(value, low, high):
-        raise InvalidOption(f"{name} must be a number from {low:,.10g} to {high:,.10g}, not {describe(value)}")
+        raise InvalidOption(f"Expected {name} to be a number from {low:,.10g} to {high:,.10g}, got {describe(value)}.")
     return float(cast("float", value))
 
 
 def check_integer(value: object, name: str, *, low: int, high: int, hint: str = "") -> int:
-    """A whole number from `low` to `high`; the message ends with `hint`."""
+    """Validate an integer from `low` to `high`, inclusive.
+
+    `hint` is a full sentence to append to the error message.
+
+    Returns:
+        The validated integer.
+
+    Raises:
+        InvalidOption: The value is not an integer within the bounds.
+    """
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-        raise InvalidOption(f"{name} must be a whole number from {low:,} to {high:,}, not {describe(value)}{hint}")
+        message = f"Expected {name} to be an integer from {low:,} to {high:,}, got {describe(value)}."
+        raise InvalidOption(f"{message} {hint}" if hint else message)
     return int(value)
 
 
 def check_choice(value: object, name: str, choices: Any) -> Any:
-    """One of the strings of `choices`, a `Literal`."""
+    """Validate a string against `choices`, a `Literal` type."""
     allowed = get_args(choices)
     if not isinstance(value, str) or value not in allowed:
         *others, last = map(repr, allowed)
-        raise InvalidOption(f"{name} must be {', '.join(others)} or {last}, not {describe(value)}")
+        raise InvalidOption(f"Expected {name} to be {', '.join(others)} or {last}, got {describe(value)}.")
     return value
 
 
 def set_fields(target: object, **fields: object) -> None:
-    """Set fields of a frozen dataclass, for its own constructor."""
+    """Set the fields of a frozen dataclass from its constructor."""
     for name, value in fields.items():
         object.__setattr__(target, name, value)

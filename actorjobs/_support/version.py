@@ -1,4 +1,4 @@
-"""The release of this package."""
+"""The installed version of this package."""
 
 from __future__ import annotations
 
@@ -8,6 +8,12 @@ from importlib.metadata import version
 
 @cache
 def installed_version() -> str:
-    """Like 1.2.3. `PackageNotFoundError` if the code runs without being installed. Kept, since every runtime asks three
-    times, and each time the whole README would be parsed."""
+    """Return the package version, such as `1.2.3`.
+
+    The result is cached because each lookup parses the package metadata, which includes
+    the whole README.
+
+    Raises:
+        PackageNotFoundError: The package is not installed.
+    """
     return version("actorjobs")
