@@ -1,4 +1,4 @@
-"""`python -m actorjobs`."""
+"""The entry point for `python -m actorjobs`."""
 
 from actorjobs._cli.main import main
 

@@ -1,4 +1,4 @@
-"""Jobs: their definitions, their options, how they are dispatched, and the context of their handlers."""
+"""Job definitions, options, dispatching, and the handler context."""
 
 from __future__ import annotations
 

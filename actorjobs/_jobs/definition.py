@@ -1,4 +1,4 @@
-"""A job as dispatchers and workers use it: its name, its options, its payload and result types, and its handler."""
+"""Job definitions, which combine a name, options, types, and a handler."""
 
 from __future__ import annotations
 
@@ -33,9 +33,28 @@ DEFAULT_RETRY: Final = Retry()
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Definition(JobSignature):
-    """A job with its handler. `script` is module:qualname. `isolation` is None if the handler runs in the worker.
+    """A validated job, including its handler.
 
-    `constructor` reads the arguments that `Job.build()` has stored, if the job takes any.
+    `@job` and `Job` create definitions and expose them as `job.definition`. Most
+    attributes hold the validated value of the option of the same name in `JobOptions`.
+
+    Attributes:
+        script: The handler's import path, as `module:qualname`.
+        retry: The retry policy.
+        timeout: The time limit per attempt in seconds, or `None` for no limit.
+        aliases: The job's former names.
+        title: The human-readable name for a run, or `None`.
+        display_fields: The payload fields that identify a run in lists.
+        encrypt: Whether runs are encrypted when the runtime has encryption keys.
+        plaintext_fields: The payload fields that are stored unencrypted.
+        upcast: The function that migrates older payloads, or `None`.
+        messages: The codecs of the declared messages, by name.
+        isolation: The child process settings, or `None` to run in the worker process.
+        on_lease_loss: Whether the handler is canceled or continues after a lost lease.
+        limits: The job's concurrency limits, rate limits, and circuit breakers.
+        is_async: Whether the handler is a coroutine function.
+        constructor: The schema of the arguments of `Job.build`, or `None` if the job
+            has no constructor arguments.
     """
 
     retry: Retry = DEFAULT_RETRY
@@ -58,21 +77,41 @@ class Definition(JobSignature):
 
     @property
     def queue(self) -> str:
-        """The queue that its runs go to by default."""
+        """The default queue for this job's runs."""
         queue: str = self.template["queue"]
         return queue
 
     def encode_payload(self, value: object) -> Any:
-        """The JSON value of a payload: an instance of the payload's model, or JSON from outside."""
+        """Validate a payload and convert it to a JSON value.
+
+        Args:
+            value: An instance of the payload model, or raw JSON data.
+
+        Returns:
+            The JSON value to store.
+
+        Raises:
+            PayloadInvalid: The value does not match the payload type.
+        """
         return self.payload.encode(value)
 
     def decode_payload(
         self, json_text: str, constructor_args_json: str | None = None, *, version: int | None = None
     ) -> Any:
-        """The validated payload of a stored run, for `invoke`. Constructor arguments are checked if given.
+        """Decode and validate a stored payload, upcasting it if necessary.
 
-        `version` is that of the stored payload; None means the current one. `PayloadInvalid` for what does not fit; the
-        message does not show the payload.
+        Args:
+            json_text: The stored payload.
+            constructor_args_json: The stored constructor arguments. If given, they are
+                validated too.
+            version: The version of the stored payload. Defaults to the current version.
+
+        Returns:
+            The payload in the form that `invoke` expects.
+
+        Raises:
+            PayloadInvalid: Validation or upcasting failed, or `version` is newer than
+                this job's version. The message never includes payload values.
         """
         if constructor_args_json is not None:
             self.constructor_args(constructor_args_json)
@@ -82,42 +121,82 @@ class Definition(JobSignature):
 
     def _upcast(self, json_text: str, version: int) -> str:
         if version > self.version:
-            raise PayloadInvalid(f"payload has version {version}, but this code knows {self.name} up to {self.version}")
+            raise PayloadInvalid(
+                f"The payload has version {version}, "
+                f"but this code supports {self.name} only up to version {self.version}."
+            )
         if self.upcast is None:
             return json_text
         try:
             return encode(self.upcast(decode(json_text), version), what="the upcast payload")
         except PayloadInvalid:
             raise
-        except Exception as error:  # the user's code may raise anything, and its message may show the payload
-            raise PayloadInvalid(f"payload: upcast from version {version} raised {type(error).__name__}") from None
+        except Exception as error:  # User code can raise anything, and its message could expose the payload.
+            raise PayloadInvalid(
+                f"Upcasting the payload from version {version} raised {type(error).__name__}."
+            ) from None
 
     def constructor_args(self, json_text: str | None) -> Mapping[str, Any]:
-        """The stored arguments of the constructor. `PayloadInvalid` if they no longer fit, or if the job takes none."""
+        """Decode and validate stored constructor arguments.
+
+        Args:
+            json_text: The stored arguments, or `None` if the run has none.
+
+        Returns:
+            The keyword arguments for the job class.
+
+        Raises:
+            PayloadInvalid: The arguments no longer match the job's constructor.
+        """
         if self.constructor is not None:
             arguments: Mapping[str, Any] = self.constructor.codec.decode(json_text or "{}")
             return arguments
         if json_text not in (None, "", "{}", "null"):
-            raise PayloadInvalid("constructor_args: this job takes none")
+            raise PayloadInvalid("The run has constructor_args, but this job takes no constructor arguments.")
         return {}
 
     @property
     def handler(self) -> Callable[..., Any]:
-        """The function that does the work."""
+        """The decorated function, or the `perform` method of a job class."""
         raise NotImplementedError
 
     def invoke(self, bound: Any, constructor_args_json: str | None, ctx: JobContext[Any]) -> Any:
-        """Call the handler. Returns a coroutine if `is_async`; otherwise call this in a thread."""
+        """Call the handler. Unless `is_async` is true, call this method in a thread.
+
+        Args:
+            bound: The payload, as returned by `decode_payload`.
+            constructor_args_json: The stored constructor arguments, if any.
+            ctx: The context of the attempt.
+
+        Returns:
+            A coroutine if `is_async` is true, and the handler's result otherwise.
+        """
         raise NotImplementedError
 
     def backoff_override(self, failures: int, error: BaseException, constructor_args_json: str | None) -> float | None:
-        """Seconds until the next attempt as the job's `backoff()` returns them; None if `retry` decides."""
+        """Return the retry delay from the job class's `backoff` method.
+
+        Args:
+            failures: The number of failures so far, including this one.
+            error: The exception that the handler raised.
+            constructor_args_json: The stored constructor arguments, if any.
+
+        Returns:
+            The delay in seconds, or `None` to use the retry policy's backoff.
+        """
         return None
 
     def with_defaults(self, defaults: JobDefaults) -> Definition:
-        """This job with the runtime's defaults for what it does not set."""
-        given = {name: value for name, value in defaults.explicit_options().items() if name in ("retry", "timeout")}
-        missing = {name: value for name, value in given.items() if name not in self.declared}
+        """Apply a runtime's default `retry` and `timeout`.
+
+        Args:
+            defaults: The runtime's defaults.
+
+        Returns:
+            A definition that uses the defaults wherever the job sets no value.
+        """
+        options = {name: value for name, value in defaults.explicit_options().items() if name in ("retry", "timeout")}
+        missing = {name: value for name, value in options.items() if name not in self.declared}
         return replace(self, **missing) if missing else self
 
 
@@ -139,27 +218,27 @@ class FunctionDefinition(Definition):
         return self.function(bound, *context)
 
 
-foreign: dict[type, Callable[[Any], Definition]] = {}
-"""What returns the definition of jobs that another framework has made, such as Django's tasks, by their type."""
+definition_adapters: dict[type, Callable[[Any], Definition]] = {}
+"""Adapters that return a `Definition` for another framework's task, by task type."""
 
 
 def _import_definition(script: str) -> Definition:
     """Import the job at `module:qualname` and return its definition."""
     module, _, path = script.partition(":")
     job = attrgetter(path)(import_module(module))
-    convert = foreign.get(job.__class__)
+    convert = definition_adapters.get(job.__class__)
     definition = convert(job) if convert else getattr(job, "definition", None)
     if not isinstance(definition, Definition):
-        raise not_a_job(job)
+        raise not_a_job_error(job)
     return definition
 
 
-def not_a_job(value: object) -> InvalidOption:
-    """Return the error for a value that was passed in place of a job."""
-    hint = ": decorate it with @job(...)" if callable(value) else ""
+def not_a_job_error(value: object) -> InvalidOption:
+    """Return the error for a value that is not a job."""
+    hint = " Decorate it with @job(...)." if callable(value) else ""
     if type(value) in (list, tuple):
-        hint = ": pass the jobs one by one, as in (*jobs)"
-    return InvalidOption(f"not a job: a value of type {type(value).__name__}{hint}")
+        hint = " Pass the jobs as separate arguments, as in (*jobs)."
+    return InvalidOption(f"Expected a job, got a value of type {type(value).__name__}.{hint}")
 
 
 DefinitionT = TypeVar("DefinitionT", bound=Definition)
@@ -174,17 +253,25 @@ def define(
     script: str,
     options: Mapping[str, Any],
     constructor: ParametersPayload | None = None,
-    **own: Any,
+    **extra_fields: Any,
 ) -> DefinitionT:
-    """The definition of a job with these `JobOptions`; `own` are the other fields of its kind. `InvalidOption` for what
-    cannot work."""
-    # An empty list of tags counts as left out, so that `JobDefaults` can set them.
+    """Validate a job's `JobOptions` and build its definition.
+
+    `extra_fields` holds the remaining fields of the `Definition` subclass `kind`.
+
+    Returns:
+        An instance of `kind`.
+
+    Raises:
+        InvalidOption: An option is invalid or conflicts with another option.
+    """
+    # Treat an empty list of tags as unset, so that `JobDefaults` can supply tags.
     checked = check_options({**options, "tags": options.get("tags") or None}, checks=JOB_CHECKS)
     _replace_retries(checked)
     declared = {option: checked.pop(option) for option in EnvelopeOptions.__annotations__ if option in checked}
     aliases = checked.get("aliases", ())
     if name in aliases or len(set(aliases)) < len(aliases):
-        raise InvalidOption("aliases must differ from the job's name and from each other")
+        raise InvalidOption("aliases must differ from the job's name and from each other.")
     if declared.get("unique") is not None and payload.fields is not None:
         declared["unique"].check_fields([*payload.fields, *(constructor.fields if constructor else ())])
     if payload.fields is not None:
@@ -193,7 +280,9 @@ def define(
         for option in ("display_fields", "plaintext_fields"):
             _check_fields(option, [path.partition(".")[0] for path in checked.get(option, ())], payload.fields)
     if "isolation" in checked and "<locals>" in script:
-        raise InvalidOption("isolation= needs a handler at the top level of a module: a child process must import it")
+        raise InvalidOption(
+            "isolation= requires a handler at the top level of a module, because the child process imports it."
+        )
     return kind(
         name=name,
         payload=payload,
@@ -204,31 +293,36 @@ def define(
         retry=declared.get("retry", DEFAULT_RETRY),
         timeout=declared.get("timeout"),
         **checked,
-        **own,
+        **extra_fields,
     )
 
 
-def _check_fields(option: str, named: Iterable[str], known: Iterable[str]) -> None:
-    """`InvalidOption` if the option names a field that the payload does not have."""
-    if unknown := {*named} - {*known}:
-        raise InvalidOption(f"{option}: there is no field {min(unknown)!r}; the payload has {', '.join(sorted(known))}")
+def _check_fields(option: str, referenced: Iterable[str], available: Iterable[str]) -> None:
+    """Raise `InvalidOption` if the option refers to an unknown payload field."""
+    unknown = set(referenced) - set(available)
+    if unknown:
+        raise InvalidOption(
+            f"{option} refers to an unknown field {min(unknown)!r}. "
+            f"Available fields: {', '.join(sorted(available)) or 'none'}."
+        )
 
 
 def _replace_retries(options: dict[str, Any]) -> None:
-    """Replace `retries` and `retry_delay` by the `retry` that they stand for."""
-    retries, delay = options.pop("retries", None), options.pop("retry_delay", None)
+    """Replace the `retries` and `retry_delay` shorthands with an equivalent `retry`."""
+    retries = options.pop("retries", None)
+    delay = options.pop("retry_delay", None)
     if retries is None and delay is None:
         return
     if "retry" in options:
-        raise InvalidOption("retry= does not go with retries= and retry_delay=: give one or the other")
+        raise InvalidOption("retry= cannot be combined with retries= or retry_delay=. Use one form or the other.")
     attempts = DEFAULT_RETRY.attempts if retries is None else retries + 1
     options["retry"] = Retry(attempts) if delay is None else Retry(attempts, Fixed(delay))
 
 
 @contextmanager
 def prefix_errors(job: str) -> Generator[None]:
-    """Begin the message of every `InvalidOption` below with the job's name."""
+    """Add the job name to any `InvalidOption` raised inside the block."""
     try:
         yield
     except InvalidOption as error:
-        raise InvalidOption(f"job {job!r}: {error}") from None
+        raise InvalidOption(f"Invalid job {job!r}: {error}") from None

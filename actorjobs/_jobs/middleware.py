@@ -1,4 +1,4 @@
-"""Middleware around dispatches and handlers, and observers of events."""
+"""Types for handler middleware, dispatch middleware, and observers."""
 
 from __future__ import annotations
 
@@ -15,26 +15,39 @@ if TYPE_CHECKING:
     from actorjobs._jobs.context import JobContext
 
 CallNext: TypeAlias = Callable[..., Awaitable[Any]]
-"""Calls the next middleware, or the handler. The context may be passed or left out."""
+"""The function that calls the next middleware or the handler.
+
+Passing the context is optional, so `call_next()` and `call_next(ctx)` both work.
+"""
 
 Middleware: TypeAlias = Callable[["JobContext[Any]", CallNext], Awaitable[Any]]
-"""`async def middleware(ctx, call_next)` wraps each attempt, in the handler's task. What it returns or raises counts as
-the result or error of the handler."""
+"""A function `async def middleware(ctx, call_next)` that wraps every attempt.
+
+It runs in the handler's task. Its return value becomes the attempt's result, and an
+exception that it raises becomes the attempt's error.
+"""
 
 DispatchNext: TypeAlias = Callable[[Envelope], Awaitable[Accepted]]
+"""The function that passes an envelope to the next dispatch middleware or the store."""
 
 DispatchMiddleware: TypeAlias = Callable[[Envelope, DispatchNext], Awaitable[Accepted]]
-"""`async def middleware(envelope, call_next)` wraps each dispatch, before the policy is checked. It may pass on a
-changed envelope, or raise."""
+"""A function `async def middleware(envelope, call_next)` that wraps every dispatch.
+
+It runs before the policy check. It can pass a modified envelope to `call_next`, or
+raise an exception to reject the dispatch.
+"""
 
 Observer: TypeAlias = Callable[[Observation], Awaitable[None] | None]
-"""Called after each event. Its errors and delays do not affect runs. A plain function is called on the event loop and
-must not block."""
+"""A function that receives an `Observation` after each event.
+
+A slow or failing observer does not affect runs. A plain `def` observer is called on the
+event loop, so it must not block.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hooks:
-    """The middleware and observers of a runtime. `InvalidOption` for what cannot be called."""
+    """The validated middleware and observers of a runtime."""
 
     middleware: Sequence[Middleware] = ()
     dispatch_middleware: Sequence[DispatchMiddleware] = ()
@@ -42,19 +55,22 @@ class Hooks:
 
     def __post_init__(self) -> None:
         for name in ("middleware", "dispatch_middleware"):
-            for given in getattr(self, name):
-                if not _is_async(given) or not _takes_two(given):
-                    raise InvalidOption(f"{name}= takes functions like `async def middleware(ctx, call_next)`")
+            for middleware in getattr(self, name):
+                if not _is_async(middleware) or not _accepts_two_arguments(middleware):
+                    raise InvalidOption(
+                        f"{name}= expects async functions with two parameters, "
+                        "such as `async def middleware(ctx, call_next)`."
+                    )
         if not all(callable(observer) for observer in self.observers):
-            raise InvalidOption("observers= takes functions of one argument, an Observation")
+            raise InvalidOption("observers= expects functions that take one argument, an Observation.")
 
 
 def _is_async(value: object) -> bool:
-    call = getattr(value, "__call__", None)  # noqa: B004 - for objects with an async __call__
+    call = getattr(value, "__call__", None)  # noqa: B004 - Detects objects with an async __call__.
     return inspect.iscoroutinefunction(value) or inspect.iscoroutinefunction(call)
 
 
-def _takes_two(value: Any) -> bool:
+def _accepts_two_arguments(value: Any) -> bool:
     try:
         get_signature(value).bind("ctx", "call_next")
     except (TypeError, ValueError):

@@ -1,9 +1,15 @@
-"""Lanes: which limits a run has to wait for.
+"""Partition keys, which group waiting runs by the limits that apply to them.
 
-Due runs of a queue that have the same limits, priority and share wait in one lane, first come, first served. The text
-of a lane says all of this, for example `5=acme|crm-api|customer_id=42`: 9 minus the priority, the share, and the keys
-of the limits (`|` stands for `SEPARATOR`). So lanes sort by priority. A run that is not due yet, or whose queue has no
-limits, has the lane "".
+The due runs of a queue that have the same priority, fairness key, and limit keys form a
+FIFO partition. The partition key encodes all three. For example,
+`5=acme|crm-api|customer_id=42` has these parts (`|` stands for `SEPARATOR`):
+
+- `5` encodes priority 4. It is stored as `9 - priority`, so higher priorities sort
+  first.
+- `acme` is the fairness key.
+- `crm-api` and `customer_id=42` are the limit keys.
+
+The partition key is empty if the run is not yet due or no limits apply to its queue.
 """
 
 from __future__ import annotations
@@ -28,171 +34,192 @@ from actorjobs.errors import ActorJobsError, InvalidOption
 logger = logging.getLogger("actorjobs.limits")
 
 SEPARATOR: Final = "\x1f"
-LONGEST_LANE: Final = 500
-"""The column of the store has so many characters."""
-MOST_RULES: Final = 100_000
+MAX_PARTITION_KEY_LENGTH: Final = 500
+"""The width of the `partition_key` column, in characters."""
+MAX_CACHE_SIZE: Final = 100_000
 NO_RULE: Final = Rule()
-AWAKE: Final = "\x01"
-"""Stands at the end of a lane in the place of keys that only limit a rate. There a handler goes on after a sleep, which
-is no new start."""
+RESUMED: Final = "\x01"
+"""The suffix that marks the partition key of a resumed run.
+
+Resuming after a sleep does not count as a start, so rate limits do not apply. The
+suffix replaces the limit keys that have only a rate limit.
+"""
 UNKNOWN: Final = "?"
-"""The value of all runs for which a function of `by=` fails in a worker. So a limit never ends unnoticed."""
+"""The fallback value when a `by=` function fails in a worker.
+
+All affected runs share this value, so the failure never silently disables a limit.
+"""
 DYNAMIC: Final = ("job", "queue", "tenant")
-"""Keys that operators can limit although no job names them, as in `tenant=acme`."""
+"""The key names that operators can limit without a declaration, as in `tenant=acme`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Key:
+class _KeySpec:
     name: str
     by: By | None
     is_hidden: bool = False
-    """Whether nobody may be shown the value."""
+    """Whether the value is secret and must be replaced with a digest."""
 
 
 @lru_cache(65536)
 def parse_limit_keys(partition_key: str) -> tuple[str, ...]:
-    """The keys of a lane's limits."""
-    return tuple(key for key in partition_key.split(SEPARATOR)[1:] if key != AWAKE)
+    """Return the limit keys in a partition key."""
+    return tuple(key for key in partition_key.split(SEPARATOR)[1:] if key != RESUMED)
 
 
 @lru_cache(65536)
 def parse_fairness_key(partition_key: str) -> str:
-    """The share of a fair queue that a lane belongs to. "" in other queues."""
+    """Return the fairness key in a partition key, or `""` without fair queueing."""
     return partition_key.partition(SEPARATOR)[0][2:]
 
 
 def limit_name(key: str) -> str:
-    """The name that all keys of one limit share: `customer_id` for `customer_id=42`."""
+    """Return the name of a limit key, such as `customer_id` for `customer_id=42`."""
     return key.partition("=")[0]
 
 
 def limit_key(name: str, value: object) -> str:
-    """The key that a limit has for this value, as in `tenant=acme`. A long or unusual value becomes a digest."""
-    return f"{name}={_text(value)}"
+    """Build a limit key such as `tenant=acme`, hashing long or unprintable values."""
+    return f"{name}={_format_value(value)}"
 
 
-class _Known(NamedTuple):
-    """What operators have set, and what was found out since. In one value, because claims may read it in another
-    thread."""
+class _State(NamedTuple):
+    """The operators' overrides and the caches derived from them.
+
+    The object is replaced as a whole, because a claim may read it from another thread.
+    """
 
     settings: Mapping[str, Rule]
     rules: dict[str, Rule]
-    fitting: dict[tuple[str, str, str, str | None], bool]
+    current: dict[tuple[str, str, str, str | None], bool]
 
 
 class Partitions:
-    """The limits that this code declares, with the settings of operators."""
+    """The limits declared in code, combined with the operators' overrides."""
 
     def __init__(self, jobs: Mapping[str, Definition], queues: Mapping[str, Queue]) -> None:
-        """`InvalidOption` when two declarations give one key different limits."""
+        """Collect the limits of the given jobs and queues.
+
+        Raises:
+            InvalidOption: Two declarations conflict, or a queue's limit refers to an
+                unknown field.
+        """
         self._jobs = jobs
         self._queues = queues
         self.declared: dict[str, Rule] = {}
         self._adopted: dict[str, Rule] = {}
-        """The limits of newer workers, for keys that this code does not declare."""
-        self._counts_by: dict[str, bool] = {}
-        """Whether each value of a key has a limit of its own."""
-        self._known = _Known({}, {}, {})
+        """The limits published by newer workers, for keys this code does not declare."""
+        self._is_per_value: dict[str, bool] = {}
+        """Whether each key name has a separate limit per value."""
+        self._state = _State({}, {}, {})
         self._is_dynamic = False
-        self._failing = set[str]()
-        """Functions of `by=` that have failed in this worker."""
-        self._of_job = {
-            name: self._declare(one.limits, f"job={one.name}", f"job {one.name!r}", one.hidden_fields)
-            for name, one in jobs.items()
-            if one.limits
+        self._failing: set[str] = set()
+        """The names of the `by=` functions whose failure this worker has logged."""
+        self._job_keys = {
+            name: self._declare(job.limits, f"job={job.name}", f"job {job.name!r}", job.hidden_fields)
+            for name, job in jobs.items()
+            if job.limits
         }
-        self._of_queue = {
-            name: self._declare(one.limits, f"queue={name}", f"queue {name!r}")
-            for name, one in queues.items()
-            if one.limits
+        self._queue_keys = {
+            name: self._declare(queue.limits, f"queue={name}", f"queue {name!r}")
+            for name, queue in queues.items()
+            if queue.limits
         }
         for name, queue in queues.items():
             self._check_fields(
-                name, {*field_names(queue.fair_by), *(one for limit in queue.limits for one in limit.fields)}
+                name, {*field_names(queue.fair_by), *(field for limit in queue.limits for field in limit.fields)}
             )
-        limited = {jobs[name].queue for name in self._of_job}
-        self.governed = limited.union(name for name, one in queues.items() if one.limits or one.fair_by is not None)
-        self.has_any = bool(self.governed)
-        """Whether there are limits or fair shares at all."""
+        limited = {jobs[name].queue for name in self._job_keys}
+        self.partitioned_queues = limited.union(
+            name for name, queue in queues.items() if queue.limits or queue.fair_by is not None
+        )
+        self.has_any = bool(self.partitioned_queues)
+        """Whether any job or queue has limits or fair queueing."""
 
-    def _check_fields(self, queue: str, wanted: set[str]) -> None:
-        """`InvalidOption` if a queue counts by a field that none of its jobs has."""
-        known = [one.payload.fields for one in self._jobs.values() if one.queue == queue]
-        names = {"tenant", *(name for fields in known for name in fields or ())}
-        if known and None not in known and (unknown := wanted - names):
+    def _check_fields(self, queue: str, referenced: set[str]) -> None:
+        """Raise `InvalidOption` if none of the queue's jobs has a referenced field."""
+        job_fields = [job.payload.fields for job in self._jobs.values() if job.queue == queue]
+        names = {"tenant", *(name for fields in job_fields for name in fields or ())}
+        if job_fields and None not in job_fields and (unknown := referenced - names):
             raise InvalidOption(
-                f"queue {queue!r}: no job has a field {min(unknown)!r}; their payloads have {', '.join(sorted(names))}"
+                f"No job in queue {queue!r} has a field {min(unknown)!r}. "
+                f"Available fields: {', '.join(sorted(names)) or 'none'}."
             )
 
     def _declare(
         self, limits: Iterable[Limit], default: str, owner: str, hidden: frozenset[str] = frozenset()
-    ) -> tuple[_Key, ...]:
-        keys: dict[str, _Key] = {}
+    ) -> tuple[_KeySpec, ...]:
+        keys: dict[str, _KeySpec] = {}
         for limit in limits:
-            name, rule = limit.key or default, limit_to_rule(limit)
-            counts_by = limit.by is not None
-            if self._counts_by.setdefault(name, counts_by) != counts_by or (name in keys and keys[name].by != limit.by):
+            name = limit.key or default
+            rule = limit_to_rule(limit)
+            is_per_value = limit.by is not None
+            if self._is_per_value.setdefault(name, is_per_value) != is_per_value or (
+                name in keys and keys[name].by != limit.by
+            ):
                 raise InvalidOption(
-                    f"{owner}: two limits with the key {name!r} count for different things: name one anew"
+                    f"The limit key {name!r} of {owner} is declared with different by= values. "
+                    "Give one of the limits another key=."
                 )
-            known = self.declared.get(name, Rule())
+            existing = self.declared.get(name, Rule())
             for field in fields(Rule):
-                before, given = getattr(known, field.name), getattr(rule, field.name)
-                if None not in (before, given) and before != given:
+                old_value = getattr(existing, field.name)
+                new_value = getattr(rule, field.name)
+                if None not in (old_value, new_value) and old_value != new_value:
                     raise InvalidOption(
-                        f"{owner}: {name!r} has two different limits of one kind "
-                        f"({Rule(**{field.name: before})}; {rule}): "
-                        "give both the same, or use key= to tell them apart"
+                        f"The limit key {name!r} of {owner} has conflicting limits "
+                        f"({Rule(**{field.name: old_value})}; {rule}). "
+                        "Use the same values for both, or separate them with key=."
                     )
-            self.declared[name] = known.overridden_by(rule)
-            keys[name] = _Key(name=name, by=limit.by, is_hidden=bool(limit.fields & hidden))
-        # What many runs share comes first: see `next_lanes` of the store.
+            self.declared[name] = existing.overridden_by(rule)
+            keys[name] = _KeySpec(name=name, by=limit.by, is_hidden=bool(limit.fields & hidden))
+        # Keys that many runs share come first. The store relies on this order when it scans partitions.
         return tuple(sorted(keys.values(), key=lambda key: (key.by is not None, key.name)))
 
     @property
     def settings(self) -> Mapping[str, Rule]:
-        """What operators have set, by key or by the name of keys."""
-        return self._known.settings
+        """The operators' overrides, by limit key or key name."""
+        return self._state.settings
 
     @settings.setter
     def settings(self, settings: Mapping[str, Rule]) -> None:
-        self._known = _Known(settings, {}, {})
+        self._state = _State(settings, {}, {})
         self._is_dynamic = any(limit_name(key) in DYNAMIC for key in settings)
-        self.has_any = bool(self.governed or self._is_dynamic)
+        self.has_any = bool(self.partitioned_queues or self._is_dynamic)
 
     def rule(self, key: str) -> Rule | None:
-        """The limits of a key, None if it has none."""
-        settings, rules, _ = self._known
+        """Return the effective limits for a key, or `None` if it is unlimited."""
+        settings, rules, _ = self._state
         rule = rules.get(key)
         if rule is None:
-            if len(rules) > MOST_RULES:
+            if len(rules) > MAX_CACHE_SIZE:
                 rules.clear()
             name = limit_name(key)
             declared = self.declared.get(key) or self.declared.get(name)
             declared = declared or self._adopted.get(key) or self._adopted.get(name) or NO_RULE
             rule = declared.overridden_by(settings.get(name)).overridden_by(settings.get(key))
-            if key == f"{name}=" or rule == NO_RULE:  # without a value there is no limit
+            if key == f"{name}=" or rule == NO_RULE:  # Runs whose `by=` value is None are unlimited.
                 rule = NO_RULE
             rules[key] = rule
         return None if rule is NO_RULE else rule
 
     def adopt(self, limits: Mapping[str, Mapping[str, Any]]) -> None:
-        """Enforce the limits that a newer worker has published, for keys that this code does not declare."""
+        """Enforce a newer worker's limits for keys that this code does not declare."""
         adopted = dict(self._adopted)
         for key, rule in limits.items():
-            with suppress(InvalidOption):  # corrupt, or from a newer release of the library
+            with suppress(InvalidOption):  # The rule is corrupt or comes from a newer library version.
                 adopted[key] = Rule.from_json(rule)
         if adopted != self._adopted:
             self._adopted = adopted
-            self._known = _Known(self.settings, {}, {})
+            self._state = _State(self.settings, {}, {})
 
     def layouts(self) -> dict[str, str]:
-        """Return a digest of the partition keys of each limited job and queue.
+        """Return a digest of the partition key format of each limited job and queue.
 
-        Two workers with the same digests put a run into the same kind of partition.
+        Workers with the same digests build their partition keys from the same parts.
         """
-        declared = {f"job {name}": keys for name, keys in self._of_job.items()}
-        declared |= {f"queue {name}": keys for name, keys in self._of_queue.items()}
+        declared = {f"job {name}": keys for name, keys in self._job_keys.items()}
+        declared |= {f"queue {name}": keys for name, keys in self._queue_keys.items()}
         parts = {
             name: [key.name if key.by is None else f"{key.name}=" for key in keys] for name, keys in declared.items()
         }
@@ -200,131 +227,143 @@ class Partitions:
             parts.setdefault(f"queue {queue}", []).append("=")
         return {name: digest_value(SEPARATOR.join(keys)) for name, keys in parts.items()}
 
-    def governs(self, queue: str) -> bool:
-        """Whether all due runs of the queue wait in lanes."""
-        return self._is_dynamic or queue in self.governed
+    def is_partitioned(self, queue: str) -> bool:
+        """Return `True` if all due runs of the queue are partitioned."""
+        return self._is_dynamic or queue in self.partitioned_queues
 
     def is_limited(self, job: str) -> bool:
-        return job in self._of_job
+        return job in self._job_keys
 
     def reads_payload(self, job: str, queue: str) -> bool:
-        """Whether the lane of such a run depends on its payload."""
+        """Return `True` if the partition key depends on the run's payload."""
         fair_by = self._queues[queue].fair_by if queue in self._queues else None
-        return any(by not in (None, "tenant") for by in (fair_by, *(key.by for key in self._keys(job, queue))))
+        return any(by not in (None, "tenant") for by in (fair_by, *(key.by for key in self._declared_keys(job, queue))))
 
-    def weight(self, queue: str, share: str) -> float:
-        found = self._queues.get(queue)
-        return 1.0 if found is None else found.weights.get(share, 1.0)
+    def weight(self, queue: str, fairness_key: str) -> float:
+        config = self._queues.get(queue)
+        return 1.0 if config is None else config.weights.get(fairness_key, 1.0)
 
     def is_fair(self, queue: str) -> bool:
-        found = self._queues.get(queue)
-        return found is not None and found.fair_by is not None
+        config = self._queues.get(queue)
+        return config is not None and config.fair_by is not None
 
     def assign(self, envelope: Envelope) -> Envelope:
-        """The envelope with the lane that its run will wait in. `InvalidOption` if a function of `by=` fails."""
+        """Return the envelope with its partition key set.
+
+        Raises:
+            InvalidOption: A `by=` function failed.
+        """
         is_due = not (envelope.delay or envelope.run_at or envelope.after)
-        partition_key = (
-            self.compute_key(envelope) if is_due and envelope.job in self._jobs else ""
-        )  # else workers do this
-        return (
-            envelope
-            if partition_key == envelope.partition_key
-            else envelope.model_copy(update={"partition_key": partition_key})
-        )
+        # Workers assign the partition later if the run is not yet due or its job is not registered here.
+        partition_key = self.compute_key(envelope) if is_due and envelope.job in self._jobs else ""
+        if partition_key == envelope.partition_key:
+            return envelope
+        return envelope.model_copy(update={"partition_key": partition_key})
 
     def compute_key(self, run: Envelope, *, strict: bool = True, resumed: bool = False) -> str:
-        """The lane of a due run. Only the fields that tell its limits are read. Unless `strict`, all runs for which
-        a function of `by=` fails have one key. `resumed`: see `AWAKE`."""
-        if not (self.governs(run.queue) or self.is_limited(run.job)):
+        """Compute the partition key of a due run.
+
+        Only the envelope fields that affect limits are read. If a `by=` function fails,
+        this method raises when `strict` is true and uses `UNKNOWN` otherwise. If
+        `resumed` is true, keys that have only a rate limit are replaced with `RESUMED`.
+
+        Returns:
+            The partition key.
+        """
+        if not (self.is_partitioned(run.queue) or self.is_limited(run.job)):
             return ""
-        keys = self._dynamic(run.job, run.queue, run.tenant)
-        keys += [self._key(key, run, strict) for key in self._keys(run.job, run.queue)]
+        keys = self._dynamic_keys(run.job, run.queue, run.tenant)
+        keys += [self._format_key(key, run, strict) for key in self._declared_keys(run.job, run.queue)]
         fair_by = self._queues[run.queue].fair_by if run.queue in self._queues else None
-        share = "" if fair_by is None else f"={_text(self._value(fair_by, run, strict))}"
+        fairness = "" if fair_by is None else f"={_format_value(self._resolve_value(fair_by, run, strict))}"
         keys = [key for index, key in enumerate(keys) if key not in keys[:index]]
         if resumed:
-            keys = [*(key for key in keys if not self._is_only_rate(key)), AWAKE]
-        partition_key = SEPARATOR.join([f"{9 - run.priority}{share}", *keys])
-        if len(partition_key) > LONGEST_LANE:
+            keys = [*(key for key in keys if not self._is_rate_only(key)), RESUMED]
+        partition_key = SEPARATOR.join([f"{9 - run.priority}{fairness}", *keys])
+        if len(partition_key) > MAX_PARTITION_KEY_LENGTH:
             short = (f"{limit_name(key)}={digest_value(key)}" if "=" in key else key for key in keys)
-            partition_key = SEPARATOR.join([f"{9 - run.priority}{share}", *short])
+            partition_key = SEPARATOR.join([f"{9 - run.priority}{fairness}", *short])
         return partition_key
 
-    def _is_only_rate(self, key: str) -> bool:
-        name = key if key in self.declared else limit_name(key)  # such as `job=mail:send`
+    def _is_rate_only(self, key: str) -> bool:
+        name = (
+            key if key in self.declared else limit_name(key)
+        )  # A declared name can contain "=", as in `job=mail:send`.
         rule = self.declared.get(name, NO_RULE).overridden_by(self.settings.get(name))
         return rule.rate is not None and rule.concurrency is None and rule.breaker is None and not rule.is_paused
 
     def is_current(self, partition_key: str, job: str, queue: str, tenant: str | None) -> bool:
-        """Whether the lane has the limits that such a run has by now, and a share if the queue is fair."""
-        fitting, kind = self._known.fitting, (partition_key, job, queue, tenant)
-        if kind not in fitting:
-            if len(fitting) > MOST_RULES:
-                fitting.clear()
-            fitting[kind] = self._fits(*kind)
-        return fitting.get(kind, True)
+        """Return `True` if a partition key matches the current limits and fairness."""
+        current = self._state.current
+        cache_key = (partition_key, job, queue, tenant)
+        if cache_key not in current:
+            if len(current) > MAX_CACHE_SIZE:
+                current.clear()
+            current[cache_key] = self._matches_limits(*cache_key)
+        return current.get(cache_key, True)
 
-    def _fits(self, partition_key: str, job: str, queue: str, tenant: str | None) -> bool:
-        keys = [key.name if key.by is None else f"{key.name}=" for key in self._keys(job, queue)]
-        keys += self._dynamic(job, queue, tenant)
-        if partition_key.endswith(AWAKE):
-            keys = [key for key in keys if not self._is_only_rate(key)]
-        has_share = partition_key.partition(SEPARATOR)[0][1:2] == "="
-        return has_share == self.is_fair(queue) and {*map(_kind, keys)} == {
-            *map(_kind, parse_limit_keys(partition_key))
-        }
+    def _matches_limits(self, partition_key: str, job: str, queue: str, tenant: str | None) -> bool:
+        keys = [key.name if key.by is None else f"{key.name}=" for key in self._declared_keys(job, queue)]
+        keys += self._dynamic_keys(job, queue, tenant)
+        if partition_key.endswith(RESUMED):
+            keys = [key for key in keys if not self._is_rate_only(key)]
+        has_fairness_key = partition_key.partition(SEPARATOR)[0][1:2] == "="
+        if has_fairness_key != self.is_fair(queue):
+            return False
+        return set(map(_strip_value, keys)) == set(map(_strip_value, parse_limit_keys(partition_key)))
 
-    def _keys(self, job: str, queue: str) -> tuple[_Key, ...]:
-        return self._of_queue.get(queue, ()) + self._of_job.get(job, ())
+    def _declared_keys(self, job: str, queue: str) -> tuple[_KeySpec, ...]:
+        return self._queue_keys.get(queue, ()) + self._job_keys.get(job, ())
 
-    def _dynamic(self, job: str, queue: str, tenant: str | None) -> list[str]:
-        """The keys that operators have limited for this run, beside those of its job."""
+    def _dynamic_keys(self, job: str, queue: str, tenant: str | None) -> list[str]:
+        """Return the run's tenant, queue, and job keys that an operator has limited."""
         if not self._is_dynamic:
             return []
         values = {"tenant": tenant, "queue": queue, "job": job}
         keys = {name: limit_key(name, value) for name, value in values.items() if value}
         return [key for name, key in keys.items() if name in self.settings or key in self.settings]
 
-    def _key(self, key: _Key, run: Envelope, strict: bool) -> str:
+    def _format_key(self, key: _KeySpec, run: Envelope, strict: bool) -> str:
         if key.by is None:
             return key.name
-        text = _text(self._value(key.by, run, strict))
+        text = _format_value(self._resolve_value(key.by, run, strict))
         return f"{key.name}={digest_value(text) if key.is_hidden and text else text}"
 
-    def _value(self, by: By, run: Envelope, strict: bool) -> object:
+    def _resolve_value(self, by: By, run: Envelope, strict: bool) -> object:
         if by == "tenant":
             return run.tenant
         if not callable(by):
             if isinstance(by, str):
                 payload = run.payload
                 return cast("dict[str, Any]", payload).get(by) if isinstance(payload, dict) else None
-            values = [self._value(one, run, strict) for one in by]
-            return None if None in values else "/".join(map(_text, values))
+            values = [self._resolve_value(name, run, strict) for name in by]
+            return None if None in values else "/".join(map(_format_value, values))
         name = getattr(by, "__name__", "by")
+        has_returned = False
         try:
             value = by(self._jobs[run.job].decode_payload(encode(run.payload), version=run.version))
-            return value if value is None else _text(value)
-        except Exception as error:  # the user's code may raise anything, and its message may show the payload
+            has_returned = True
+            return value if value is None else _format_value(value)
+        except Exception as error:  # User code can raise anything, and its message could expose the payload.
+            reason = "did not return a string or a number" if has_returned else f"raised {type(error).__name__}"
             if not strict:
                 if name not in self._failing:
                     self._failing.add(name)
-                    logger.warning("limits of %s: %s() raised %s", run.job, name, type(error).__name__)
-                return UNKNOWN  # the attempt may say what is wrong with the payload
+                    logger.warning("Could not compute a limit key for %s: %s() %s", run.job, name, reason)
+                return UNKNOWN  # Let the attempt report any error in the payload.
             if isinstance(error, ActorJobsError):
                 raise
-            raise InvalidOption(
-                f"limits of {run.job}: {name}() raised {type(error).__name__}, or returned no string or number"
-            ) from None
+            raise InvalidOption(f"Could not compute a limit key for {run.job}: {name}() {reason}.") from None
 
 
-def _kind(key: str) -> str:
-    """The key without its value."""
+def _strip_value(key: str) -> str:
+    """Return a limit key without its value, keeping the `=` if there is one."""
     name, has_value, _ = key.partition("=")
     return name + has_value
 
 
-def _text(value: object) -> str:
-    """The value as a part of a lane. Long and unusual ones become a digest."""
+def _format_value(value: object) -> str:
+    """Format a value for a partition key, hashing it if it is long or unprintable."""
     if value is None:
         return ""
     text = value if isinstance(value, str) else orjson.dumps(value, option=orjson.OPT_SORT_KEYS).decode()
@@ -332,5 +371,5 @@ def _text(value: object) -> str:
 
 
 def digest_value(text: str) -> str:
-    """What stands in a key for a value that is long, unusual or secret."""
+    """Return the digest that replaces a long, unprintable, or secret value in a key."""
     return "#" + sha256(text.encode()).hexdigest()[:16]

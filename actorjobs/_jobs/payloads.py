@@ -1,4 +1,4 @@
-"""Payloads: what a job takes, as a pydantic model or as the parameters of its function."""
+"""Payload schemas, defined by a Pydantic model or by a function's parameters."""
 
 from __future__ import annotations
 
@@ -16,74 +16,101 @@ from typing_extensions import TypedDict, is_typeddict
 
 from actorjobs._codec import LIMITS, TypeCodec, encode_each
 from actorjobs._jobs.options.spec import Options
-from actorjobs._support.annotations import unaliased
+from actorjobs._support.annotations import resolve_alias
 from actorjobs.errors import InvalidOption, PayloadInvalid
 
 
 @dataclass(frozen=True, slots=True)
 class Traced:
-    """Marks a payload field or parameter whose value spans should show: `order: Annotated[str, Traced()]`.
+    """An annotation that includes a payload field or parameter in trace spans.
 
-    Other fields never appear in traces.
+    Fields without this annotation never appear in traces.
+
+    Example:
+        ```python
+        class Order(BaseModel):
+            id: Annotated[str, aj.Traced()]
+            email: str
+        ```
     """
 
 
 @cache
-def _object_in(annotation: Any) -> bool:
+def _schema_allows_object(annotation: Any) -> bool:
     schema = TypeAdapter(annotation).json_schema()
-    return any(one.get("type", "object") == "object" for one in schema.get("anyOf", [schema]))
+    return any(variant.get("type", "object") == "object" for variant in schema.get("anyOf", [schema]))
 
 
 def _may_be_object(annotation: Any) -> bool:
-    """Whether a value of this type may be a JSON object."""
+    """Return `True` if a value of this type can be a JSON object."""
     try:
-        return _object_in(annotation)
-    except (PydanticUserError, TypeError):  # it has no schema, or no hash
+        return _schema_allows_object(annotation)
+    except (PydanticUserError, TypeError):  # The type has no JSON schema or is unhashable.
         return False
 
 
 class PartialPayloads:
-    """Writes some fields of a payload, for a step of a chain that gets the others from the step before."""
+    """An encoder for the partial payloads of chain links.
+
+    A link takes its remaining fields from the result of the previous link.
+    """
 
     def __init__(self, annotations: Mapping[str, Any], defaults: Mapping[str, Any]) -> None:
         self._annotations = annotations
         self._defaults = defaults
         self._codecs: dict[tuple[frozenset[str], bool], TypeCodec] = {}
 
-    def encode(self, given: Mapping[str, Any]) -> tuple[Any, tuple[str, ...]]:
-        """The JSON value of these fields, and the names of the others: first those without a default, or "" if some
-        were given and none of these is left. "*" stands before a name that is the only one without a default, if it can
-        hold an object. `PayloadInvalid` for what does not fit."""
-        codec, others = self._codec(frozenset(given)), [name for name in self._annotations if name not in given]
-        first = [name for name in others if name not in self._defaults]
-        names = [*first, *(name for name in others if name not in first)]
-        if len(first) == 1 and _may_be_object(self._annotations[first[0]]):
-            names[0] = f"*{first[0]}"
-        return codec.encode(codec.conform(dict(given)))[0], tuple(
-            ["", *names] if given and names and not first else names
-        )
+    def encode(self, values: Mapping[str, Any]) -> tuple[Any, tuple[str, ...]]:
+        """Return the given fields as a JSON value, and the missing fields' names.
+
+        Required fields are listed first, and the list can contain two markers:
+
+        - A leading `""` means that some fields were given and only optional fields are
+          missing.
+        - A `*` prefix marks the only missing required field, if it can hold an object.
+
+        Raises:
+            PayloadInvalid: A field is unknown or has an invalid value.
+        """
+        codec = self._codec(frozenset(values))
+        missing = [name for name in self._annotations if name not in values]
+        required = [name for name in missing if name not in self._defaults]
+        names = [*required, *(name for name in missing if name not in required)]
+        if len(required) == 1 and _may_be_object(self._annotations[required[0]]):
+            names[0] = f"*{required[0]}"
+        if values and names and not required:
+            names = ["", *names]
+        return codec.encode(codec.conform(dict(values)))[0], tuple(names)
 
     def annotation(self, name: str) -> Any:
         """Return the type of a field."""
         return self._annotations[name]
 
     def defaults(self, names: Collection[str]) -> Any:
-        """The JSON value of the defaults of these fields."""
-        given = {name: default for name, default in self._defaults.items() if name in names}
-        codec = self._codec(frozenset(given))
-        return codec.encode(codec.conform(given))[0]
+        """Return the defaults of the named fields as a JSON value."""
+        values = {name: default for name, default in self._defaults.items() if name in names}
+        codec = self._codec(frozenset(values))
+        return codec.encode(codec.conform(values))[0]
 
-    def changed(self, given: Mapping[str, Any]) -> Sequence[str]:
-        """The fields whose values the job would get as something else, because their types do not say what they were:
-        a `Decimal` in a field of type Any becomes text. `PayloadInvalid` for what does not fit."""
-        codec = self._codec(frozenset(given), allow_untyped=True)
-        before = codec.conform(dict(given))
+    def find_lossy_fields(self, values: Mapping[str, Any]) -> Sequence[str]:
+        """Return the fields whose values would change in a round trip through JSON.
+
+        For example, a `Decimal` in a field of type `Any` comes back as a string.
+
+        Raises:
+            PayloadInvalid: A field is unknown or has an invalid value.
+        """
+        codec = self._codec(frozenset(values), allow_untyped=True)
+        before = codec.conform(dict(values))
         after = codec.decode(codec.encode(before)[1])
-        return [name for name in given if before[name] != after[name]]
+        return [name for name in values if before[name] != after[name]]
 
     def _codec(self, names: frozenset[str], *, allow_untyped: bool = False) -> TypeCodec:
-        if unknown := sorted(names - self._annotations.keys()):
-            raise PayloadInvalid(f"payload has no field {unknown[0]!r}: {', '.join(self._annotations)}")
+        unknown = sorted(names - self._annotations.keys())
+        if unknown:
+            raise PayloadInvalid(
+                f"The payload has no field {unknown[0]!r}. Available fields: {', '.join(self._annotations) or 'none'}."
+            )
         if (names, allow_untyped) not in self._codecs:
             record = cast("Any", TypedDict)("Fields", {name: self._annotations[name] for name in names})
             self._codecs[names, allow_untyped] = TypeCodec(record, what="payload", allow_untyped=allow_untyped)
@@ -91,15 +118,15 @@ class PartialPayloads:
 
 
 class ModelPayload:
-    """A payload that is a pydantic model."""
+    """A payload schema defined by a Pydantic model or a union of models."""
 
     def __init__(self, annotation: Any) -> None:
         self.codec = TypeCodec(annotation, what="payload")
-        self.models = _models_in(annotation)
+        self.models = _find_models(annotation)
 
     @cached_property
     def partial(self) -> PartialPayloads:
-        """Writes some of the fields."""
+        """The encoder for partial payloads."""
         fields = self.models[0].model_fields if self.fields is not None else {}
         optional = {name: info for name, info in fields.items() if not info.is_required()}
         defaults = {
@@ -107,80 +134,98 @@ class ModelPayload:
         }
         return PartialPayloads({name: info.rebuild_annotation() for name, info in fields.items()}, defaults)
 
-    def encode_partial(self, /, **given: Any) -> tuple[Any, tuple[str, ...]]:
-        """See `PartialPayloads.encode`. A payload without fields has no names: None and an empty tuple."""
-        return self.partial.encode(given) if self.fields is not None or given else (None, ())
+    def encode_partial(self, /, **values: Any) -> tuple[Any, tuple[str, ...]]:
+        """Encode a subset of the fields. See `PartialPayloads.encode`.
+
+        Returns:
+            The encoded fields and their names, or `(None, ())` for a payload type
+            without named fields.
+        """
+        return self.partial.encode(values) if self.fields is not None or values else (None, ())
 
     @property
     def marks(self) -> Mapping[str, Sequence[Any]]:
-        """None: what models have is found in their fields."""
+        """An empty mapping, because a model keeps `Annotated` metadata in its fields."""
         return {}
 
     @property
     def fields(self) -> Sequence[str] | None:
-        """The keys of the JSON object; None for a RootModel or a union of models."""
+        """The field names, or `None` for a `RootModel` or a union of models."""
         if len(self.models) != 1 or issubclass(self.models[0], RootModel):
             return None
         return tuple(self.models[0].model_fields)
 
     @property
     def traced(self) -> Sequence[str]:
-        """The fields that are marked with `Traced`. In a union, every model that has the field must mark it."""
+        """The fields marked with `Traced` in every model that has them."""
         marked: dict[str, bool] = {}
         for model in self.models:
             for name, info in model.model_fields.items():
-                is_marked = any(isinstance(mark, Traced) for mark in info.metadata)
+                is_marked = any(isinstance(marker, Traced) for marker in info.metadata)
                 marked[name] = marked.get(name, True) and is_marked
         return tuple(name for name, is_marked in marked.items() if is_marked)
 
     def encode(self, value: object) -> Any:
-        """The JSON value of an instance of the model, or of JSON from outside that fits the model."""
-        return self._written(value)[0]
+        """Validate a model instance or raw JSON data and return its JSON value."""
+        return self._encode_with_text(value)[0]
 
-    def _written(self, value: object) -> tuple[Any, str]:
+    def _encode_with_text(self, value: object) -> tuple[Any, str]:
         if not isinstance(value, self.models):
             if isinstance(value, BaseModel):
                 expected = " or ".join(model.__name__ for model in self.models)
-                raise PayloadInvalid(f"payload must be {expected}, not {type(value).__name__}")
+                raise PayloadInvalid(f"Expected a payload of type {expected}, got {type(value).__name__}.")
             value = self.codec.adopt(value)
         return self.codec.encode(value)
 
     def encode_many(self, values: Sequence[Any]) -> Sequence[str]:
-        """The JSON texts of many payloads. The error of a bad one names its index."""
+        """Encode payloads as JSON text. An error includes the invalid item's index."""
         if all(type(value) in self.models for value in values):
             return self.codec.encode_many(values)
-        return encode_each(lambda value: self._written(value)[1], values)
+        return encode_each(lambda value: self._encode_with_text(value)[1], values)
 
 
 class ParametersPayload:
-    """A payload that is a JSON object of parameters. One with a default may be missing in a stored payload, because it
-    was added after the dispatch."""
+    """A payload schema defined by function parameters and stored as a JSON object.
+
+    A stored payload can omit parameters that have defaults, because they may have been
+    added after the dispatch.
+    """
 
     def __init__(self, parameters: Sequence[Parameter], *, what: str = "payload", limit: int = LIMITS.payload) -> None:
         self._what = what
         self._signature = inspect.Signature(parameters)
-        self.codec = TypeCodec(_record_of(parameters), what=what, limit=limit)
-        self._defaults = {p.name: p.default for p in parameters if p.default is not Parameter.empty}
+        self.codec = TypeCodec(_build_typed_dict(parameters), what=what, limit=limit)
+        self._defaults = {param.name: param.default for param in parameters if param.default is not Parameter.empty}
         self._check_defaults(parameters)
 
     @cached_property
     def partial(self) -> PartialPayloads:
-        """Writes some of the fields."""
-        return PartialPayloads({name: p.annotation for name, p in self._signature.parameters.items()}, self._defaults)
+        """The encoder for partial payloads."""
+        return PartialPayloads(
+            {name: param.annotation for name, param in self._signature.parameters.items()}, self._defaults
+        )
 
     def is_dict(self, name: str) -> bool:
-        """Whether this parameter has the type `dict` or `Mapping`, with whatever in it."""
-        kind = unaliased(self._signature.parameters[name].annotation)
+        """Return `True` if the parameter is annotated as any `dict` or `Mapping`."""
+        kind = resolve_alias(self._signature.parameters[name].annotation)
         return (get_origin(kind) or kind) in (dict, Mapping)
 
     def encode_partial(self, /, *args: Any, **kwargs: Any) -> tuple[Any, tuple[str, ...]]:
-        """The JSON value of these arguments, without defaults, and the names of the other parameters. `PayloadInvalid`
-        if they do not fit."""
+        """Encode a subset of the arguments. See `PartialPayloads.encode`.
+
+        Defaults are not filled in.
+
+        Returns:
+            The encoded arguments and their names.
+
+        Raises:
+            PayloadInvalid: The arguments do not match the parameters.
+        """
         try:
-            given = self._signature.bind_partial(*args, **kwargs).arguments
-        except TypeError as failure:
-            raise self._unfit(failure, kwargs) from None
-        return self.partial.encode(given)
+            arguments = self._signature.bind_partial(*args, **kwargs).arguments
+        except TypeError as error:
+            raise self._binding_error(error, kwargs) from None
+        return self.partial.encode(arguments)
 
     @property
     def fields(self) -> Sequence[str]:
@@ -190,113 +235,146 @@ class ParametersPayload:
     @property
     def traced(self) -> Sequence[str]:
         """The parameters that are marked with `Traced`."""
-        return tuple(name for name, given in self.marks.items() if any(isinstance(mark, Traced) for mark in given))
+        return tuple(
+            name for name, markers in self.marks.items() if any(isinstance(marker, Traced) for marker in markers)
+        )
 
     @property
     def marks(self) -> Mapping[str, Sequence[Any]]:
-        """What parameters have in `Annotated[..., mark]`, by name."""
-        return {name: getattr(p.annotation, "__metadata__", ()) for name, p in self._signature.parameters.items()}
+        """The `Annotated` metadata of each parameter, by name."""
+        return {
+            name: getattr(param.annotation, "__metadata__", ()) for name, param in self._signature.parameters.items()
+        }
 
     def bind(self, /, *args: Any, **kwargs: Any) -> tuple[Any, str]:
-        """A call with these arguments and the defaults, as JSON value and text. `PayloadInvalid` if they do not fit."""
+        """Bind the arguments and apply defaults.
+
+        Returns:
+            The payload's JSON value and its JSON text.
+
+        Raises:
+            PayloadInvalid: The arguments do not match the parameters.
+        """
         try:
             arguments = self._signature.bind(*args, **kwargs).arguments
-        except TypeError as failure:
-            raise self._unfit(failure, kwargs) from None
+        except TypeError as error:
+            raise self._binding_error(error, kwargs) from None
         return self.codec.encode(self.codec.conform({**self._defaults, **arguments}))
 
     def bind_many(self, calls: Sequence[Mapping[str, Any]]) -> Sequence[str]:
-        """The JSON texts of many calls with keyword arguments. The error of a bad one names its index."""
-        return encode_each(lambda arguments: self.bind(**self._mapping(arguments))[1], calls)
+        """Encode calls as JSON text. An error includes the invalid call's index."""
+        return encode_each(lambda arguments: self.bind(**self._check_arguments(arguments))[1], calls)
 
-    def _mapping(self, arguments: object) -> Mapping[str, Any]:
+    def _check_arguments(self, arguments: object) -> Mapping[str, Any]:
         if not isinstance(arguments, Mapping):
-            raise PayloadInvalid(f"{self._what}: give each call as a dict of its arguments, as in {{'report': 7}}")
+            raise PayloadInvalid(
+                f"Invalid {self._what}: each call must be a dict of keyword arguments, as in {{'report': 7}}."
+            )
         if not all(isinstance(name, str) for name in cast("Mapping[object, Any]", arguments)):
-            raise PayloadInvalid(f"{self._what}: the names of arguments are strings")
+            raise PayloadInvalid(f"Invalid {self._what}: argument names must be strings.")
         return cast("Mapping[str, Any]", arguments)
 
-    def _unfit(self, failure: TypeError, given: Mapping[str, Any]) -> PayloadInvalid:
-        return PayloadInvalid(f"{self._what}: {failure}{_hint(given, self._signature)}")
+    def _binding_error(self, error: TypeError, arguments: Mapping[str, Any]) -> PayloadInvalid:
+        return PayloadInvalid(f"Invalid {self._what}: {error}.{_options_hint(arguments, self._signature)}")
 
     def encode(self, value: object) -> Any:
-        """The JSON value of a JSON object from outside."""
+        """Validate a raw JSON object and return it with defaults applied."""
         return self.codec.encode({**self._defaults, **self.codec.adopt(value)})[0]
 
     def _check_defaults(self, parameters: Sequence[Parameter]) -> None:
         for parameter in parameters:
             if parameter.name in self._defaults:
-                codec = TypeCodec(parameter.annotation, what=f"the default of {parameter.name!r}", error=InvalidOption)
-                codec.encode(codec.conform(parameter.default))
+                what = f"the default of {parameter.name!r}"
+                try:
+                    codec = TypeCodec(parameter.annotation, what=what, error=InvalidOption)
+                    codec.encode(codec.conform(parameter.default))
+                except InvalidOption as error:
+                    # The codec puts `what` at the start of some messages and in the middle of others.
+                    message = str(error)
+                    raise InvalidOption(message[:1].upper() + message[1:]) from None
 
 
 def no_repr_fields(annotation: Any) -> set[str]:
-    """The fields and parameters with `repr=False` in this type, at any depth."""
-    found, seen, types = set[str](), list[Any](), [annotation]
-    for one in map(unaliased, types):  # what is found meanwhile, too
-        if one in seen:
+    """Return the names of all fields with `repr=False` in a type, at any depth."""
+    names: set[str] = set()
+    seen: list[Any] = []
+    types = [annotation]
+    for current in map(resolve_alias, types):  # The list grows as nested types are discovered.
+        if current in seen:
             continue
-        seen.append(one)
-        fields, hints = _fields_of(one), _hints_of(one)
-        unprinted = [(name, info) for name, info in fields.items() if not info.repr]
-        unprinted += [(name, mark) for name, hint in hints.items() for mark in _marks_in(hint) if _is_unprinted(mark)]
-        found |= {name for field, info in unprinted for name in (field, info.alias) if name}
+        seen.append(current)
+        fields = _get_fields(current)
+        hints = _get_hints(current)
+        no_repr = [(name, info) for name, info in fields.items() if not info.repr]
+        no_repr += [
+            (name, marker) for name, hint in hints.items() for marker in _find_metadata(hint) if _is_no_repr(marker)
+        ]
+        names |= {name for field, info in no_repr for name in (field, info.alias) if name}
         types += [info.annotation for info in fields.values()]
-        types += (get_origin(one), *get_args(one), *hints.values())
-    return found
+        types += (get_origin(current), *get_args(current), *hints.values())
+    return names
 
 
-def _marks_in(annotation: Any) -> Sequence[Any]:
-    """What stands in `Annotated[..., mark]`, also within `Required[...]`."""
+def _find_metadata(annotation: Any) -> Sequence[Any]:
+    """Return all `Annotated` metadata, including inside wrappers such as `Required`."""
     marks = getattr(annotation, "__metadata__", ())
-    return [*marks, *(mark for part in get_args(annotation) for mark in _marks_in(part))]
+    return [*marks, *(marker for part in get_args(annotation) for marker in _find_metadata(part))]
 
 
-def _is_unprinted(mark: object) -> TypeGuard[FieldInfo]:
-    """Whether the mark is `Field(repr=False)`."""
-    return isinstance(mark, FieldInfo) and not mark.repr
+def _is_no_repr(marker: object) -> TypeGuard[FieldInfo]:
+    """Return `True` if the marker is `Field(repr=False)`."""
+    return isinstance(marker, FieldInfo) and not marker.repr
 
 
-def _fields_of(kind: Any) -> Mapping[str, FieldInfo]:
-    """The fields of a model or a dataclass. Nothing for other types."""
-    if not isclass(kind):  # such as a mark in Annotated
+def _get_fields(kind: Any) -> Mapping[str, FieldInfo]:
+    """Return the fields of a model or dataclass, or no fields for any other type."""
+    if not isclass(kind):  # For example, `Annotated` metadata.
         return {}
     if not hasattr(kind, "__pydantic_fields__") and is_dataclass(kind):
         plain = cast("Any", kind)
-        kind = pydantic_dataclass(plain, frozen=plain.__dataclass_params__.frozen)  # a subclass: the plain one stays
+        # This creates a subclass and leaves the original dataclass unchanged.
+        kind = pydantic_dataclass(plain, frozen=plain.__dataclass_params__.frozen)
     return cast("Mapping[str, FieldInfo]", getattr(kind, "__pydantic_fields__", {}))
 
 
-def _hints_of(kind: Any) -> Mapping[str, Any]:
-    """The annotations of a class that is no model. Pydantic forgets the `Field(repr=False)` in them."""
+def _get_hints(kind: Any) -> Mapping[str, Any]:
+    """Return the type hints of a dataclass or `TypedDict`.
+
+    Pydantic drops `Field(repr=False)` from these hints, so they are read directly.
+    """
     if not isclass(kind) or not (is_dataclass(kind) or is_typeddict(kind)):
         return {}
     try:
         return get_type_hints(kind, include_extras=True)
-    except NameError:  # a type from within a function: only the text of its annotations can be read
+    except NameError:  # A local type cannot be resolved, so search the annotation's text instead.
         hidden = Annotated[Any, Field(repr=False)]
         return {name: hidden if "repr=False" in str(hint) else hint for name, hint in kind.__annotations__.items()}
 
 
-def _models_in(annotation: Any) -> tuple[type[BaseModel], ...]:
-    annotation = unaliased(annotation)
+def _find_models(annotation: Any) -> tuple[type[BaseModel], ...]:
+    annotation = resolve_alias(annotation)
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return (annotation,)
-    inner = (_models_in(part) for part in get_args(annotation))
+    inner = (_find_models(part) for part in get_args(annotation))
     return tuple(model for models in inner for model in models)
 
 
-def _record_of(parameters: Sequence[Parameter]) -> Any:
-    """A TypedDict of the parameters. A model would refuse some names, such as `model_config`."""
+def _build_typed_dict(parameters: Sequence[Parameter]) -> Any:
+    """Build a `TypedDict` for the parameters."""
+    # A model would reject some parameter names, such as `model_config`.
     fields: Mapping[str, Any] = {
-        p.name: (Required if p.default is Parameter.empty else NotRequired)[p.annotation] for p in parameters
+        param.name: (Required if param.default is Parameter.empty else NotRequired)[param.annotation]
+        for param in parameters
     }
-    return Annotated[cast("Any", TypedDict)("Parameters", fields), _NoOthers()]
+    return Annotated[cast("Any", TypedDict)("Parameters", fields), _ForbidExtra()]
 
 
-class _NoOthers:
-    """Refuses unknown parameters. (The configuration of a TypedDict would hold for dataclasses in it, too: one with a
-    field that it computes itself would refuse what it has written.)"""
+class _ForbidExtra:
+    """An annotation that rejects unknown parameters.
+
+    Configuring the `TypedDict` itself would also affect nested dataclasses. A dataclass
+    with a computed field would then reject its own serialized form.
+    """
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> Any:
         schema = handler(source)
@@ -305,6 +383,6 @@ class _NoOthers:
         return schema
 
 
-def _hint(given: Mapping[str, Any], signature: inspect.Signature) -> str:
-    options = sorted(Options.__annotations__.keys() & given.keys() - signature.parameters.keys())
-    return f" (set options first: .options({options[0]}=...).dispatch(...))" if options else ""
+def _options_hint(arguments: Mapping[str, Any], signature: inspect.Signature) -> str:
+    options = sorted(Options.__annotations__.keys() & arguments.keys() - signature.parameters.keys())
+    return f" Set dispatch options first, as in .options({options[0]}=...).dispatch(...)." if options else ""

@@ -1,4 +1,7 @@
-"""Policies decide who may do what with runs and queues. A policy that fails or is too slow denies access."""
+"""Authorization policies for runs, queues, and schedules.
+
+Checks fail closed, so a policy that raises or times out denies access.
+"""
 
 from __future__ import annotations
 
@@ -17,21 +20,39 @@ from actorjobs.errors import InvalidOption, PolicyDenied
 logger = logging.getLogger("actorjobs.policy")
 
 Action: TypeAlias = Literal["enqueue", "read", "cancel", "replay", "retry", "reschedule", "send", "delete", "pause"]
-"""`replay` creates a new run, its `envelope`, from an old one; `enqueue` is not checked for it. `retry` reopens a run.
-`pause` covers pausing, resuming and scaling a queue, changing a limit, and pausing and resuming a
-schedule. Who makes a schedule needs `enqueue` for its runs."""
+"""The operation that a `Policy` is authorizing.
 
-ANSWER_SECONDS: Final = 5.0
-"""If a policy takes longer than this, access is denied."""
+- `"enqueue"`: Dispatch a run, or create a schedule that dispatches runs.
+- `"read"`: Fetch, list, or count runs, batches, or schedules.
+- `"cancel"`, `"reschedule"`, `"delete"`: Apply that operation to a run.
+- `"replay"`: Create a new run (`Access.envelope`) from an existing run. `"enqueue"` is
+  not checked for the new run.
+- `"retry"`: Reopen a finished run.
+- `"send"`: Send a message to a run.
+- `"pause"`: Pause, resume, or scale a queue, change a limit, or pause or resume a
+  schedule.
+"""
+
+POLICY_TIMEOUT: Final = 5.0
+"""The time limit for a policy decision, in seconds. Slower decisions deny access."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Access:
-    """One request for access.
+    """An authorization request, as passed to `Policy.allows`.
 
-    `caller` is the current tenant of the code that makes the call, `tenant` the owner of the run. Lists and counts of
-    runs are checked twice: first as a whole, without `run` and `envelope` and with the tenant of the filter; then for
-    each run found.
+    Listing or counting runs is authorized in two stages. The query is checked first,
+    with the filter's tenant and without `run` or `envelope`. Then each matching run is
+    checked.
+
+    Attributes:
+        action: The requested operation.
+        caller: The `current_tenant()` of the calling code, or `None`.
+        tenant: The tenant that owns the run, batch, or schedule, or `None`.
+        job: The job name, if the request concerns a single job.
+        queue: The queue name, if the request concerns a single queue.
+        run: The existing run that the operation applies to, if any.
+        envelope: The run to be created by an `"enqueue"` or a `"replay"`, if any.
     """
 
     action: Action
@@ -44,7 +65,7 @@ class Access:
 
 
 class Target(Protocol):
-    """What access is asked for: something with an owner, a job and a queue."""
+    """The subject of an access check, such as a run, an envelope, or a schedule."""
 
     @property
     def tenant(self) -> str | None: ...
@@ -57,91 +78,121 @@ class Target(Protocol):
 
 
 class Policy(Protocol):
-    """The application's policy: any object with this method."""
+    """An application's authorization policy.
+
+    Pass any object with an `allows` method as `Runtime(policy=...)`. A denied operation
+    raises `PolicyDenied`, and lists omit the runs that the caller may not read. Without
+    a policy, everything is allowed.
+
+    Example:
+        ```python
+        class OwnTenantOnly:
+            async def allows(self, access: aj.Access) -> bool:
+                return access.caller in (None, access.tenant)
+
+
+        runtime = aj.Runtime(jobs=[send_welcome], policy=OwnTenantOnly())
+        ```
+    """
 
     def allows(self, access: Access, /) -> Awaitable[bool] | bool:
-        """Return True to allow. Any other value, an exception, or no answer within five seconds denies."""
+        """Decide whether an operation is allowed.
+
+        The method can be `def` or `async def`. It runs on the event loop, so it must
+        not block.
+
+        Args:
+            access: The operation, the caller, and the target.
+
+        Returns:
+            `True` to allow the operation. Any other value denies it, as does raising an
+            exception or taking more than five seconds.
+        """
         ...
 
 
 class Guard:
-    """Checks access with the application's policy. Without a policy, everything is allowed."""
+    """The enforcer of the application's policy. With no policy, it allows everything."""
 
     def __init__(self, policy: Policy | None) -> None:
         if policy is not None and (isinstance(policy, type) or not callable(getattr(policy, "allows", None))):
-            raise InvalidOption("policy= takes an object, not a class, with a method allows(access)")
+            raise InvalidOption("policy= expects an instance (not a class) with an allows(access) method.")
         self._policy = policy
-        self.is_on = policy is not None
+        self.is_enabled = policy is not None
 
     async def enqueue(self, envelope: Envelope) -> None:
-        """`PolicyDenied` unless this run may be dispatched."""
+        """Raise `PolicyDenied` unless the envelope may be dispatched."""
         if self._policy is not None:
             await self._check(_access("enqueue", envelope, envelope=envelope))
 
     async def run(self, action: Action, run: Run, envelope: Envelope | None = None) -> None:
-        """`PolicyDenied` unless the action is allowed for the run. `envelope` is the new run of a replay."""
+        """Raise `PolicyDenied` unless the action is allowed on the run.
+
+        For a replay, `envelope` is the new run.
+        """
         if self._policy is not None:
             await self._check(_access(action, run, run=run, envelope=envelope))
 
     async def may_read(self, run: Run) -> bool:
-        """Whether a list may show the run."""
+        """Return `True` if the run may appear in a list."""
         return self._policy is None or await self._allows(_access("read", run, run=run))
 
     async def runs(self, *, tenant: str | None = None, job: str | None = None, queue: str | None = None) -> None:
-        """`PolicyDenied` unless the runs of this filter may be listed and counted."""
+        """Raise `PolicyDenied` unless the matching runs may be listed and counted."""
         if self._policy is not None:
             await self._check(Access(action="read", caller=current_tenant(), tenant=tenant, job=job, queue=queue))
 
     async def batch(self, action: Action, tenant: str | None) -> None:
-        """`PolicyDenied` unless the action is allowed for a batch of this tenant as a whole."""
+        """Raise `PolicyDenied` unless the action is allowed on this tenant's batch."""
         if self._policy is not None:
             await self._check(Access(action=action, caller=current_tenant(), tenant=tenant))
 
     async def may_list(self, tenant: str | None) -> bool:
-        """The same as an answer."""
+        """Return `True` if the caller has read access to this tenant."""
         return self._policy is None or await self._allows(Access(action="read", caller=current_tenant(), tenant=tenant))
 
     async def queue(self, name: str) -> None:
-        """`PolicyDenied` unless the queue may be paused, resumed and scaled."""
+        """Raise `PolicyDenied` unless the queue may be paused, resumed, and scaled."""
         if self._policy is not None:
             await self._check(Access(action="pause", caller=current_tenant(), queue=name))
 
     async def limit(self, key: str) -> None:
-        """`PolicyDenied` unless the limit with this key may be changed."""
+        """Raise `PolicyDenied` unless the limit with this key may be changed."""
         if self._policy is not None:
             name, _, value = key.partition("=")
             tenant, job, queue = (value if name == kind else None for kind in ("tenant", "job", "queue"))
             await self._check(Access(action="pause", caller=current_tenant(), tenant=tenant, job=job, queue=queue))
 
     async def schedule(self, action: Action, schedule: Target) -> None:
-        """`PolicyDenied` unless the action is allowed for the schedule, which has the tenant, job and queue of its
-        runs."""
+        """Raise `PolicyDenied` unless the action is allowed on the schedule."""
         if self._policy is not None:
             await self._check(_access(action, schedule))
 
     async def may_see(self, schedule: Target) -> bool:
-        """Whether a list may show the schedule."""
+        """Return `True` if the schedule may appear in a list."""
         return self._policy is None or await self._allows(_access("read", schedule))
 
     async def _check(self, access: Access) -> None:
         if not await self._allows(access):
-            what = access.job or access.queue or "runs"
-            raise PolicyDenied(f"the application's policy does not allow to {access.action} {what!r} here")
+            target = access.job or access.queue or "runs"
+            raise PolicyDenied(f"The application's policy denied the {access.action!r} action on {target!r}.")
 
     async def _allows(self, access: Access) -> bool:
         assert self._policy is not None
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
-            answer = self._policy.allows(access)
-            if inspect.isawaitable(answer):
-                async with asyncio.timeout(ANSWER_SECONDS):
-                    answer = await answer
+            allowed = self._policy.allows(access)
+            if inspect.isawaitable(allowed):
+                async with asyncio.timeout(POLICY_TIMEOUT):
+                    allowed = await allowed
         except Exception:
-            logger.exception("the policy raised an error for %r: access is denied", access.action)
+            logger.exception("Policy raised an error for action %r; denying access", access.action)
             return False
-        # A policy that blocks the event loop cannot be interrupted, but its answer is too late.
-        return answer is True and time.monotonic() - began < ANSWER_SECONDS
+        # A policy that blocks the event loop cannot be interrupted, so check the elapsed time as well.
+        return allowed is True and time.monotonic() - started_at < POLICY_TIMEOUT
 
 
-def _access(action: Action, to: Target, **what: Any) -> Access:
-    return Access(action=action, caller=current_tenant(), tenant=to.tenant, job=to.job, queue=to.queue, **what)
+def _access(action: Action, target: Target, **details: Any) -> Access:
+    return Access(
+        action=action, caller=current_tenant(), tenant=target.tenant, job=target.job, queue=target.queue, **details
+    )

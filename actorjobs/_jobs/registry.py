@@ -1,4 +1,4 @@
-"""The jobs and queues that a runtime knows."""
+"""The registry of a runtime's jobs and queues."""
 
 from __future__ import annotations
 
@@ -22,43 +22,49 @@ from actorjobs.errors import DuplicateJob, InvalidOption, RegistrationClosed, Un
 
 
 class _Jobs(dict[str, Definition]):
-    """The error for an unknown job suggests the nearest one."""
+    """A job mapping that raises `UnknownJob`, with a suggestion, for a missing key."""
 
     def __missing__(self, job: str) -> Definition:
-        raise UnknownJob(f"no job {job!r} is registered{did_you_mean(job, self)}")
+        raise UnknownJob(f"Job {job!r} is not registered.{did_you_mean(job, self)}")
 
 
 class Registry:
-    """Jobs by name and alias, and the queues that serve them. No job can be added while the pools run."""
+    """A runtime's jobs and queues. Jobs cannot be added while the pools are running."""
 
     def __init__(self, queues: Mapping[str, int | Queue], defaults: JobDefaults | None = None) -> None:
         self.defaults = defaults
         self.jobs: dict[str, Definition] = _Jobs()
-        """By name and alias. `jobs[name]` raises `UnknownJob`."""
-        self._declared = {name: _queue(name, value) for name, value in queues.items()}
+        """Definitions by job name and alias. A missing key raises `UnknownJob`."""
+        self._declared = {name: _to_queue(name, value) for name, value in queues.items()}
         self.queue_names: Mapping[str, None] = dict.fromkeys(self._declared)
-        """The declared queues and those of registered jobs."""
+        """The names of the declared queues and of the queues of registered jobs."""
         self.partitions = Partitions(self.jobs, self.queues)
         self._is_closed = False
 
     def add(self, jobs: Iterable[Any]) -> None:
-        """Add jobs, or all jobs of modules and packages. `DuplicateJob`, `RegistrationClosed`, `InvalidOption`."""
+        """Register jobs. A module or package registers all the jobs that it contains.
+
+        Raises:
+            DuplicateJob: Two different jobs have the same name or alias.
+            RegistrationClosed: The pools have already started.
+            InvalidOption: An item is not a job or a module, or limits conflict.
+        """
         if self._is_closed:
-            raise RegistrationClosed("jobs are registered before the pools start: pass them as jobs= to Runtime(...)")
+            raise RegistrationClosed("Jobs must be registered before the pools start. Pass them to Runtime(jobs=...).")
         for job in jobs:
-            for definition in _definitions(job):
+            for definition in _collect_definitions(job):
                 self._add(definition if self.defaults is None else definition.with_defaults(self.defaults))
         self.partitions = Partitions(self.jobs, self.queues)
 
     def _add(self, definition: Definition) -> None:
         for name in (definition.name, *definition.aliases):
-            known = self.jobs.get(name)
-            if known is not None and known.script != definition.script:
+            existing = self.jobs.get(name)
+            if existing is not None and existing.script != definition.script:
                 raise DuplicateJob(
-                    f"two jobs are called {name!r}: {known.script} and {definition.script}; rename one of them"
+                    f"Two jobs are named {name!r}: {existing.script} and {definition.script}. Rename one of them."
                 )
             self.jobs[name] = definition
-        self.queue_names = dict.fromkeys([*(known.queue for known in self.jobs.values()), *self._declared])
+        self.queue_names = dict.fromkeys([*(job.queue for job in self.jobs.values()), *self._declared])
 
     @property
     def reads_payloads(self) -> bool:
@@ -72,21 +78,33 @@ class Registry:
         return self.partitions.assign(envelope) if self.partitions.has_any or envelope.partition_key else envelope
 
     def check_plaintext_fields(self) -> None:
-        """`InvalidOption` if a job would store a field as plain text without saying so, or a secret: the store has the
-        key of each limit as plain text, or as a digest if the field is secret."""
+        """Check that every job's `plaintext_fields` is complete and has no secrets.
+
+        The store keeps limit keys in plain text, or as a digest if the field is secret.
+
+        Raises:
+            InvalidOption: A limit key would expose a field that is not listed in
+                `plaintext_fields`, or a listed field is secret.
+        """
         queues = self.queues
         for job in self.definitions:
-            queue, hidden = queues[job.queue], job.hidden_fields
-            counted = {*field_names(queue.fair_by)}.union(*(limit.fields for limit in (*job.limits, *queue.limits)))
-            counted &= {*(job.payload.fields or counted)} - {"tenant"}
-            counted -= hidden.intersection(name for limit in job.limits for name in limit.fields)
-            if job.encrypt and (plain := counted - {*job.plaintext_fields}):
+            queue = queues[job.queue]
+            hidden = job.hidden_fields
+            key_fields = set(field_names(queue.fair_by)).union(
+                *(limit.fields for limit in (*job.limits, *queue.limits))
+            )
+            key_fields &= set(job.payload.fields or key_fields) - {"tenant"}
+            key_fields -= hidden.intersection(name for limit in job.limits for name in limit.fields)
+            if job.encrypt and (unlisted := key_fields - set(job.plaintext_fields)):
                 raise InvalidOption(
-                    f"job {job.name!r}: a limit or fair_by counts by {min(plain)!r}, so that cannot be encrypted: "
-                    f"say plaintext_fields={sorted({*job.plaintext_fields, *plain})}"
+                    f"Field {min(unlisted)!r} of job {job.name!r} cannot be encrypted, because a limit or fair_by "
+                    f"uses it. Set plaintext_fields={sorted({*job.plaintext_fields, *unlisted})}."
                 )
-            if secret := hidden.intersection(name for path in job.plaintext_fields for name in path.split(".")):
-                raise InvalidOption(f"job {job.name!r}: {min(secret)!r} is secret: take it out of plaintext_fields=")
+            secrets = hidden.intersection(name for path in job.plaintext_fields for name in path.split("."))
+            if secrets:
+                raise InvalidOption(
+                    f"Field {min(secrets)!r} of job {job.name!r} is secret. Remove it from plaintext_fields=."
+                )
 
     def close(self) -> None:
         self._is_closed = True
@@ -101,73 +119,81 @@ class Registry:
 
     @property
     def versions(self) -> dict[str, int]:
-        """The newest payload version of each job that this code understands, by name and alias."""
+        """The newest supported payload version of each job, by name and alias."""
         return {name: definition.version for name, definition in self.jobs.items()}
 
     @property
     def definitions(self) -> tuple[Definition, ...]:
-        """All jobs, each once."""
-        return tuple({id(known): known for known in self.jobs.values()}.values())
+        """The registered jobs, without duplicates for aliases."""
+        return tuple({id(job): job for job in self.jobs.values()}.values())
 
     def decoder(self, job: str) -> Callable[[Any], Any]:
-        """Makes the typed result of a run from its JSON value; of an unknown job, it returns plain JSON."""
+        """Return the job's result decoder. For an unknown job, it returns plain JSON."""
         definition = self.jobs.get(job)
         return (lambda value: value) if definition is None else definition.decode_result
 
     @property
     def queues(self) -> dict[str, Queue]:
-        """The queues to serve. Those of registered jobs have a concurrency of 10 unless declared otherwise."""
+        """All queues by name. A queue that is not declared has the default settings."""
         return {name: Queue() for name in self.queue_names} | self._declared
 
     def served(self, only: Mapping[str, int | None] | None) -> dict[str, Queue]:
-        """The queues to start pools for: all, or `only` these, each with another concurrency if given."""
-        known = self.queues
+        """Return the queues to start pools for.
+
+        If `only` is given, return just those queues. Each value in `only` overrides the
+        queue's concurrency unless it is `None`.
+        """
+        queues = self.queues
         if only is None:
-            return known
+            return queues
         for name in only:
             self.check_queue(name)
         return {
-            name: known[name] if concurrency is None else replace(known[name], concurrency=concurrency)
+            name: queues[name] if concurrency is None else replace(queues[name], concurrency=concurrency)
             for name, concurrency in only.items()
         }
 
     def check_queue(self, queue: str) -> None:
-        """`UnknownQueue` unless the queue was declared."""
+        """Raise `UnknownQueue` unless the queue is declared or used by a job."""
         if queue not in self.queue_names:
             raise UnknownQueue(
-                f"there is no queue {queue!r}{did_you_mean(queue, self.queues)}; "
-                "declare it with queues={...} on the runtime"
+                f"Unknown queue {queue!r}.{did_you_mean(queue, self.queues)} "
+                "Declare queues with Runtime(queues={...})."
             )
 
 
-def _queue(name: str, value: int | Queue) -> Queue:
+def _to_queue(name: str, value: int | Queue) -> Queue:
     check_queue_name(name)
     return value if isinstance(value, Queue) else Queue(concurrency=value)
 
 
-def _definitions(job: Any) -> Iterable[Definition]:
+def _collect_definitions(job: Any) -> Iterable[Definition]:
     if isinstance(job, str):
-        return _of_module(_imported(job))
+        return _find_in_package(_import_module(job))
     if isinstance(job, ModuleType):
-        return _of_module(job)
+        return _find_in_package(job)
     return [get_definition(job)]
 
 
-def _imported(path: str) -> ModuleType:
+def _import_module(path: str) -> ModuleType:
     try:
         return importlib.import_module(path)
     except ModuleNotFoundError as error:
         if error.name is not None and (path == error.name or path.startswith(error.name + ".")):
-            raise InvalidOption(f"there is no module {path!r} to take jobs from") from None
+            raise InvalidOption(f"Cannot load jobs from {path!r}, because the module does not exist.") from None
         raise
 
 
-def _of_module(module: ModuleType) -> Iterable[Definition]:
-    """All jobs at the top level of the module, or of the modules of the package."""
-    return {id(found): found for each in with_submodules(module) for found in find_definitions(each)}.values()
+def _find_in_package(module: ModuleType) -> Iterable[Definition]:
+    """Return the top-level jobs of a module and all of its submodules."""
+    return {
+        id(definition): definition
+        for submodule in with_submodules(module)
+        for definition in find_definitions(submodule)
+    }.values()
 
 
 def with_submodules(module: ModuleType) -> list[ModuleType]:
-    """The module, and all that are in it if it is a package."""
-    found = pkgutil.walk_packages(getattr(module, "__path__", ()), module.__name__ + ".")
-    return [module, *(importlib.import_module(info.name) for info in found)]
+    """Return the module and all of its submodules, importing them as needed."""
+    submodules = pkgutil.walk_packages(getattr(module, "__path__", ()), module.__name__ + ".")
+    return [module, *(importlib.import_module(info.name) for info in submodules)]

@@ -22,8 +22,29 @@ R = TypeVar("R")
 
 
 class FakeFields(TypedDict, total=False):
-    """The fields of the attempt that a test can set. `state` is the last checkpoint. `messages` are those that
-    `ctx.wait_for` returns, by name, and `results` what the runs return that the handler dispatches, by job."""
+    """The optional keyword arguments of `fake_context()`.
+
+    Attributes:
+        run_id: The run ID. Defaults to a new ID.
+        job: The job name. Defaults to `fake:job`.
+        queue: The queue name. Defaults to `default`.
+        attempt: The attempt number. Defaults to 1.
+        failures: The number of earlier failures. Defaults to 0.
+        max_attempts: The maximum number of attempts. Defaults to 5.
+        tenant: The run's tenant.
+        traceparent: The W3C `traceparent`. Defaults to a new trace.
+        deadline: The time at which the attempt times out.
+        idempotency_key: The value of `ctx.idempotency_key`. Defaults to the run ID.
+        meta: The run's metadata.
+        state: The last checkpoint.
+        cancel_reason: A reason that makes the attempt appear to be canceled.
+        actor: The actor that is performing the run.
+        batch: The batch that the run belongs to.
+        messages: The values that successive `ctx.wait_for()` calls return, by message
+            name.
+        results: The results of successive runs that the handler dispatches, by job
+            name.
+    """
 
     run_id: str
     job: str
@@ -45,20 +66,24 @@ class FakeFields(TypedDict, total=False):
 
 
 class FakeContext(JobContext[C]):
-    """A `JobContext` that records what the handler does. Sleeping takes no time.
+    """A `JobContext` that records the handler's calls and skips its sleeps.
 
     Create it with `fake_context()`.
+
+    Attributes:
+        dispatches: The envelopes that the handler dispatched through the context, in
+            order.
     """
 
-    __slots__ = ("_local_link", "_results", "dispatches")
+    __slots__ = ("_local_backend", "_results", "dispatches")
 
     def __init__(self, app: C, fields: FakeFields) -> None:
         unknown = set(fields) - set(FakeFields.__annotations__)
         if unknown:
-            raise TypeError(f"fake_context() has no field {', '.join(sorted(unknown))}")
+            raise TypeError(f"fake_context() got unexpected keyword arguments: {', '.join(sorted(unknown))}.")
         state = fields.get("state")
         run_id = fields.get("run_id") or new_id()
-        self._local_link = LocalBackend(LocalSteps(fields.get("messages")))
+        self._local_backend = LocalBackend(LocalSteps(fields.get("messages")))
         super().__init__(
             run_id=run_id,
             job=fields.get("job", "fake:job"),
@@ -70,7 +95,7 @@ class FakeContext(JobContext[C]):
             traceparent=fields.get("traceparent") or new_traceparent(),
             deadline=fields.get("deadline"),
             app=app,
-            _link=self._local_link,
+            _backend=self._local_backend,
             _idempotency_key=fields.get("idempotency_key") or run_id,
             _meta=codec.encode(fields.get("meta", {})),
             _actor=fields.get("actor"),
@@ -79,39 +104,38 @@ class FakeContext(JobContext[C]):
             _checkpoint=codec.encode(state, what="state", limit=codec.LIMITS.checkpoint) if state else None,
         )
         self.dispatches: list[Envelope] = []
-        """The envelopes that the handler dispatched."""
         self._results = {job: iter(results) for job, results in fields.get("results", {}).items()}
 
     @property
     def progress_updates(self) -> list[tuple[float, str | None]]:
         """The fraction and message of each `progress()` call."""
-        return self._local_link.progress_updates
+        return self._local_backend.progress_updates
 
     @property
     def checkpoints(self) -> list[Mapping[str, Any]]:
         """The state passed to each `checkpoint()` call."""
-        return self._local_link.checkpoints
+        return self._local_backend.checkpoints
 
     @property
     def completions(self) -> list[Any]:
         """The result passed to each `complete_in()` call."""
-        return self._local_link.completions
+        return self._local_backend.completions
 
     @property
     def steps_done(self) -> Mapping[str, StepRecord]:
-        """The steps, sleeps and messages by name."""
-        return self._local_link.steps().done
+        """The records of the handler's steps, sleeps, and messages, by name."""
+        return self._local_backend.steps().done
 
     async def _send(self, request: DispatchRequest[R]) -> RunHandle[R]:
-        [answer] = await self._own_steps.accept([request.envelope], self._accept, None)
-        return RunHandle(answer.run_id, job=request.envelope.job, decode=request.decode, existing=answer.existing)
+        [accepted] = await self._attempt_steps.accept([request.envelope], self._accept, None)
+        return RunHandle(accepted.run_id, job=request.envelope.job, decode=request.decode, existing=accepted.existing)
 
     async def _accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
         self.dispatches += envelopes
-        for one in envelopes:
-            for result in islice(self._results.get(one.job, iter(())), 1):
-                self._local_link.steps().report_success(one.id, result)
-        return [Accepted(run_id=one.id, existing=False) for one in envelopes]
+        for envelope in envelopes:
+            for result in islice(self._results.get(envelope.job, iter(())), 1):
+                self._local_backend.steps().report_success(envelope.id, result)
+        return [Accepted(run_id=envelope.id, existing=False) for envelope in envelopes]
 
 
 @overload
@@ -132,9 +156,16 @@ def fake_context(*, app: Any = None, **overrides: Unpack[FakeFields]) -> FakeCon
         **overrides: Fields of the attempt, as listed in `FakeFields`.
 
     Returns:
-        A context that records what the handler does.
+        A context that records the handler's calls.
 
     Raises:
         TypeError: An override is not a field of `FakeFields`.
+
+    Example:
+        ```python
+        ctx = fake_context(tenant="acme", attempt=3)
+        await ctx.progress(0.5, "Halfway")
+        assert ctx.progress_updates == [(0.5, "Halfway")]
+        ```
     """
     return FakeContext(app, overrides)

@@ -1,5 +1,4 @@
-"""Dispatchers that replace a runtime in tests: `InlineDispatcher` performs runs at once, `RecordingDispatcher` only
-records them."""
+"""Dispatchers that replace the runtime in tests."""
 
 from __future__ import annotations
 
@@ -23,14 +22,16 @@ from actorjobs._model.transaction import Transaction
 from actorjobs._runtime.inline import perform_inline
 from actorjobs._store.commit_hooks import after_transaction
 from actorjobs._store.workflows.dependencies import merge_result
+from actorjobs._support.text import plural
 from actorjobs._tasks import run_in_new_loop
 from actorjobs.errors import Cancel, IdempotencyConflict, InvalidOption, ResultTimeout, RetryLater, RunNotFound, Snooze
 
 OnError = Callable[[BaseException, str], None]
+"""A callback that receives a handler's exception and the job name."""
 
 
 class BaseDispatcher(DispatchMixin):
-    """What both share: inside `with`, every dispatch goes to them."""
+    """A context manager that captures the dispatches in its block as in-memory runs."""
 
     def __init__(self) -> None:
         self._runs: dict[str, Run] = {}
@@ -51,39 +52,71 @@ class BaseDispatcher(DispatchMixin):
 
     @property
     def runs(self) -> Self:
+        """The object that run handles read from, which is the dispatcher itself."""
         return self
 
     @property
     def batches(self) -> BatchClient:
-        raise InvalidOption(f"{type(self).__name__} has no batches: test them with the fixture job_harness")
+        """A placeholder that raises `InvalidOption`, because batches need a runtime."""
+        raise InvalidOption(f"{type(self).__name__} does not support batches. Use the job_harness fixture instead.")
 
     def has_job(self, job: str) -> bool:
+        """Return `True`, because a test dispatcher accepts any job."""
         return True
 
     async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
         return await build_request(job, *args, **kwargs).send(self)
 
     async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        existing = self._known(envelope)
+        """Accept an envelope, unless it repeats an earlier dispatch.
+
+        Args:
+            envelope: The envelope to accept.
+            tx: An application transaction. If it rolls back, the run is discarded.
+
+        Returns:
+            The run ID, and whether the run already existed.
+
+        Raises:
+            IdempotencyConflict: The idempotency key was reused with a different
+                payload.
+        """
+        existing = self._deduplicate(envelope)
         if existing is None:
-            await self._take(envelope)
-            self._follow(tx, envelope)
+            await self._process(envelope)
+            self._discard_on_rollback(tx, envelope)
         return Accepted(run_id=existing or envelope.id, existing=existing is not None)
 
     async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
+        """Accept several envelopes one at a time. Unlike a runtime, this is not atomic.
+
+        Args:
+            envelopes: The envelopes to accept.
+            tx: An application transaction. If it rolls back, the runs are discarded.
+
+        Returns:
+            One result per envelope, in the same order.
+
+        Raises:
+            IdempotencyConflict: An idempotency key was reused with a different payload.
+        """
         return [await self.accept(envelope, tx=tx) for envelope in envelopes]
 
-    def _follow(self, tx: Transaction | None, envelope: Envelope) -> None:
-        """Forget the dispatch if the session of the tested code rolls it back."""
+    def _discard_on_rollback(self, tx: Transaction | None, envelope: Envelope) -> None:
+        """Discard the dispatch if its transaction rolls back."""
         if tx is not None:
-            after_transaction(tx, lambda is_committed: None if is_committed else self._forget(envelope))
+            after_transaction(tx, lambda is_committed: None if is_committed else self._discard(envelope))
 
-    def _forget(self, envelope: Envelope) -> None:
+    def _discard(self, envelope: Envelope) -> None:
         del self._runs[envelope.id], self._envelopes[envelope.id]
         self._keys = {key: first for key, first in self._keys.items() if first is not envelope}
 
-    def _known(self, envelope: Envelope) -> str | None:
-        """The run with the envelope's idempotency key. `IdempotencyConflict` if its payload differs."""
+    def _deduplicate(self, envelope: Envelope) -> str | None:
+        """Return the ID of the run that the envelope repeats, or register it as new.
+
+        Raises:
+            IdempotencyConflict: The existing run has a different payload.
+        """
         key = (envelope.tenant, envelope.job, envelope.idempotency_key or envelope.id)
         first = self._keys.setdefault(key, envelope)
         if first is envelope:
@@ -91,37 +124,85 @@ class BaseDispatcher(DispatchMixin):
             return None
         if (first.payload, first.constructor_args) != (envelope.payload, envelope.constructor_args):
             raise IdempotencyConflict(
-                f"the idempotency key was used for {envelope.job} with another payload", run_id=first.id
+                f"The idempotency key was already used for {envelope.job} with a different payload.", run_id=first.id
             )
         return first.id
 
     def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
         raise NotImplementedError
 
-    async def _take(self, envelope: Envelope) -> None:
+    async def _process(self, envelope: Envelope) -> None:
         raise NotImplementedError
 
-    # the methods that a RunHandle calls
+    # `RunHandle` calls the following methods.
 
     async def get(self, run_id: str) -> Run:
+        """Return a run that was dispatched through this dispatcher.
+
+        Args:
+            run_id: The ID of the run.
+
+        Returns:
+            The run in its current state.
+
+        Raises:
+            RunNotFound: The run was not dispatched through this dispatcher.
+        """
         try:
             return self._runs[run_id]
         except KeyError:
-            raise RunNotFound(f"nothing with id {run_id} was dispatched through this {type(self).__name__}") from None
+            raise RunNotFound(f"Run {run_id} was not dispatched through this {type(self).__name__}.") from None
 
     async def wait(self, run_id: str, timeout: float | None) -> Run:
+        """Return a finished run without waiting.
+
+        Args:
+            run_id: The ID of the run.
+            timeout: Ignored, because an unfinished run will never be performed.
+
+        Returns:
+            The finished run.
+
+        Raises:
+            RunNotFound: The run was not dispatched through this dispatcher.
+            ResultTimeout: The run has not finished.
+        """
         run = await self.get(run_id)
         if run.finished_at is None:
-            raise ResultTimeout(f"run {run_id} was only recorded and will not be performed")
+            raise ResultTimeout(f"Run {run_id} was only recorded and will not be executed.")
         return run
 
     async def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
+        """Iterate over the history of a run.
+
+        Args:
+            run_id: The ID of the run.
+
+        Yields:
+            An `accepted` entry, and an entry for the terminal state if the run has
+            finished.
+
+        Raises:
+            RunNotFound: The run was not dispatched through this dispatcher.
+        """
         run = await self.get(run_id)
         yield HistoryEntry(at=run.inserted_at, event="accepted", state=RunState.QUEUED, attempt=0)
         if run.finished_at is not None:
             yield HistoryEntry(at=run.finished_at, event=run.state, state=run.state, attempt=run.attempt)
 
     async def cancel(self, run_id: str, *, reason: str | None = None) -> Run:
+        """Cancel a run unless it has already finished.
+
+        Args:
+            run_id: The ID of the run.
+            reason: The reason to record.
+
+        Returns:
+            The run in its resulting state.
+
+        Raises:
+            RunNotFound: The run was not dispatched through this dispatcher.
+        """
         run = await self.get(run_id)
         if run.finished_at is None:
             run = replace(run, state=RunState.CANCELED, canceled_at=datetime.now(UTC), reason=reason)
@@ -129,63 +210,108 @@ class BaseDispatcher(DispatchMixin):
         return run
 
     async def replay_run(self, run_id: str, *, delay: Any = None, reason: str | None = None) -> str:
+        """Dispatch a copy of a run under a new ID, without its idempotency key.
+
+        Args:
+            run_id: The ID of the original run.
+            delay: The delay of the new run, in seconds.
+            reason: Ignored.
+
+        Returns:
+            The ID of the new run.
+
+        Raises:
+            RunNotFound: The run was not dispatched through this dispatcher.
+        """
         await self.get(run_id)
         changes = {"id": new_id(), "replay_of": run_id, "idempotency_key": None, "delay": delay, "run_at": None}
         return (await self.accept(self._envelopes[run_id].model_copy(update=changes))).run_id
 
 
 class InlineDispatcher(BaseDispatcher):
-    """Performs every dispatch at once, in the same process: `with InlineDispatcher(app=...):`.
+    """A dispatcher that performs each run immediately in the calling process.
 
-    It ignores delays and does not retry; a run that raises `RetryLater` or `Snooze` stays waiting. If a handler fails,
-    it calls `on_error(error, job)`, or the dispatch raises the error if that is not set. `jobs` is needed only for jobs
-    that are defined inside functions.
+    It needs no database or worker. It ignores delays and never retries, so a run that
+    raises `RetryLater` or `Snooze` stays in a waiting state. To test retries, delays,
+    or batches, use `JobHarness`.
+
+    Example:
+        ```python
+        with InlineDispatcher(app=services):
+            handle = await send_welcome.dispatch(user_id=42)
+            await handle.result()
+        ```
     """
 
     def __init__(self, *, jobs: Iterable[Any] = (), app: Any = None, on_error: OnError | None = None) -> None:
+        """Create an inline dispatcher.
+
+        Args:
+            jobs: Jobs that cannot be found by their import path, such as jobs defined
+                inside a function. Module-level jobs are found automatically.
+            app: The value of `ctx.app`.
+            on_error: A callback that receives the exception and the job name when a
+                handler fails. By default, the dispatch call raises the exception.
+        """
         super().__init__()
         self._definitions = {definition.name: definition for definition in map(get_definition, jobs)}
         self._app = app
         self._on_error = on_error
 
-    async def _take(self, envelope: Envelope) -> None:
-        definition = self._definition(envelope)
-        before = [await self.get(after.id) for after in envelope.after]
-        if any(run.state is not RunState.SUCCEEDED for run in before):
-            self._runs[envelope.id] = replace(_accepted(envelope), state=RunState.SCHEDULED, available_at=BLOCKED_UNTIL)
+    async def _process(self, envelope: Envelope) -> None:
+        definition = self._find_definition(envelope)
+        dependencies = [await self.get(after.id) for after in envelope.after]
+        if any(run.state is not RunState.SUCCEEDED for run in dependencies):
+            self._runs[envelope.id] = replace(
+                _waiting_run(envelope), state=RunState.SCHEDULED, available_at=BLOCKED_UNTIL
+            )
             return
-        for after, run in zip(envelope.after, before, strict=True):
+        for after, run in zip(envelope.after, dependencies, strict=True):
             if after.input_fields is not None:
                 text = merge_result(encode(envelope.payload), after.input_fields, encode(run.result))
                 envelope = envelope.model_copy(update={"payload": decode(text)})
         try:
             result = await perform_inline(definition, envelope, dispatcher=self, app=self._app)
         except Snooze as snooze:
-            self._runs[envelope.id] = _accepted(envelope, wait=snooze.delay)
-        except RetryLater as later:
-            waiting = _finished(envelope, RunState.RETRYING, error=later)
-            due = waiting.inserted_at + timedelta(seconds=later.delay)
+            self._runs[envelope.id] = _waiting_run(envelope, wait=snooze.delay)
+        except RetryLater as retry:
+            waiting = _attempted_run(envelope, RunState.RETRYING, error=retry)
+            due = waiting.inserted_at + timedelta(seconds=retry.delay)
             self._runs[envelope.id] = replace(waiting, available_at=due, failed_at=None)
         except Cancel as canceled:
-            ended = replace(_accepted(envelope), state=RunState.CANCELED, canceled_at=datetime.now(UTC))
-            self._runs[envelope.id] = replace(ended, attempt=1, reason=canceled.reason)
+            canceled_run = replace(_waiting_run(envelope), state=RunState.CANCELED, canceled_at=datetime.now(UTC))
+            self._runs[envelope.id] = replace(canceled_run, attempt=1, reason=canceled.reason)
         except Exception as error:
-            self._runs[envelope.id] = _finished(envelope, RunState.DEAD_LETTERED, error=error)
+            self._runs[envelope.id] = _attempted_run(envelope, RunState.DEAD_LETTERED, error=error)
             if self._on_error is None:
                 raise
             self._on_error(error, envelope.job)
         else:
-            self._runs[envelope.id] = _finished(envelope, RunState.SUCCEEDED, result=_plain(definition, result))
+            self._runs[envelope.id] = _attempted_run(
+                envelope, RunState.SUCCEEDED, result=_result_to_json(definition, result)
+            )
 
     def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        """The same in a thread with its own event loop."""
+        """Perform an envelope from synchronous code, on a temporary event loop.
+
+        Args:
+            envelope: The envelope to perform.
+            tx: An application transaction. If it rolls back, the run is discarded.
+
+        Returns:
+            The run ID, and whether the run already existed.
+
+        Raises:
+            IdempotencyConflict: The idempotency key was reused with a different
+                payload.
+        """
         return run_in_new_loop(lambda: self.accept(envelope, tx=tx))
 
-    def _definition(self, envelope: Envelope) -> Definition:
-        """The job with this name: from `jobs`, or found through `script` in the imported modules."""
-        known = self._definitions.get(envelope.job)
-        if known is not None:
-            return known
+    def _find_definition(self, envelope: Envelope) -> Definition:
+        """Find the envelope's job in `jobs`, or by its `script` in an imported module."""
+        definition = self._definitions.get(envelope.job)
+        if definition is not None:
+            return definition
         module, _, path = (envelope.script or "").partition(":")
         value: Any = sys.modules.get(module)
         for name in path.split("."):
@@ -194,13 +320,20 @@ class InlineDispatcher(BaseDispatcher):
             return get_definition(value)
         except InvalidOption:
             raise InvalidOption(
-                f"InlineDispatcher does not know the job {envelope.job!r}: give it as InlineDispatcher(jobs=[...])"
+                f"Cannot find job {envelope.job!r}. Register it with InlineDispatcher(jobs=[...])."
             ) from None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dispatched:
-    """One recorded dispatch."""
+    """A dispatch captured by `RecordingDispatcher`.
+
+    Attributes:
+        job: The job name.
+        payload: The payload, as a JSON value.
+        queue: The queue name.
+        envelope: The full envelope, including the dispatch options.
+    """
 
     job: str
     payload: Any
@@ -209,113 +342,186 @@ class Dispatched:
 
 
 class RecordingDispatcher(BaseDispatcher):
-    """Records every dispatch and performs nothing: `with RecordingDispatcher() as recorded:`."""
+    """A dispatcher that records dispatches without performing them.
+
+    In pytest, the `recorded_jobs` fixture provides an active instance.
+
+    Attributes:
+        dispatches: The recorded dispatches, in order. A dispatch is removed if its
+            transaction rolls back.
+
+    Example:
+        ```python
+        with RecordingDispatcher() as recorded:
+            await sign_up("ann@example.org")
+        recorded.assert_dispatched(send_welcome, times=1)
+        ```
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.dispatches: list[Dispatched] = []
 
-    async def _take(self, envelope: Envelope) -> None:
-        self._note(envelope)
+    async def _process(self, envelope: Envelope) -> None:
+        self._record(envelope)
 
     def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        """Record what `dispatch_sync` was given."""
-        existing = self._known(envelope)
+        """Record an envelope from synchronous code.
+
+        Args:
+            envelope: The envelope to record.
+            tx: An application transaction. If it rolls back, the dispatch is discarded.
+
+        Returns:
+            The run ID, and whether the run already existed.
+
+        Raises:
+            IdempotencyConflict: The idempotency key was reused with a different
+                payload.
+        """
+        existing = self._deduplicate(envelope)
         if existing is None:
-            self._note(envelope)
-            self._follow(tx, envelope)
+            self._record(envelope)
+            self._discard_on_rollback(tx, envelope)
         return Accepted(run_id=existing or envelope.id, existing=existing is not None)
 
-    def _note(self, envelope: Envelope) -> None:
-        self._runs[envelope.id] = _accepted(envelope)
+    def _record(self, envelope: Envelope) -> None:
+        self._runs[envelope.id] = _waiting_run(envelope)
         self.dispatches.append(
             Dispatched(job=envelope.job, payload=envelope.payload, queue=envelope.queue, envelope=envelope)
         )
 
-    def _forget(self, envelope: Envelope) -> None:
-        super()._forget(envelope)
-        self.dispatches[:] = [one for one in self.dispatches if one.envelope is not envelope]
+    def _discard(self, envelope: Envelope) -> None:
+        super()._discard(envelope)
+        self.dispatches[:] = [dispatch for dispatch in self.dispatches if dispatch.envelope is not envelope]
 
     def of(self, job: Any) -> Sequence[Dispatched]:
-        """The dispatches of one job, given as the job or its name."""
-        name = job if isinstance(job, str) else _name_of(job)
+        """Return the recorded dispatches of one job.
+
+        Args:
+            job: The job or its name.
+
+        Returns:
+            The job's dispatches, in order.
+
+        Raises:
+            InvalidOption: `job` is not a job or a string.
+        """
+        name = job if isinstance(job, str) else _job_name(job)
         return [dispatched for dispatched in self.dispatches if dispatched.job == name]
 
     def assert_dispatched(
         self, job: Any, payload: Any = None, *, times: int | None = None, **options: Any
     ) -> Dispatched:
-        """Fail unless the job was dispatched, `times` times if given, with this payload and these envelope fields if
-        given."""
-        found = [one for one in self.of(job) if _fits(one.envelope, payload, options)]
-        wanted = f"{_name_of(job)!r}" + (f" with {payload!r}" if payload is not None else "")
-        wanted += f" and {options!r}" if options else ""
-        if (times is not None and len(found) != times) or (times is None and not found):
-            count = "was not dispatched" if times is None else f"was dispatched {len(found)} times, not {times}"
-            why = _difference(self.of(job)[-1].envelope, payload, options) if not found and self.of(job) else ""
-            seen = ", ".join(f"{one.job} {one.payload!r}" for one in self.dispatches) or "nothing"
-            raise AssertionError(f"{wanted} {count}; dispatched was: {seen}{why}")
-        return found[0] if found else Dispatched(job=_name_of(job), payload=None, queue="", envelope=_NOTHING)
+        """Assert that a job was dispatched.
+
+        Args:
+            job: The job or its name.
+            payload: The expected payload, as a Pydantic model or a JSON value. By
+                default, any payload matches.
+            times: The exact number of matching dispatches. By default, at least one is
+                required.
+            **options: Expected values of `Envelope` fields, such as `queue` or `delay`.
+                A `timedelta` is compared as seconds.
+
+        Returns:
+            The first matching dispatch, or a placeholder if `times` is 0.
+
+        Raises:
+            AssertionError: The number of matching dispatches is wrong. If none match,
+                the message includes a diff against the job's last dispatch.
+        """
+        matches = [dispatch for dispatch in self.of(job) if _matches(dispatch.envelope, payload, options)]
+        expected = f"{_job_name(job)!r}" + (f" with {payload!r}" if payload is not None else "")
+        expected += f" and {options!r}" if options else ""
+        if (times is not None and len(matches) != times) or (times is None and not matches):
+            count = "at least once" if times is None else plural(times, "time")
+            diff = _format_diff(self.of(job)[-1].envelope, payload, options) if not matches and self.of(job) else ""
+            recorded = ", ".join(f"{dispatch.job} {dispatch.payload!r}" for dispatch in self.dispatches) or "none"
+            raise AssertionError(
+                f"Expected {expected} to be dispatched {count}, got {len(matches)}. "
+                f"Recorded dispatches: {recorded}.{diff}"
+            )
+        return matches[0] if matches else Dispatched(job=_job_name(job), payload=None, queue="", envelope=_PLACEHOLDER)
 
     def assert_not_dispatched(self, job: Any) -> None:
-        """Fail if this job was dispatched."""
-        found = self.of(job)
-        if found:
-            first = found[0].payload
-            raise AssertionError(f"{_name_of(job)!r} was dispatched {len(found)} times, first with {first!r}")
+        """Assert that a job was not dispatched.
+
+        Args:
+            job: The job or its name.
+
+        Raises:
+            AssertionError: The job was dispatched.
+        """
+        matches = self.of(job)
+        if matches:
+            first = matches[0].payload
+            raise AssertionError(
+                f"Expected {_job_name(job)!r} not to be dispatched, but it was dispatched "
+                f"{plural(len(matches), 'time')}, first with {first!r}."
+            )
 
     def assert_nothing_dispatched(self) -> None:
-        """Fail if any job was dispatched."""
+        """Assert that no job was dispatched.
+
+        Raises:
+            AssertionError: At least one dispatch was recorded.
+        """
         if self.dispatches:
-            raise AssertionError(f"dispatched was: {', '.join(one.job for one in self.dispatches)}")
+            raise AssertionError(
+                f"Expected no dispatches, got: {', '.join(dispatch.job for dispatch in self.dispatches)}."
+            )
 
 
-_NOTHING = Envelope(job="none", queue="none")
+_PLACEHOLDER = Envelope(job="none", queue="none")
 
 
-def _name_of(job: Any) -> str:
+def _job_name(job: Any) -> str:
     name = job if isinstance(job, str) else getattr(job, "name", None)
     if not isinstance(name, str):
-        raise InvalidOption("name the job itself, or its name as a string")
+        raise InvalidOption(f"Expected a job or a job name, got a value of type {type(job).__name__}.")
     return name
 
 
-def _fits(envelope: Envelope, payload: Any, options: dict[str, Any]) -> bool:
-    wanted = _json(payload)
-    return (wanted is None or envelope.payload == wanted) and all(
+def _matches(envelope: Envelope, payload: Any, options: dict[str, Any]) -> bool:
+    expected = _to_json(payload)
+    return (expected is None or envelope.payload == expected) and all(
         getattr(envelope, name, None) == (value.total_seconds() if isinstance(value, timedelta) else value)
         for name, value in options.items()
     )
 
 
-def _difference(envelope: Envelope, payload: Any, options: dict[str, Any]) -> str:
-    """What the expected dispatch and this one have in different ways, line by line."""
-    wanted = options if payload is None else {"payload": _json(payload), **options}
-    seen = {name: getattr(envelope, name, None) for name in wanted}
-    expected, dispatched = (json.dumps(side, indent=2, default=str).splitlines() for side in (wanted, seen))
+def _format_diff(envelope: Envelope, payload: Any, options: dict[str, Any]) -> str:
+    """Return a line diff between the expected values and the envelope."""
+    expected_fields = options if payload is None else {"payload": _to_json(payload), **options}
+    actual_fields = {name: getattr(envelope, name, None) for name in expected_fields}
+    expected, dispatched = (
+        json.dumps(side, indent=2, default=str).splitlines() for side in (expected_fields, actual_fields)
+    )
     lines = ndiff(expected, dispatched)
-    return "\nthe last one differs (- expected, + dispatched):\n" + "\n".join(lines)
+    return "\nThe job's last dispatch differs (- expected, + dispatched):\n" + "\n".join(lines)
 
 
-def _json(payload: Any) -> Any:
+def _to_json(payload: Any) -> Any:
     return payload.model_dump(mode="json") if hasattr(payload, "model_dump") else payload
 
 
-def _plain(definition: Definition, result: Any) -> Any:
+def _result_to_json(definition: Definition, result: Any) -> Any:
     text = definition.encode_result(result)
     return None if text is None else decode(text)
 
 
-_SAME = (
+_SHARED_FIELDS = (
     *("id", "job", "version", "queue", "tenant", "priority", "payload", "constructor_args", "max_attempts"),
     *("timeout", "script", "idempotency_key", "traceparent", "trace_id", "replay_of", "parent", "tags", "meta"),
 )
 
 
-def _accepted(envelope: Envelope, wait: float | None = None) -> Run:
+def _waiting_run(envelope: Envelope, wait: float | None = None) -> Run:
     now = datetime.now(UTC)
     due = max(envelope.run_at or now, now + timedelta(seconds=wait or envelope.delay or 0))
     return Run(
-        **{name: getattr(envelope, name) for name in _SAME},
+        **{name: getattr(envelope, name) for name in _SHARED_FIELDS},
         namespace="test",
         state=RunState.SCHEDULED if due > now or wait is not None else RunState.QUEUED,
         inserted_at=now,
@@ -323,11 +529,13 @@ def _accepted(envelope: Envelope, wait: float | None = None) -> Run:
     )
 
 
-def _finished(envelope: Envelope, state: RunState, *, result: Any = None, error: BaseException | None = None) -> Run:
+def _attempted_run(
+    envelope: Envelope, state: RunState, *, result: Any = None, error: BaseException | None = None
+) -> Run:
     now = datetime.now(UTC)
     has_failed = error is not None
     return replace(
-        _accepted(envelope),
+        _waiting_run(envelope),
         state=state,
         attempt=1,
         failures=int(has_failed),

@@ -1,1 +1,1 @@
-"""The ways to declare a job: functions, classes, references and schedules."""
+"""Job declarations: functions, classes, references, and schedules."""

@@ -1,4 +1,4 @@
-"""Jobs that are classes: with constructor arguments, options shared through a base class, and their own backoff."""
+"""Class-based jobs, with constructor arguments, inherited options, and custom backoff."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from typing_extensions import TypeVar, Unpack
 
 from actorjobs._codec import LIMITS
 from actorjobs._jobs.context import JobContext, call_directly
-from actorjobs._jobs.declare.signature import get_type_arguments, is_payload, resolve, unknown_type
+from actorjobs._jobs.declare.signature import get_type_arguments, is_payload, resolve, unknown_type_error
 from actorjobs._jobs.definition import Definition, define, prefix_errors
 from actorjobs._jobs.dispatch.request import (
     ChainLink,
@@ -59,26 +59,52 @@ _LOGGER = logging.getLogger("actorjobs.job")
 
 
 class _DefinitionAttribute:
-    """The definition of a concrete job class; an abstract one has no such attribute."""
+    """A descriptor for `Job.definition` that hides the attribute on abstract classes."""
 
     def __get__(self, instance: object, owner: type[Job[Any, Any, Any]]) -> Definition:
         try:
             return get_class_definition(owner)
-        except InvalidOption as abstract:
-            raise AttributeError(str(abstract)) from None
+        except InvalidOption as error:
+            raise AttributeError(str(error)) from None
 
 
 @dataclass_transform(kw_only_default=True, field_specifiers=(dataclasses.field,))
 class Job(Generic[P, R, C]):
-    """Base class of jobs with payload P, result R and application context C. Set `name` and write `perform`.
+    """The base class for class-based jobs.
 
-    Options are class attributes and the same as those of `@job`. Annotated attributes are constructor arguments:
-    `build(...)` sets them, and they are stored with the run. A subclass without a `name` is abstract; its subclasses
-    inherit its options.
+    Subclass `Job[Payload, Result, App]`, set `name`, and implement `perform`. `Payload`
+    is a Pydantic model, `Result` is the return type of `perform`, and the optional
+    `App` is the type of `ctx.app`. Every attempt creates a new instance.
+
+    Set any of the `JobOptions` as class attributes without annotations. Annotated
+    attributes are constructor arguments, which are passed to `build` and stored with
+    the run. Do not define `__init__`.
+
+    A subclass without a `name` is abstract. Use an abstract class to share options, all
+    of which are inherited except `aliases` and `title`. An invalid subclass raises
+    `InvalidOption` when it is defined.
+
+    Attributes:
+        name: The job name. The naming rules of `@job` apply.
+        definition: The validated `Definition`. Abstract classes do not have it.
+
+    Example:
+        ```python
+        class BuildReport(aj.Job[ReportRef, Report]):
+            name = "reports:build"
+            retries = 3
+            locale: str = "en"  # A constructor argument.
+
+            async def perform(self, payload: ReportRef, ctx: aj.JobContext) -> Report:
+                return await render(payload.id, self.locale)
+
+
+        run = await BuildReport.build(locale="de").dispatch(ReportRef(id=7))
+        ```
     """
 
     name: ClassVar[str]
-    # For editors and type checkers. `JobOptions` defines which options exist.
+    # These are declared for editors and type checkers. `JobOptions` is the source of truth.
     queue: ClassVar[str] = DEFAULT_QUEUE
     retry: ClassVar[Retry | None] = None
     retries: ClassVar[int | None] = None
@@ -103,84 +129,246 @@ class Job(Generic[P, R, C]):
     definition: ClassVar[Definition] = cast("Definition", _DefinitionAttribute())
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Check the class and create its definition. `InvalidOption` for what cannot work."""
+        """Validate the subclass and create its definition."""
         super().__init_subclass__(**kwargs)
         caller = inspect.currentframe()
-        names = caller.f_back.f_locals if caller and caller.f_back else {}
+        local_names = caller.f_back.f_locals if caller and caller.f_back else {}
         with prefix_errors(cls.__name__):
             _make_constructor(cls)
             if "name" in cls.__dict__:
-                _define_class(cls, names)
+                _define_class(cls, local_names)
         if inspect.isfunction(cls.__dict__.get("perform")):
             setattr(cls, "perform", _Perform(cls.__dict__["perform"]))  # noqa: B010
 
     def perform(self, payload: P, ctx: JobContext[C], /) -> R | Coroutine[Any, Any, R]:
-        """Do the work. `async def` runs on the event loop, `def` in a thread."""
-        raise NotImplementedError(f"{type(self).__name__} has no perform()")
+        """Perform one attempt of a run. Every concrete job must implement this method.
+
+        An `async def` method runs on the event loop, and a `def` method runs in a
+        thread. An exception fails the attempt, and the retry policy decides what
+        happens next. Raise `Snooze`, `RetryLater`, `Fail`, or `Cancel` to choose the
+        outcome yourself.
+
+        Args:
+            payload: The validated payload.
+            ctx: The context of the attempt.
+
+        Returns:
+            The run's result, which is stored as JSON (up to 256 KiB).
+        """
+        raise NotImplementedError(f"{type(self).__name__} does not implement perform().")
 
     def backoff(self, failures: int, error: BaseException) -> Duration | None:
-        """Seconds (or a timedelta) until the next attempt; None uses `retry`. `failures` counts from 1."""
+        """Compute the delay before the next attempt. Override this for custom backoff.
+
+        If the method raises or returns an invalid delay, a warning is logged and the
+        retry policy's backoff applies.
+
+        Args:
+            failures: The number of failures so far, including this one (at least 1).
+            error: The exception that `perform` raised.
+
+        Returns:
+            The delay in seconds or as a `timedelta`, up to 365 days, or `None` to use
+            the retry policy's backoff.
+        """
         return None
 
     @classmethod
     def upcast(cls, payload: Any, version: int) -> Any:
-        """Convert the JSON value of a payload from an older `version` to the current one."""
+        """Migrate an older payload. Override this when you increase `version`.
+
+        Args:
+            payload: The stored payload as a JSON value.
+            version: The version that the payload was stored with.
+
+        Returns:
+            The JSON value in the current format. The default returns it unchanged.
+        """
         return payload
 
     @classmethod  # pyright: ignore[reportArgumentType] - pyright does not see that `cls` takes its fields
     def build(
         cls: Callable[Fields, Job[P2, R2, Any]], *args: Fields.args, **kwargs: Fields.kwargs
     ) -> Dispatchable[P2, R2]:
-        """This job with constructor arguments. `PayloadInvalid` if they do not fit."""
-        return _target(cast("type[Job[P2, R2, Any]]", cls), args, kwargs)
+        """Bind constructor arguments, which are stored with each run.
+
+        Args:
+            *args: Not supported, because constructor arguments are keyword-only.
+            **kwargs: Values for the class's annotated attributes.
+
+        Returns:
+            The job with these arguments bound, ready to dispatch.
+
+        Raises:
+            PayloadInvalid: An argument is missing, unknown, or of the wrong type.
+            InvalidOption: The class is abstract.
+        """
+        return _dispatchable(cast("type[Job[P2, R2, Any]]", cls), args, kwargs)
 
     @classmethod
     def _request(cls, payload: P, **options: Unpack[Options]) -> DispatchRequest[R]:
-        return build_request(_target(cls), payload, **options)
+        return build_request(_dispatchable(cls), payload, **options)
 
     @classmethod
     def envelope(cls, payload: P, **options: Unpack[EnvelopeOptions]) -> Envelope:
-        """A validated run to dispatch later. Dispatching it twice creates one run."""
-        return _target(cls).envelope(payload, **options)
+        """Build a validated run without dispatching it.
+
+        The envelope has a fixed run ID, so dispatching it twice creates only one run.
+
+        Args:
+            payload: An instance of the job's payload model.
+            **options: Any of the `EnvelopeOptions`.
+
+        Returns:
+            An envelope for `Runtime.dispatch`, `Runtime.dispatch_many`, or a batch.
+
+        Raises:
+            PayloadInvalid: The payload does not match the job's type or exceeds 256
+                KiB.
+            InvalidOption: An option is unknown or invalid.
+        """
+        return _dispatchable(cls).envelope(payload, **options)
 
     @classmethod
     def envelopes(cls, payloads: Iterable[P], **options: Unpack[EnvelopeOptions]) -> Sequence[Envelope]:
-        """Validated runs with the same options, for `dispatch_many`."""
-        return _target(cls).envelopes(payloads, **options)
+        """Build many validated runs that share the same options.
+
+        This is much faster than calling `envelope` in a loop.
+
+        Args:
+            payloads: One payload per run.
+            **options: Any of the `EnvelopeOptions`.
+
+        Returns:
+            The envelopes in order, for `dispatch_many`.
+
+        Raises:
+            PayloadInvalid: A payload is invalid. The message includes its index.
+            InvalidOption: An option is invalid, or `payloads` is a single payload.
+        """
+        return _dispatchable(cls).envelopes(payloads, **options)
 
     @classmethod
     def schedule(cls, payload: P, **options: Unpack[EnvelopeOptions]) -> Envelope:
-        """The same as `envelope`."""
+        """Build a validated run without dispatching it. An alias of `envelope`."""
         return cls.envelope(payload, **options)
 
     @classmethod
     async def dispatch(cls, payload: P, **options: Unpack[Options]) -> RunHandle[R]:
-        """Create a run. Returns when the run is stored."""
-        return await _target(cls).dispatch(payload, **options)
+        """Create a run and return once it is stored.
+
+        If the call is canceled or the database connection fails, the run may or may not
+        exist. Pass an `idempotency_key` to make the dispatch safe to repeat.
+
+        Args:
+            payload: An instance of the job's payload model.
+            **options: Any of the `Options`, such as `delay`, `priority`,
+                `idempotency_key`, and `tx`.
+
+        Returns:
+            The handle of the new run, or of an existing run if the dispatch is a
+            duplicate.
+
+        Raises:
+            PayloadInvalid: The payload does not match the job's type or exceeds 256
+                KiB.
+            InvalidOption: An option is unknown or invalid.
+            NoRuntime: No runtime is open.
+            AmbiguousRuntime: Several runtimes are open, and the job is not registered
+                with exactly one of them.
+            UnknownQueue: The runtime has no such queue.
+            IdempotencyConflict: The idempotency key was used with a different payload.
+            DuplicateRun: A duplicate exists, and the `Unique` rule has
+                `on_conflict="raise"`.
+            PolicyDenied: The policy rejected the dispatch.
+            StoreUnavailable: The database is unavailable. Check `may_have_committed` on
+                the error.
+            TransactionRolledBack: The database rolled back `tx`.
+        """
+        return await _dispatchable(cls).dispatch(payload, **options)
 
     @classmethod
     async def dispatch_to(cls, queue: str, payload: P, /, **options: Unpack[Options]) -> RunHandle[R]:
-        """`dispatch` to this queue."""
+        """Create a run in a specific queue.
+
+        In all other respects, this behaves like `dispatch`.
+
+        Args:
+            queue: The queue to use instead of the job's queue.
+            payload: An instance of the job's payload model.
+            **options: Any of the `Options` except `queue`.
+
+        Returns:
+            The handle of the run.
+
+        Raises:
+            InvalidOption: An option is invalid, or `options` includes `queue`.
+            UnknownQueue: The runtime has no such queue.
+        """
         return await cls.dispatch(payload, **with_queue(queue, options))
 
     @classmethod
     def dispatch_sync(cls, payload: P, **options: Unpack[Options]) -> RunHandle[R]:
-        """`dispatch` from a thread without the event loop. On the loop's own thread it raises an error."""
-        return _target(cls).dispatch_sync(payload, **options)
+        """Create a run from synchronous code.
+
+        In all other respects, this behaves like `dispatch`.
+
+        The call blocks, so it raises an error if it is made from the runtime's event
+        loop.
+
+        Args:
+            payload: An instance of the job's payload model.
+            **options: Any of the `Options`.
+
+        Returns:
+            The handle of the run.
+        """
+        return _dispatchable(cls).dispatch_sync(payload, **options)
 
     @classmethod
     def step(cls, payload: P | None = None, /, **fields: Any) -> ChainLink[R]:
-        """This job as a step of a chain: see `chain`."""
-        return _target(cls).step(payload, **fields)
+        """Create a link for `chain`.
+
+        Args:
+            payload: A complete payload, in which case the previous result is ignored.
+            **fields: Individual payload fields. Any fields that you omit are taken from
+                the previous link's result.
+
+        Returns:
+            The chain link.
+
+        Raises:
+            InvalidOption: Both `payload` and `fields` were given.
+            PayloadInvalid: A field is unknown or has the wrong type.
+        """
+        return _dispatchable(cls).step(payload, **fields)
 
     @classmethod
     def options(cls, **options: Unpack[Options]) -> Dispatchable[P, R]:
-        """This job with preset options. Options of a later call replace them."""
-        return _target(cls).options(**options)
+        """Preset dispatch options, without changing the original job.
+
+        Args:
+            **options: Any of the `Options`. They override the job's options and earlier
+                presets, and can be overridden by a later call.
+
+        Returns:
+            A job that applies these options to every dispatch.
+
+        Raises:
+            InvalidOption: An option is unknown or invalid.
+        """
+        return _dispatchable(cls).options(**options)
 
     @classmethod
     def handle(cls, run_id: str) -> RunHandle[R]:
-        """The typed handle of an earlier run. Does not check whether the run exists."""
+        """Return a typed handle for an existing run.
+
+        Args:
+            run_id: The ID of a run of this job. The run's existence is not checked.
+
+        Returns:
+            A handle that decodes the result as this job's result type.
+        """
         definition = get_class_definition(cls)
         return RunHandle(run_id, job=definition.name, decode=definition.decode_result)
 
@@ -189,16 +377,16 @@ _RESERVED: Final = frozenset(name for name in dir(Job) if not name.startswith("_
 
 
 def get_class_definition(cls: type[Job[Any, Any, Any]]) -> Definition:
-    """The definition of a concrete job class; `InvalidOption` for an abstract one."""
+    """Return a job class's definition, or raise `InvalidOption` if it is abstract."""
     definition: Definition | None = cls.__dict__.get("_own_definition")
     if definition is None:
-        raise InvalidOption(f"{cls.__name__} is abstract: give it a name, as in name = 'reports:build'")
+        raise InvalidOption(f"{cls.__name__} is abstract. Give it a name, as in name = 'reports:build'.")
     return definition
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class ClassDefinition(Definition):
-    """A job that is a class. Every call creates an instance."""
+    """The definition of a class-based job. Every call creates a new instance."""
 
     cls: type[Job[Any, Any, Any]]
 
@@ -210,20 +398,20 @@ class ClassDefinition(Definition):
         return self.cls(**self.constructor_args(constructor_args_json)).perform(bound, ctx)
 
     def backoff_override(self, failures: int, error: BaseException, constructor_args_json: str | None) -> float | None:
-        """Also None, with a warning, if the job's `backoff` raises or returns an invalid value."""
+        """Call the job's `backoff`. If that fails, log a warning and return `None`."""
         if inspect.getattr_static(self.cls, "backoff") is Job.__dict__["backoff"]:
             return None
         try:
             delay = self.cls(**self.constructor_args(constructor_args_json)).backoff(failures, error)
             return None if delay is None else seconds(delay, "the result of backoff()")
-        except Exception:  # an error in the user's backoff() must not prevent the retry
-            _LOGGER.warning("backoff() of job %r failed: its retry policy is used", self.cls.name, exc_info=True)
+        except Exception:  # A bug in the user's backoff() must not prevent the retry.
+            _LOGGER.warning("backoff() of job %r failed; using its retry policy", self.cls.name, exc_info=True)
             return None
 
 
 @dataclass(frozen=True, slots=True)
 class _Perform:
-    """The `perform` method of a class job, which sets the tenant when a test calls it directly."""
+    """A descriptor for `perform` that sets the tenant when a test calls it directly."""
 
     function: Callable[..., Any]
 
@@ -234,41 +422,44 @@ class _Perform:
         return method if running_handler.get() is not None else partial(call_directly, method)
 
 
-def _target(
+def _dispatchable(
     cls: type[Job[P, R, Any]], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
 ) -> Dispatchable[P, R]:
     definition = get_class_definition(cls)
     if definition.constructor is None and not args and not kwargs:
         return Dispatchable(definition)
-    constructor = definition.constructor or ParametersPayload((), what="constructor_args")  # which refuses any
+    # The empty schema rejects any argument with the usual error.
+    constructor = definition.constructor or ParametersPayload((), what="constructor_args")
     return Dispatchable(definition, constructor_args=constructor.bind(*args, **(kwargs or {}))[0])
 
 
 def _make_constructor(cls: type[Job[Any, Any, Any]]) -> None:
     if "__init__" in cls.__dict__:
         raise InvalidOption(
-            "write no __init__: constructor arguments are annotated attributes, as in locale: str = 'en'"
+            "A job class cannot define __init__. Declare constructor arguments as annotated attributes, "
+            "as in locale: str = 'en'."
         )
     try:
         dataclasses.dataclass(kw_only=True, eq=False, repr=False)(cls)
-    except (TypeError, ValueError) as failure:
-        raise InvalidOption(str(failure)) from None
-    taken = sorted(field.name for field in _fields_of(cls) if field.name in _RESERVED)
-    if taken:
+    except (TypeError, ValueError) as error:
+        raise InvalidOption(str(error)) from None
+    reserved = sorted(field.name for field in _get_fields(cls) if field.name in _RESERVED)
+    if reserved:
         raise InvalidOption(
-            f"{taken[0]!r} belongs to the job and cannot be a constructor argument: "
-            f"write `{taken[0]} = ...` without an annotation, or rename the argument"
+            f"{reserved[0]!r} is reserved by Job and cannot be a constructor argument. "
+            f"Write `{reserved[0]} = ...` without an annotation, or rename the argument."
         )
 
 
-def _define_class(cls: type[Job[Any, Any, Any]], names: Mapping[str, Any]) -> None:
+def _define_class(cls: type[Job[Any, Any, Any]], local_names: Mapping[str, Any]) -> None:
     payload, result, *_ = (*get_type_arguments(cls, Job), None, None)
     if not is_payload(payload):
         raise InvalidOption(
-            "declare payload and result, as in class X(Job[Payload, Result]); Payload is a pydantic model"
+            "Declare the payload and result types, as in class X(Job[Payload, Result]), "
+            "where Payload is a Pydantic model."
         )
     _check_perform(cls)
-    parameters = [_parameter(cls, field, names) for field in _fields_of(cls) if field.init]
+    parameters = [_to_parameter(cls, field, local_names) for field in _get_fields(cls) if field.init]
     limit = LIMITS.constructor_args
     constructor = ParametersPayload(parameters, what="constructor_args", limit=limit) if parameters else None
     definition = define(
@@ -277,7 +468,7 @@ def _define_class(cls: type[Job[Any, Any, Any]], names: Mapping[str, Any]) -> No
         payload=ModelPayload(payload),
         result=result,
         script=f"{cls.__module__}:{cls.__qualname__}",
-        options=_options_of(cls),
+        options=_collect_options(cls),
         constructor=constructor,
         cls=cls,
         is_async=inspect.iscoroutinefunction(cls.perform),
@@ -285,17 +476,18 @@ def _define_class(cls: type[Job[Any, Any, Any]], names: Mapping[str, Any]) -> No
     type.__setattr__(cls, "_own_definition", definition)
 
 
-def _options_of(cls: type[Job[Any, Any, Any]]) -> dict[str, Any]:
-    """The options of the class and its bases. `retries` replaces an inherited `retry`, and the other way round."""
+def _collect_options(cls: type[Job[Any, Any, Any]]) -> dict[str, Any]:
+    """Collect the options of a class and its bases."""
+    # `retries` and `retry_delay` replace an inherited `retry`, and `retry` replaces both if they are inherited.
     options = {name: getattr(cls, name) for name in JOB_CHECKS if hasattr(cls, name)}
-    # These belong to one job: subclasses do not inherit them.
+    # Aliases and the title identify a single job, so subclasses do not inherit them.
     options |= {"aliases": cls.__dict__.get("aliases", ()), "title": cls.__dict__.get("title")}
     for owner in cls.__mro__[: cls.__mro__.index(Job)]:
-        given = {name for name in ("retry", "retries", "retry_delay") if owner.__dict__.get(name) is not None}
-        if given == {"retry"}:
+        retry_options = {name for name in ("retry", "retries", "retry_delay") if owner.__dict__.get(name) is not None}
+        if retry_options == {"retry"}:
             return options | {"retries": None, "retry_delay": None}
-        if given:
-            return options if "retry" in given else options | {"retry": None}
+        if retry_options:
+            return options if "retry" in retry_options else options | {"retry": None}
     return options
 
 
@@ -304,25 +496,25 @@ def _check_perform(cls: type[Job[Any, Any, Any]]) -> None:
     if isinstance(perform, _Perform):
         perform = perform.function
     if perform is Job.__dict__["perform"] or not inspect.isfunction(perform):
-        raise InvalidOption("it needs a method `perform(self, payload, ctx)`, written with async def or def")
+        raise InvalidOption("A job class must define `perform(self, payload, ctx)` with def or async def.")
     if inspect.isasyncgenfunction(perform) or inspect.isgeneratorfunction(perform):
-        raise InvalidOption("perform returns one result: it cannot be a generator (no yield)")
+        raise InvalidOption("perform() must return a single result and cannot be a generator. Remove the yield.")
     try:
         get_signature(perform).bind("self", "payload", "ctx")
     except TypeError:
-        raise InvalidOption("perform must take exactly two arguments: (payload, ctx)") from None
+        raise InvalidOption("perform() must take exactly two arguments, (payload, ctx).") from None
 
 
-def _fields_of(cls: type[Any]) -> tuple[dataclasses.Field[Any], ...]:
+def _get_fields(cls: type[Any]) -> tuple[dataclasses.Field[Any], ...]:
     return dataclasses.fields(cls)
 
 
-def _parameter(cls: type[Any], field: dataclasses.Field[Any], names: Mapping[str, Any]) -> Parameter:
+def _to_parameter(cls: type[Any], field: dataclasses.Field[Any], local_names: Mapping[str, Any]) -> Parameter:
     owner = next(base for base in cls.__mro__ if field.name in get_annotations(base))
     try:
-        annotation = resolve(field.type, vars(sys.modules[owner.__module__]), names)
-    except NameError as unknown:
-        raise unknown_type(repr(field.name), unknown) from None
+        annotation = resolve(field.type, vars(sys.modules[owner.__module__]), local_names)
+    except NameError as error:
+        raise unknown_type_error(repr(field.name), error) from None
     default: Any = Parameter.empty
     if field.default is not dataclasses.MISSING:
         default = field.default

@@ -1,4 +1,4 @@
-"""Finds the definitions of jobs, one by one or in a module."""
+"""Lookup of job definitions from job objects and modules."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from typing import Any
 from actorjobs._jobs.declare.classes import Job, get_class_definition
 from actorjobs._jobs.declare.function import FunctionJob
 from actorjobs._jobs.declare.ref import JobRef
-from actorjobs._jobs.definition import Definition, foreign, not_a_job
+from actorjobs._jobs.definition import Definition, definition_adapters, not_a_job_error
 from actorjobs.errors import InvalidOption
 
 
 def get_definition(job: Any) -> Definition:
-    """The definition of a function job or job class. `InvalidOption` for anything else."""
+    """Return a job's definition, or raise `InvalidOption` if the value is not a job."""
     if isinstance(job, Definition):
         return job
     if isinstance(job, FunctionJob):
         return job.definition
     if _is_job_class(job):
         return get_class_definition(job)
-    if type(job) in foreign:
-        return foreign[type(job)](job)
+    if type(job) in definition_adapters:
+        return definition_adapters[type(job)](job)
     if isinstance(job, JobRef):
-        raise InvalidOption("a JobRef has no handler: register the job itself")
-    raise not_a_job(job)
+        raise InvalidOption("A JobRef has no handler. Register the job itself instead.")
+    raise not_a_job_error(job)
 
 
 def find_definitions(module: ModuleType) -> list[Definition]:
-    """The jobs of a module in the order of their definition, without abstract classes."""
+    """Return a module's jobs in definition order, skipping abstract classes."""
     values = [value for value in vars(module).values() if _is_concrete(value)]
     return list({id(definition): definition for definition in map(get_definition, values)}.values())
 

@@ -1,4 +1,4 @@
-"""`@job`: jobs that are functions."""
+"""The `@job` decorator for function-based jobs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ AppT = TypeVar("AppT")
 
 
 class FunctionJob(BaseDispatchable[R], Generic[R, Call, Returned]):
-    """A job that wraps a function and can still be called like it."""
+    """A job that wraps a function and remains callable."""
 
     def __init__(self, function: Callable[Call, Returned], definition: Definition) -> None:
         super().__init__(definition)
@@ -31,31 +31,46 @@ class FunctionJob(BaseDispatchable[R], Generic[R, Call, Returned]):
         self.definition = definition
 
     def __call__(self, *args: Call.args, **kwargs: Call.kwargs) -> Returned:
-        """Call the function directly: no run is created."""
+        """Call the function directly, without creating a run."""
         return cast("Returned", call_directly(self._function, *args, **kwargs))
 
     def __reduce__(self) -> str:
-        return self._function.__qualname__  # pickled by its name, like any function
+        return self._function.__qualname__  # Pickle by name, like a plain function.
 
 
 class PayloadJob(FunctionJob[R, Call, Returned], Dispatchable[P, R], Generic[P, R, Call, Returned]):
-    """A function that takes one model. Calling it calls the function."""
+    """A function-based job that takes a Pydantic model, as returned by `@job`.
+
+    It has the methods of `Dispatchable`. Calling the job calls the function directly,
+    without creating a run.
+    """
 
 
 class ArgsJob(FunctionJob[R, Call, Returned], ArgsDispatchable[A, R], Generic[A, R, Call, Returned]):
-    """A function that takes plain parameters. Calling it calls the function."""
+    """A function-based job that takes plain parameters, as returned by `@job`.
+
+    It has the methods of `ArgsDispatchable`. Calling the job calls the function
+    directly, without creating a run.
+    """
 
 
 class JobDecorator:
-    """Turns a function into a job."""
+    """The decorator returned by `job` and `listener`."""
 
-    def __init__(self, name: str, options: JobOptions, *, on_made: Callable[[Any], object] | None = None) -> None:
-        """`on_made(job)` is called with the new job."""
+    def __init__(self, name: str, options: JobOptions, *, on_created: Callable[[Any], object] | None = None) -> None:
+        """Create a decorator.
+
+        Args:
+            name: The validated job name.
+            options: The job's options, which are validated when the decorator is
+                applied.
+            on_created: A callback that receives the new job.
+        """
         self._name = name
         self._options = options
-        self._on_made = on_made
+        self._on_created = on_created
 
-    # Type checkers take the first overload that fits: models come before plain parameters, coroutines before values.
+    # Type checkers pick the first matching overload, so models precede plain parameters and async precedes sync.
     @overload
     def __call__(  # type: ignore[overload-overlap]  # pyright: ignore[reportOverlappingOverload]
         self, function: Callable[[P, JobContext[AppT]], Coroutine[Any, Any, R]], /
@@ -93,11 +108,21 @@ class JobDecorator:
     def __call__(self, function: Callable[A, R], /) -> ArgsJob[A, R, A, R]: ...
 
     def __call__(self, function: Any, /) -> Any:
-        """`InvalidOption` if this function cannot be a job."""
+        """Turn a function into a job.
+
+        Args:
+            function: The handler. See `job` for the supported signatures.
+
+        Returns:
+            A `PayloadJob` if the function takes a model, and an `ArgsJob` otherwise.
+
+        Raises:
+            InvalidOption: The function's signature or an option is invalid.
+        """
         caller = inspect.currentframe()
-        names = caller.f_back.f_locals if caller and caller.f_back else {}
+        local_names = caller.f_back.f_locals if caller and caller.f_back else {}
         with prefix_errors(self._name):
-            signature = read_signature(function, names)
+            signature = read_signature(function, local_names)
             takes_model = signature.payload is not None
             definition = define(
                 FunctionDefinition,
@@ -110,21 +135,52 @@ class JobDecorator:
                 takes_context=signature.takes_context,
                 is_async=inspect.iscoroutinefunction(function),
             )
-        made: PayloadJob[Any, Any, ..., Any] | ArgsJob[..., Any, ..., Any]
-        made = PayloadJob(function, definition) if takes_model else ArgsJob(function, definition)
-        if self._on_made is not None:
-            self._on_made(made)
-        return made
+        new_job: PayloadJob[Any, Any, ..., Any] | ArgsJob[..., Any, ..., Any]
+        new_job = PayloadJob(function, definition) if takes_model else ArgsJob(function, definition)
+        if self._on_created is not None:
+            self._on_created(new_job)
+        return new_job
 
 
 def job(name: str, **options: Unpack[JobOptions]) -> JobDecorator:
-    """Turn the decorated function into a job. Nothing is registered or connected: pass the job to
-    `Runtime(jobs=[...])`.
+    """Turn the decorated function into a job.
 
-    `retries` (attempts after the first) and `retry_delay` are short for `retry`. `timeout` limits each attempt;
-    `expires_in` limits the time from acceptance to the start; `retention` is how long a finished run is kept. Durations
-    are seconds or a timedelta. `JobOptions` describes every option.
+    Decorating a function does not register it or connect to anything. Pass the job to
+    `Runtime(jobs=[...])`, then call its `dispatch` method. The job can still be called
+    as a plain function.
 
-    `InvalidOption` for a function or an option that cannot work.
+    Every parameter needs a type annotation, and the signature takes one of two forms:
+
+    - One Pydantic model, optionally followed by a `JobContext`: `(payload, ctx)`.
+    - Plain parameters, optionally preceded by a `JobContext`: `(ctx, user_id, locale)`.
+
+    An `async def` handler runs on the event loop, and a `def` handler runs in a thread.
+    Payloads and results are stored as JSON, up to 256 KiB each. Delivery is at least
+    once, so make handlers idempotent.
+
+    Args:
+        name: The job name, by convention `category:action`. It has up to 128 characters
+            from `a-z`, `0-9`, and `._:-`, and starts with a letter or a digit. Runs are
+            stored under this name, so use `aliases` if you change it.
+        **options: Any of the `JobOptions`, such as `queue`, `retry`, `timeout`,
+            `unique`, and `limits`. Durations are seconds or a `timedelta`.
+
+    Returns:
+        A decorator that turns a function into a `PayloadJob` or an `ArgsJob`.
+
+    Raises:
+        InvalidOption: `name` is invalid. The decorator also raises this error for an
+            invalid option or signature.
+
+    Example:
+        ```python
+        @aj.job("mail:welcome", queue="emails", retries=4, timeout=30)
+        async def send_welcome(user_id: int) -> None: ...
+
+
+        async with aj.Runtime(jobs=[send_welcome]):
+            run = await send_welcome.dispatch(42)
+            await run.result(timeout=60)
+        ```
     """
     return JobDecorator(check_job_name(name), options)

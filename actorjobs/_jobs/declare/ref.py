@@ -1,4 +1,4 @@
-"""References to jobs that another service performs."""
+"""References to jobs that another service implements."""
 
 from __future__ import annotations
 
@@ -22,9 +22,18 @@ P2 = TypeVar("P2", bound=BaseModel)
 
 
 class JobRef(Dispatchable[P, R], Generic[P, R]):
-    """A job that another service performs. It can be dispatched, and its results can be read.
+    """A typed reference to a job that another service implements.
 
-    That service decides about retries and timeouts, unless `options(retry=..., timeout=...)` sets them.
+    Use it to dispatch the job and read its results without importing its handler. The
+    other service's retry policy and timeout apply, unless you override them with
+    `options(retry=..., timeout=...)`.
+
+    Example:
+        ```python
+        render_invoice = aj.JobRef("invoices:render", Invoice, Pdf, queue="pdf")
+        run = await render_invoice.dispatch(Invoice(id=7))
+        pdf = await run.result(timeout=60)
+        ```
     """
 
     @overload
@@ -34,10 +43,23 @@ class JobRef(Dispatchable[P, R], Generic[P, R]):
     def __init__(self, name: str, payload: type[P], result: type[R], *, queue: str = ...) -> None: ...
 
     def __init__(self, name: str, payload: Any, result: Any, *, queue: str = DEFAULT_QUEUE) -> None:
-        """`result` is a class, or None if the job returns nothing. Use a `RootModel` for types like `list[int]`."""
+        """Create a reference.
+
+        Args:
+            name: The job's name in the other service.
+            payload: The Pydantic model of the payload.
+            result: The result class, or `None` if the job returns nothing. Use a
+                `RootModel` for types such as `list[int]`.
+            queue: The queue to dispatch to.
+
+        Raises:
+            InvalidOption: A name is invalid, or `payload` is not a Pydantic model.
+        """
         with prefix_errors(check_job_name(name)):
             if not is_payload(payload):
-                raise InvalidOption("the payload of a JobRef is a pydantic model: use a RootModel for other types")
+                raise InvalidOption(
+                    "The payload of a JobRef must be a Pydantic model. Use a RootModel for other types."
+                )
             signature = JobSignature(
                 name=name,
                 payload=ModelPayload(payload),

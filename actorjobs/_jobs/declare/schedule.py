@@ -1,4 +1,4 @@
-"""Schedules as applications write them: a job with its payload, and when to run it."""
+"""Schedule declarations and the envelopes of their runs."""
 
 from __future__ import annotations
 
@@ -21,22 +21,47 @@ from actorjobs.errors import InvalidOption, describe
 
 P = TypeVar("P", bound=BaseModel)
 
-_OF_ONE_RUN: Final[dict[str, Any]] = {"traceparent": None, "baggage": None, "parent": None}
-"""What a run takes from the code that dispatches it. The runs of a schedule are not dispatched there."""
+_CLEARED_FIELDS: Final[dict[str, Any]] = {"traceparent": None, "baggage": None, "parent": None}
+"""The fields that a run normally inherits. They are cleared for scheduled runs."""
 
-foreign_envelopes: dict[type, Callable[[Any, Mapping[str, Any]], Envelope]] = {}
-"""What makes a run, with arguments by name, of a job that another framework has made, by its type."""
+envelope_adapters: dict[type, Callable[[Any, Mapping[str, Any]], Envelope]] = {}
+"""Adapters that build an envelope from another framework's task, by task type."""
 
 
 class DjangoTask(Protocol):
-    """A task of `django.tasks`."""
+    """A task from `django.tasks`, which `Schedule` accepts as a job."""
 
     @property
-    def module_path(self) -> str: ...
+    def module_path(self) -> str:
+        """The dotted import path of the task's function."""
+        ...
 
 
 class Schedule:
-    """Runs a job again and again: at the times of a cron expression, or `every` so often."""
+    """A recurring job, triggered by a cron expression or a fixed interval.
+
+    Pass schedules to `Runtime(schedules=[...])`. Each scheduled time, or tick, creates
+    at most one run, however many workers are running. In the handler,
+    `ctx.meta["schedule"]` is the schedule's name and `ctx.meta["tick"]` is the
+    scheduled time in ISO 8601 format. See docs/jobs/cron.md.
+
+    Attributes:
+        name: The schedule's name.
+        timing: The validated timing options.
+        envelope: The template for the schedule's runs.
+
+    Example:
+        ```python
+        daily = aj.Schedule(
+            "reports:daily",
+            job=build_report,
+            payload=Report(kind="sales"),
+            cron="0 7 * * *",
+            tz="Europe/Berlin",
+        )
+        runtime = aj.Runtime(jobs=[build_report], schedules=[daily])
+        ```
+    """
 
     @overload
     def __init__(
@@ -81,49 +106,68 @@ class Schedule:
         overlap: Overlap = "allow",
         jitter: Duration = 0.0,
     ) -> None:
-        """`job` may have options: `job.options(priority=9)`. For a job with plain parameters, or a task of
-        Django's, `payload` maps their names to values. An envelope of the job will do, too, without a payload.
+        """Create a schedule. Pass exactly one of `cron` and `every`.
 
-        `cron` is read in the time zone `tz`. `misfire`: ticks that were missed by over a minute make one run together
-        ("one"), one each ("all", at most 100) or none ("skip"). `overlap`: while the last run is not over, a tick makes
-        another ("allow"), makes none ("skip"), waits for its end ("queue") or cancels it ("cancel_running"). `jitter`
-        delays each run by up to so many seconds.
+        Args:
+            name: A unique name, with the same format as a job name.
+            job: A job, a job with preset options such as `job.options(priority=9)`, a
+                Django task, or an envelope.
+            payload: The payload of every run. For a job with plain parameters or a
+                Django task, pass a mapping of keyword arguments. Omit it for an
+                envelope.
+            cron: A five-field cron expression, or a macro such as `"@daily"`. Daylight
+                saving time is handled as in Debian's cron.
+            every: The interval, in seconds or as a `timedelta`, from 1 second to 365
+                days. Intervals are aligned to the Unix epoch, so `every=3600` runs on
+                the hour.
+            tz: The IANA time zone in which `cron` is evaluated.
+            misfire: The policy for ticks that are more than a minute late. `"one"`
+                creates a single run for all of them, `"all"` creates one run per tick
+                (up to 100), and `"skip"` creates no runs.
+            overlap: The policy for a tick whose previous run has not finished.
+                `"allow"` creates another run, `"skip"` skips the tick, `"queue"` waits
+                for the previous run, and `"cancel_running"` cancels the previous run.
+            jitter: The maximum pseudorandom delay added to each run, in seconds or as a
+                `timedelta`, up to one day.
 
-        `InvalidOption` or `PayloadInvalid` for what cannot work.
+        Raises:
+            InvalidOption: An argument is invalid, or the job sets `idempotency_key`,
+                `run_at`, or `Unique(on_conflict="replace")`.
+            PayloadInvalid: The payload does not match the job.
         """
         self.name = check_schedule_name(name)
         self.timing = Timing(cron=cron, every=every, tz=tz, misfire=misfire, overlap=overlap, jitter=jitter)
-        self.envelope = _envelope(job, payload).model_copy(update=_OF_ONE_RUN)
+        self.envelope = _build_envelope(job, payload).model_copy(update=_CLEARED_FIELDS)
         if self.envelope.idempotency_key is not None or self.envelope.run_at is not None:
             raise InvalidOption(
-                "a schedule sets the key and the time of its runs: leave out idempotency_key and run_at"
+                "A schedule sets the idempotency key and start time of its runs. Remove idempotency_key= and run_at=."
             )
         if (self.envelope.unique or {}).get("on_conflict") == "replace":
-            raise InvalidOption("Unique(on_conflict='replace') does not go with a schedule: use overlap=")
+            raise InvalidOption("Unique(on_conflict='replace') cannot be used with a schedule. Use overlap= instead.")
 
     def __repr__(self) -> str:
         return f"<schedule {self.name!r} of {self.envelope.job!r}>"
 
 
-def _envelope(job: Any, payload: Any) -> Envelope:
+def _build_envelope(job: Any, payload: Any) -> Envelope:
     if isinstance(job, Envelope):
         if payload is not None:
-            raise InvalidOption("the envelope has a payload already: leave out payload=")
+            raise InvalidOption("The envelope already has a payload. Remove payload=.")
         return job
-    foreign = next((make for kind, make in foreign_envelopes.items() if isinstance(job, kind)), None)
-    if foreign or isinstance(job, ArgsDispatchable):
+    adapter = next((make for kind, make in envelope_adapters.items() if isinstance(job, kind)), None)
+    if adapter or isinstance(job, ArgsDispatchable):
         if payload is not None and not isinstance(payload, Mapping):
-            raise InvalidOption("this job takes plain parameters: payload= maps their names to values")
+            raise InvalidOption("This job takes plain parameters, so payload= must map their names to values.")
         arguments = cast("Mapping[str, Any]", payload or {})
-        return foreign(job, arguments) if foreign else cast("ArgsDispatchable[..., Any]", job).envelope(**arguments)
+        return adapter(job, arguments) if adapter else cast("ArgsDispatchable[..., Any]", job).envelope(**arguments)
     if isinstance(job, Dispatchable) or (isinstance(job, type) and issubclass(job, Job)):
         return cast("Dispatchable[Any, Any]", job).envelope(payload)
-    raise InvalidOption(f"job= takes a job or an envelope, not {describe(cast('object', job))}")
+    raise InvalidOption(f"job= must be a job or an envelope, got {describe(cast('object', job))}.")
 
 
 def envelope_for_tick(tick: datetime, name: str, timing: Timing, envelope: Envelope) -> Envelope:
-    """The run that a schedule makes for its tick at this nominal time, with a trace of its own. Its key is the same on
-    every host, so that no tick makes two runs."""
+    """Build the envelope for one tick of a schedule, with a new trace."""
+    # The idempotency key is the same on every host, so a tick never creates two runs.
     key = f"{name}@{tick.isoformat()}"
     delay = envelope.delay or 0.0
     if timing.jitter:
@@ -138,12 +182,12 @@ def envelope_for_tick(tick: datetime, name: str, timing: Timing, envelope: Envel
         "run_at": tick + timedelta(seconds=delay) if delay else None,
     }
     if envelope.unique is not None:
-        # Its period is that in which the tick lies by its own clock, whenever the run is made.
-        by_clock = tick.astimezone(ZoneInfo(timing.tz)).replace(tzinfo=UTC)
-        changes["unique"] = {**envelope.unique, "at": by_clock.timestamp()}
+        # The uniqueness period follows the tick's local wall-clock time, regardless of when the run is created.
+        wall_clock = tick.astimezone(ZoneInfo(timing.tz)).replace(tzinfo=UTC)
+        changes["unique"] = {**envelope.unique, "at": wall_clock.timestamp()}
     return envelope.model_copy(update=changes)
 
 
 def schedule_meta(name: str, tick: datetime) -> dict[str, str]:
-    """What `ctx.meta` says of the schedule that made a run: its name and the nominal time."""
+    """Return the `ctx.meta` entries that identify a run's schedule and tick."""
     return {"schedule": name, "tick": tick.isoformat()}

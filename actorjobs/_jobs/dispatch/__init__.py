@@ -1,1 +1,1 @@
-"""From a call to an envelope, and from the envelope to a run handle."""
+"""The dispatch path, from a call to an envelope to a run handle."""

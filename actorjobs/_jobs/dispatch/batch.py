@@ -1,4 +1,4 @@
-"""`Batch`: runs that belong together, as code sees them that fills the batch or runs in it."""
+"""Batches, which group runs and trigger callbacks when the runs finish."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeAlias, Ty
 
 from typing_extensions import Unpack
 
-from actorjobs._jobs.dispatch.envelopes import map_envelopes, outline
+from actorjobs._jobs.dispatch.envelopes import map_envelopes, shared_views
 from actorjobs._jobs.dispatch.request import (
     ArgsDispatchable,
     Dispatchable,
@@ -36,9 +36,14 @@ R = TypeVar("R")
 A = ParamSpec("A")
 
 Callback: TypeAlias = "Envelope | ArgsDispatchable[..., Any]"
-"""A job that is performed without arguments, or an envelope, as in `then=report.envelope(Report(day="monday"))`."""
+"""A job that needs no arguments, or an envelope such as `report.envelope(payload)`."""
 
 Callbacks: TypeAlias = "Callback | Sequence[Callback] | None"
+"""The callbacks of a batch, as passed to `then`, `catch`, or `finally_`.
+
+Each callback is a job that needs no arguments, or an envelope such as
+`report.envelope(Report(day="monday"))`. Pass a single callback, a list, or `None`.
+"""
 
 
 class BatchClient(Protocol):
@@ -49,7 +54,7 @@ class BatchClient(Protocol):
     async def page(
         self, batch_id: str, state: RunState, *, limit: int, cursor: str | None
     ) -> tuple[Sequence[Run], str | None]:
-        """Runs of the batch, and the cursor of the next page."""
+        """Return a page of the batch's runs and the cursor for the next page."""
         ...
 
     def fill(
@@ -65,7 +70,7 @@ class BatchClient(Protocol):
     ) -> AbstractAsyncContextManager[Batch]: ...
 
     def skip_to(self, batch: Batch) -> AcceptMany:
-        """Dispatches to the batch what an earlier attempt of the running handler has not."""
+        """Return a dispatch function that skips runs added by an earlier attempt."""
         ...
 
 
@@ -77,16 +82,35 @@ class BatchDispatcher(Dispatcher, Protocol):
 
 
 def resolve_batch_tenants(batch_tenant: str | None) -> Mapping[str | None, str | None]:
-    """What is dispatched to a batch belongs to the batch's tenant, and not to that of the caller, unless it names a
-    third one."""
+    """Return the tenant substitutions for runs that are added to a batch.
+
+    A run with no tenant, or with the caller's tenant, gets the batch's tenant. Any
+    other tenant is kept.
+    """
     return dict.fromkeys((None, current_tenant()), batch_tenant)
 
 
 class Batch:
-    """A batch to which runs can be added until it is over. In a handler, `ctx.batch` is the one that its run is in, or
-    whose callback it is."""
+    """A handle for adding runs to a batch and reading its progress.
 
-    __slots__ = ("_dispatcher", "_tenants", "accept_rest", "enter_next", "first_id", "id", "is_resumed")
+    Create a batch with `Runtime.batch`. Leaving the `async with` block seals the batch.
+    A sealed batch finishes once all of its runs have finished. Until then, more runs
+    can be added, including by the batch's own runs. In a handler, `ctx.batch` is the
+    batch that the run belongs to. In a callback, it is the batch that triggered the
+    callback. See docs/jobs/workflows.md.
+
+    Attributes:
+        id: The ID of the batch.
+
+    Example:
+        ```python
+        async with runtime.batch("import", then=summarize, catch=alert) as batch:
+            for part in range(10):
+                await batch.dispatch(import_part, part)
+        ```
+    """
+
+    __slots__ = ("_dispatcher", "_tenants", "accept_remaining", "enter_next", "first_id", "id", "is_resumed")
 
     def __init__(
         self,
@@ -96,16 +120,27 @@ class Batch:
         *,
         resumed: bool = False,
     ) -> None:
-        """`tenants` has, by the tenant of an envelope, the one that takes its place: see `resolve_batch_tenants`. `is_again`: an
-        earlier attempt of the running handler may have dispatched to the batch."""
+        """Create a handle. Applications use `Runtime.batch` or `ctx.batch` instead.
+
+        Args:
+            id: The ID of the batch.
+            dispatcher: The runtime that accepts the runs.
+            tenants: Replacements for the tenants of added envelopes.
+            resumed: Whether an earlier attempt of the running handler may have added
+                runs to the batch.
+        """
         self.id = id
         self.first_id = id
-        """The same in each attempt of a handler. `id` changes if `enter_next` does something."""
+        """The original ID, which is stable across attempts even if `id` changes."""
         self.is_resumed = resumed
-        self.accept_rest: AcceptMany | None = None
-        """Goes past what an earlier attempt has dispatched."""
+        self.accept_remaining: AcceptMany | None = None
+        """The dispatch function that skips runs added by an earlier attempt."""
         self.enter_next: Callable[[], Awaitable[bool]] | None = None
-        """Makes this the next batch of the handler if an earlier attempt had left the present one. False if not."""
+        """A callback that switches `id` to the handler's next batch.
+
+        The callback switches only if an earlier attempt sealed the current batch. It
+        returns `True` if it switched.
+        """
         self._dispatcher = dispatcher
         self._tenants = tenants or {}
 
@@ -126,19 +161,34 @@ class Batch:
     async def dispatch(self, job: Chain[R], /) -> RunHandle[R]: ...
 
     async def dispatch(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
-        """Add a run, or all runs of a chain. `RunStateConflict` when the batch is over."""
+        """Add a run, or all runs of a chain, to the batch.
+
+        Args:
+            job: A job, an envelope, or a `Chain`.
+            *args: The payload, or the arguments of a job with plain parameters.
+            **kwargs: `EnvelopeOptions`, or the keyword arguments of a job with plain
+                parameters.
+
+        Returns:
+            The handle of the run, or of the last run of a chain.
+
+        Raises:
+            RunStateConflict: The batch has finished.
+            PayloadInvalid: The payload does not match the job's type.
+            InvalidOption: An option is invalid. Batches do not support `tx`.
+        """
         dispatch_chain = getattr(job, "dispatch_in", None)
         if dispatch_chain is not None:
-            handle: RunHandle[Any] = await dispatch_chain(self._inside, self._dispatcher, self.accept_many)
+            handle: RunHandle[Any] = await dispatch_chain(self._adopt, self._dispatcher, self.accept_many)
             return handle
         request = self._request(job, *args, **kwargs)
         if not self.is_resumed:
             return await request.send(self._dispatcher)
-        [answer] = await self.accept_many([request.envelope])
-        return request.build_handle(answer, self._dispatcher)
+        [accepted] = await self.accept_many([request.envelope])
+        return request.build_handle(accepted, self._dispatcher)
 
     def dispatch_sync(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
-        """`dispatch` from a `def` handler, or another thread without the event loop."""
+        """Add a run from a `def` handler or another thread. See `dispatch`."""
         if self.is_resumed and (handler := running_handler.get()) is not None:
             return handler.on_loop(lambda: self.dispatch(job, *args, **kwargs))
         return self._request(job, *args, **kwargs).send_sync()
@@ -146,29 +196,51 @@ class Batch:
     def _request(self, job: Any, /, *args: Any, **kwargs: Any) -> DispatchRequest[Any]:
         request = build_request(job, *args, **kwargs)
         if request.tx is not None:
-            raise InvalidOption("a batch cannot wait for a transaction: with tx= dispatch a job that fills the batch")
-        return replace(request, envelope=self._inside(request.envelope))
+            raise InvalidOption(
+                "Runs cannot be added to a batch with tx=. Instead, use tx= to dispatch a job that fills the batch."
+            )
+        return replace(request, envelope=self._adopt(request.envelope))
 
-    def _inside(self, envelope: Envelope) -> Envelope:
+    def _adopt(self, envelope: Envelope) -> Envelope:
         tenant = self._tenants.get(envelope.tenant, envelope.tenant)
         return envelope.model_copy(update={"batch": self.id, "tenant": tenant})
 
     async def dispatch_many(self, envelopes: Sequence[Envelope]) -> list[RunHandle[Any]]:
-        """Add all of these runs or none, in one transaction."""
-        inside = map_envelopes(envelopes, lambda envelope: self._request(envelope).envelope)
-        accepted = await self.accept_many(inside)
+        """Add several runs to the batch atomically.
+
+        Args:
+            envelopes: The runs to add, built with `job.envelope` or `job.envelopes`.
+
+        Returns:
+            One handle per envelope, in order. Their results are plain JSON values.
+
+        Raises:
+            RunStateConflict: The batch has finished.
+        """
+        members = map_envelopes(envelopes, lambda envelope: self._request(envelope).envelope)
+        accepted = await self.accept_many(members)
         return [
-            build_request(envelope).build_handle(answer, self._dispatcher)
-            for envelope, answer in zip(outline(inside), accepted, strict=True)
+            build_request(envelope).build_handle(result, self._dispatcher)
+            for envelope, result in zip(shared_views(members), accepted, strict=True)
         ]
 
     async def accept_many(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
-        """Dispatch envelopes that are made for this batch, unless an earlier attempt has done it."""
+        """Dispatch envelopes that are already assigned to this batch.
+
+        This is a low-level method that skips runs added by an earlier attempt.
+        Applications use `dispatch_many` instead.
+
+        Args:
+            envelopes: Envelopes whose `batch` field is set to this batch.
+
+        Returns:
+            One result per envelope, in order.
+        """
         if not self.is_resumed:
             return await self._dispatcher.accept_many(envelopes)
-        if self.accept_rest is None:
-            self.accept_rest = self._dispatcher.batches.skip_to(self)
-        return await accept_once(envelopes, self.accept_rest)
+        if self.accept_remaining is None:
+            self.accept_remaining = self._dispatcher.batches.skip_to(self)
+        return await accept_once(envelopes, self.accept_remaining)
 
     def batch(
         self,
@@ -179,26 +251,58 @@ class Batch:
         catch: Callbacks = None,
         finally_: Callbacks = None,
     ) -> AbstractAsyncContextManager[Batch]:
-        """A batch inside this one, which is not over before that and its callbacks are. See `Runtime.batch`."""
-        tenant, keeper = self._tenants.get(current_tenant()), self._dispatcher.batches
-        return keeper.fill(name, key=key, outer=self, tenant=tenant, then=then, catch=catch, finally_=finally_)
+        """Create a nested batch.
+
+        The outer batch does not finish until the nested batch and its callbacks have
+        finished. See `Runtime.batch` for details.
+
+        Args:
+            name: The name of the nested batch.
+            key: An idempotency key. Reusing the name and key reopens the same batch.
+            then: The callbacks to run when all runs have succeeded.
+            catch: The callbacks to run on the first failure.
+            finally_: The callbacks to run when the batch has finished, after `then` or
+                `catch`.
+
+        Returns:
+            An async context manager that yields the nested batch and seals it on exit.
+        """
+        tenant = self._tenants.get(current_tenant())
+        client = self._dispatcher.batches
+        return client.fill(name, key=key, outer=self, tenant=tenant, then=then, catch=catch, finally_=finally_)
 
     async def progress(self) -> BatchInfo:
-        """The batch's name, its state, and how many of its runs are over."""
+        """Fetch the current progress of the batch.
+
+        Returns:
+            The batch's name, state, and run counts.
+        """
         return await self._dispatcher.batches.get(self.id)
 
     async def runs(self, state: RunState | str | None = None) -> AsyncIterator[Run]:
-        """The runs of the batch with their results, read in pages: `async for run in ctx.batch.runs("succeeded")`.
-        Without a state, those of one state after the other.
+        """Iterate over the batch's runs, fetching them 500 at a time.
+
+        Args:
+            state: Yield only runs in this state. By default, all runs are yielded,
+                grouped by state.
+
+        Yields:
+            Each run, including its result.
 
         Raises:
             ResultInvalid: A run succeeded, but its result could not be stored. To list
                 such runs, use `runtime.runs.list(batch=...)`.
+
+        Example:
+            ```python
+            total = sum([run.result async for run in ctx.batch.runs("succeeded")])
+            ```
         """
-        for one in RunState if state is None else (RunState(state),):
-            cursor, is_first = None, True
+        for run_state in RunState if state is None else (RunState(state),):
+            cursor = None
+            is_first = True
             while is_first or cursor is not None:
-                page, cursor = await self._dispatcher.batches.page(self.id, one, limit=PAGE_SIZE, cursor=cursor)
+                page, cursor = await self._dispatcher.batches.page(self.id, run_state, limit=PAGE_SIZE, cursor=cursor)
                 is_first = False
                 for run in page:
                     check_result_stored(run)

@@ -1,4 +1,4 @@
-"""Chains: runs that follow each other. Each step gets the result of the one before."""
+"""Chains, in which each run receives the result of the previous run."""
 
 from __future__ import annotations
 
@@ -23,74 +23,126 @@ R_co = TypeVar("R_co", covariant=True)
 
 
 class Chain(Generic[R_co]):
-    """Steps that were not dispatched yet."""
+    """A sequence of runs that is ready to dispatch, as returned by `chain`."""
 
-    def __init__(self, steps: Sequence[ChainLink[Any]]) -> None:
-        if not steps or not all(isinstance(step, ChainLink) for step in steps):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise InvalidOption("a chain has steps, as in chain(fetch.step(url), resize.step(width=800))")
-        first, self._last = steps[0], steps[-1]
-        if first.input_fields is not None:  # then no step before gives the rest
+    def __init__(self, links: Sequence[ChainLink[Any]]) -> None:
+        if not links or not all(isinstance(link, ChainLink) for link in links):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise InvalidOption(
+                "A chain needs one or more links, as in chain(fetch.step(url), resize.step(width=800))."
+            )
+        first = links[0]
+        self._last = links[-1]
+        if first.input_fields is not None:  # The first link has no input, so its payload must be complete.
             first.signature.payload.codec.decode(encode(first.request.envelope.payload))
         self._envelopes = [first.request.envelope]
         ids = {self._envelopes[0].id}
-        for previous, step in pairwise(steps):
-            _check_input(previous, step)
-            envelope = step.request.envelope
+        for previous, link in pairwise(links):
+            _check_input(previous, link)
+            envelope = link.request.envelope
             if envelope.delay is not None or envelope.run_at is not None:
-                raise InvalidOption("a step starts when the one before has succeeded: leave out delay= and run_at=")
-            after = (*envelope.after, After(id=self._envelopes[-1].id, input_fields=step.input_fields))
+                raise InvalidOption("A chain link starts when the previous link succeeds. Remove delay= and run_at=.")
+            after = (*envelope.after, After(id=self._envelopes[-1].id, input_fields=link.input_fields))
             key = self._envelopes[0].idempotency_key
             if key is not None and envelope.idempotency_key is None and envelope.unique is None:
-                # The chain as a whole is dispatched once.
+                # Derive a key from the first link's key, so that the whole chain is idempotent.
                 envelope = envelope.model_copy(update={"idempotency_key": f"{key}/{len(self._envelopes) + 1}"[-255:]})
-            run_id = new_id() if envelope.id in ids else envelope.id  # the same step twice is two runs
+            run_id = new_id() if envelope.id in ids else envelope.id  # A repeated link becomes a separate run.
             ids.add(run_id)
             self._envelopes.append(envelope.model_copy(update={"id": run_id, "after": after}))
-        if any(step.request.tx is not None for step in steps):
-            raise InvalidOption("a chain is dispatched as a whole: chain(...).dispatch(tx=session)")
+        if any(link.request.tx is not None for link in links):
+            raise InvalidOption("A chain link cannot have its own transaction. Use chain(...).dispatch(tx=session).")
 
     async def dispatch(self, *, tx: Transaction | None = None) -> RunHandle[R_co]:
-        """Create all runs in one transaction. Returns the handle of the last one, whose result is that of the chain."""
+        """Create all runs of the chain atomically.
+
+        Args:
+            tx: A SQLAlchemy session or connection to the store's database. The runs
+                exist only if this transaction commits.
+
+        Returns:
+            The handle of the last run, whose result is the result of the chain.
+
+        Raises:
+            InvalidOption: `tx` is not a transaction on the store's database.
+            NoRuntime: No runtime is open.
+            PolicyDenied: The policy rejected a run.
+            StoreUnavailable: The database is unavailable.
+        """
         transaction = check_options({"tx": tx}).get("tx")
         dispatcher = find_dispatcher(self._envelopes[0].job)
-        answers = await dispatcher.accept_many(self._envelopes, tx=transaction)
-        return self._last.request.build_handle(answers[-1], dispatcher)
+        accepted = await dispatcher.accept_many(self._envelopes, tx=transaction)
+        return self._last.request.build_handle(accepted[-1], dispatcher)
 
     async def dispatch_in(
-        self, inside: Callable[[Envelope], Envelope], dispatcher: Dispatcher, accept_many: AcceptMany
+        self, adopt: Callable[[Envelope], Envelope], dispatcher: Dispatcher, accept_many: AcceptMany
     ) -> RunHandle[R_co]:
-        """`dispatch` to a batch, which accepts the runs. `inside` makes them a part of it."""
-        answers = await accept_many([inside(one) for one in self._envelopes])
-        return self._last.request.build_handle(answers[-1], dispatcher)
+        """Dispatch the chain to a batch. Applications use `Batch.dispatch` instead.
+
+        Args:
+            adopt: A function that assigns an envelope to the batch.
+            dispatcher: The runtime that the returned handle uses.
+            accept_many: The batch's dispatch function.
+
+        Returns:
+            The handle of the last run.
+        """
+        accepted = await accept_many([adopt(envelope) for envelope in self._envelopes])
+        return self._last.request.build_handle(accepted[-1], dispatcher)
 
 
-def _check_input(previous: ChainLink[Any], step: ChainLink[Any]) -> None:
-    """Reject a step that would read a record in the previous result as another class."""
-    for written, read in _input_types(previous.signature.result.annotation, step):
+def _check_input(previous: ChainLink[Any], link: ChainLink[Any]) -> None:
+    """Reject a link that would decode part of the previous result as another class."""
+    for written, read in _input_types(previous.signature.result.annotation, link):
         if misreading := find_misreading(written, read):
             raise InvalidOption(
-                f"{step.signature.name} cannot take the result of {previous.signature.name}: {misreading}. "
+                f"{link.signature.name} cannot take the result of {previous.signature.name}: {misreading}. "
                 "Declare its exact class, or give the members of the union a discriminator field."
             )
 
 
-def _input_types(result: Any, step: ChainLink[Any]) -> Iterator[tuple[Any, Any]]:
-    """Yield the written and the read type of each value that the step takes from the result."""
-    payload = step.signature.payload
-    if step.input_fields == ():
+def _input_types(result: Any, link: ChainLink[Any]) -> Iterator[tuple[Any, Any]]:
+    """Yield the source and target type of each value the link takes from the result."""
+    payload = link.signature.payload
+    if link.input_fields == ():
         yield result, payload.codec.annotation
-    elif isinstance(step.input_fields, tuple):
-        for position, marked_name in enumerate(step.input_fields):
+    elif isinstance(link.input_fields, tuple):
+        for position, marked_name in enumerate(link.input_fields):
             if name := marked_name.removeprefix("*"):
-                whole = [result] if position == 0 else []
-                for written in field_types(result, name) or whole:
+                fallback = [result] if position == 0 else []
+                for written in field_types(result, name) or fallback:
                     yield written, payload.partial.annotation(name)
 
 
-def chain(*steps: *tuple[*tuple[ChainLink[Any], ...], ChainLink[R]]) -> Chain[R]:
-    """Runs that follow each other: `await chain(fetch.step(url), resize.step(width=800)).dispatch()`.
+def chain(*links: *tuple[*tuple[ChainLink[Any], ...], ChainLink[R]]) -> Chain[R]:
+    """Combine jobs into a chain, where each run waits for the previous run to succeed.
 
-    Each starts when the one before has succeeded. What you do not give to a step, it takes from the result of the step
-    before: from an object the fields with the same names, any other value becomes the first field that is missing.
+    A link takes any arguments that you omit from the previous link's result:
+
+    - If the result is an object, its fields fill the missing fields of the same name.
+    - Any other result fills the first missing field.
+    - If the only missing required parameter is a `dict`, it receives the whole result.
+
+    If a run is dead-lettered, the later runs stay blocked until it is retried or
+    replayed. If the first link has an `idempotency_key`, the whole chain is dispatched
+    only once. See docs/jobs/workflows.md.
+
+    Args:
+        *links: One or more links, each created with `job.step(...)`. To set options on
+            a link, use `job.options(...).step(...)`.
+
+    Returns:
+        The chain. Nothing is stored until you call `dispatch` on it.
+
+    Raises:
+        InvalidOption: There are no links, a link sets `tx`, a link after the first sets
+            `delay` or `run_at`, or a link would decode the previous result as another
+            class.
+        PayloadInvalid: The first link's payload is incomplete.
+
+    Example:
+        ```python
+        run = await aj.chain(fetch.step(url), resize.step(width=800)).dispatch()
+        thumbnail = await run.result(timeout=60)
+        ```
     """
-    return Chain(steps)
+    return Chain(links)

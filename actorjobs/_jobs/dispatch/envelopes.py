@@ -1,4 +1,4 @@
-"""Many runs of one job with the same options."""
+"""A compact representation of many envelopes for the same job."""
 
 from __future__ import annotations
 
@@ -6,23 +6,25 @@ from collections.abc import Callable, Sequence
 from typing import overload
 
 from actorjobs import _codec as codec
-from actorjobs._model.run import Envelope, in_trace
+from actorjobs._model.run import Envelope, with_inherited_trace
 
 
 class Envelopes(Sequence[Envelope]):
-    """Envelopes that differ only in their ids, payloads and traces. `shared` has all else.
+    """A lazy sequence of envelopes that differ only in ID, payload, and trace.
 
-    Each one is made when it is read, so that sending them all takes much less time than as many single ones."""
+    `shared` holds all other fields. An envelope is built only when it is accessed,
+    which makes bulk dispatch much faster than building each envelope up front.
+    """
 
-    __slots__ = ("own", "shared")
+    __slots__ = ("entries", "shared")
 
-    def __init__(self, shared: Envelope, own: Sequence[tuple[str, str, str]]) -> None:
-        """`own` has the id, the payload as JSON text and the `traceparent` of each run."""
+    def __init__(self, shared: Envelope, entries: Sequence[tuple[str, str, str]]) -> None:
+        """Store the template and one `(id, payload JSON, traceparent)` tuple per run."""
         self.shared = shared
-        self.own = own
+        self.entries = entries
 
     def __len__(self) -> int:
-        return len(self.own)
+        return len(self.entries)
 
     @overload
     def __getitem__(self, index: int) -> Envelope: ...
@@ -32,19 +34,22 @@ class Envelopes(Sequence[Envelope]):
 
     def __getitem__(self, index: int | slice) -> Envelope | Envelopes:
         if isinstance(index, slice):
-            return Envelopes(self.shared, self.own[index])
-        run_id, payload, traceparent = self.own[index]
-        own = {"id": run_id, "payload": codec.decode(payload)}
-        return in_trace(self.shared.model_copy(update=own), traceparent)
+            return Envelopes(self.shared, self.entries[index])
+        run_id, payload, traceparent = self.entries[index]
+        fields = {"id": run_id, "payload": codec.decode(payload)}
+        return with_inherited_trace(self.shared.model_copy(update=fields), traceparent)
 
 
 def map_envelopes(envelopes: Sequence[Envelope], change: Callable[[Envelope], Envelope]) -> Sequence[Envelope]:
-    """All envelopes with a change that does not depend on what each run has for itself."""
+    """Apply a change that does not depend on a run's ID, payload, or trace."""
     if isinstance(envelopes, Envelopes):
-        return Envelopes(change(envelopes.shared), envelopes.own)
+        return Envelopes(change(envelopes.shared), envelopes.entries)
     return [change(envelope) for envelope in envelopes]
 
 
-def outline(envelopes: Sequence[Envelope]) -> Sequence[Envelope]:
-    """One envelope for each run, for code that reads only what all `Envelopes` share. It makes no copies."""
+def shared_views(envelopes: Sequence[Envelope]) -> Sequence[Envelope]:
+    """Return one envelope per run, without building the lazy envelopes.
+
+    Only the fields that all runs share may be read from the result.
+    """
     return [envelopes.shared] * len(envelopes) if isinstance(envelopes, Envelopes) else envelopes

@@ -1,4 +1,4 @@
-"""Dispatching a job: from a call to an envelope, and from an envelope to the `RunHandle` of its run."""
+"""Dispatch requests, run handles, and the dispatch methods of jobs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,16 @@ from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model import tracestate
 from actorjobs._model.lifecycle import RESULT_REJECTED
-from actorjobs._model.run import Accepted, Envelope, HistoryEntry, Run, RunState, new_id, new_traceparent
+from actorjobs._model.run import (
+    Accepted,
+    Envelope,
+    HistoryEntry,
+    Run,
+    RunState,
+    describe_state,
+    new_id,
+    new_traceparent,
+)
 from actorjobs._model.transaction import Transaction
 from actorjobs._support.clock import Duration, seconds
 from actorjobs.errors import InvalidOption, ResultInvalid, RunFailed
@@ -33,7 +42,22 @@ A = ParamSpec("A")
 
 
 class RunHandle(Generic[R_co]):
-    """One run with a typed result. It holds only the id: every method asks the store."""
+    """A typed reference to a run, as returned by `dispatch`.
+
+    A handle caches no state, so every method queries the store. It can be pickled. To
+    get a handle from a run ID, use `job.handle(run_id)`.
+
+    Attributes:
+        id: The ID of the run.
+        existing: Whether the dispatch returned an existing run instead of creating one,
+            for example because of an idempotency key or a `Unique` rule.
+
+    Example:
+        ```python
+        run = await build_report.dispatch(ReportRef(id=7))
+        report = await run.result(timeout=60)
+        ```
+    """
 
     __slots__ = ("_decode", "_dispatcher", "_job", "_runs", "existing", "id")
 
@@ -47,7 +71,16 @@ class RunHandle(Generic[R_co]):
         dispatcher: Dispatcher | None = None,
         existing: bool = False,
     ) -> None:
-        """`decode` makes the result from its JSON value. Without `runs` and `dispatcher`, the open runtime is used."""
+        """Create a handle. Applications use `dispatch` or `job.handle` instead.
+
+        Args:
+            id: The ID of the run.
+            job: The job name.
+            decode: A function that converts the stored JSON value to the result type.
+            runs: The object to query. Defaults to `dispatcher.runs`.
+            dispatcher: The runtime to query. Defaults to the open runtime.
+            existing: Whether the dispatch returned an existing run.
+        """
         self.id = id
         self.existing = existing
         self._job = job
@@ -56,36 +89,71 @@ class RunHandle(Generic[R_co]):
         self._dispatcher = dispatcher
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _restored, (self.id, self._job, self._decode, self.existing)
+        return _unpickle_handle, (self.id, self._job, self._decode, self.existing)
 
     def __deepcopy__(self, _memo: object) -> RunHandle[R_co]:
         return self
 
     @property
     def hidden_fields(self) -> frozenset[str]:
-        """The names of the secret fields of its job, as far as this handle knows the job."""
+        """The names of the job's secret fields, or an empty set if the job is unknown."""
         return getattr(getattr(self._decode, "__self__", None), "hidden_fields", frozenset[str]())
 
     def decode_result(self, result: Any) -> R_co:
-        """The result from its JSON value."""
+        """Convert a stored result to the job's result type.
+
+        Args:
+            result: The result as a JSON value, such as `Run.result`.
+
+        Returns:
+            The typed result.
+
+        Raises:
+            ResultInvalid: The value does not match the result type.
+        """
         return self._decode(result)
 
     async def run(self) -> Run:
-        """The current state of the run. `RunNotFound` if it was never accepted or has been deleted."""
+        """Fetch the current state of the run.
+
+        Returns:
+            A snapshot of the run.
+
+        Raises:
+            RunNotFound: The run was never committed or has been deleted.
+        """
         return await self._reader.get(self.id)
 
     async def result(self, timeout: Duration | None = None) -> R_co:
-        """Wait until the run, or the one that has taken its place, has succeeded and return the handler's result.
+        """Wait for the run to succeed and return its result.
 
-        `RunFailed` if the run ends in another way, or waits for one that has failed, `ResultTimeout` after `timeout`
-        seconds and `NoRuntime` when the runtime is closed (the run continues), `ResultInvalid` if the handler returned
-        a value that does not fit the declared type, `EncryptionKeyMissing` if this process cannot decrypt it."""
-        limit = None if timeout is None else seconds(timeout, "timeout")
-        began = time.monotonic()
-        run = await self._reader.wait(self.id, limit)
-        while run.state is not RunState.SUCCEEDED and run.replayed_as is not None:  # that one does its work now
-            left = None if limit is None else max(0.0, limit - (time.monotonic() - began))
-            run = await self._reader.wait(run.replayed_as, left)
+        If the run fails and is superseded by another run, such as a replay, this method
+        follows the new run.
+
+        Args:
+            timeout: The maximum time to wait, in seconds or as a `timedelta`. By
+                default, there is no limit.
+
+        Returns:
+            The handler's return value, converted to the job's result type.
+
+        Raises:
+            RunFailed: The run was dead-lettered, was canceled, expired, or is blocked
+                by a failed dependency.
+            ResultTimeout: The timeout expired. The run is not canceled.
+            RunNotFound: The run does not exist.
+            NoRuntime: The runtime was closed. The run is not canceled.
+            ResultInvalid: The result could not be stored or does not match the result
+                type.
+            EncryptionKeyMissing: This process does not have the key to decrypt the
+                result.
+        """  # noqa: DOC501
+        timeout_seconds = None if timeout is None else seconds(timeout, "timeout")
+        started_at = time.monotonic()
+        run = await self._reader.wait(self.id, timeout_seconds)
+        while run.state is not RunState.SUCCEEDED and run.replayed_as is not None:  # Follow the replacement run.
+            remaining = None if timeout_seconds is None else max(0.0, timeout_seconds - (time.monotonic() - started_at))
+            run = await self._reader.wait(run.replayed_as, remaining)
         if run.state is not RunState.SUCCEEDED:
             raise run_failed_error(run)
         check_result_stored(run)
@@ -94,22 +162,56 @@ class RunHandle(Generic[R_co]):
         return self._decode(run.result)
 
     async def cancel(self, reason: str | None = None) -> Run:
-        """Cancel the run. A waiting run ends at once, a running one when its handler stops."""
+        """Cancel the run.
+
+        A waiting run is canceled immediately. A running run is canceled once its
+        handler stops. This method does not wait for the handler. If the handler returns
+        a result anyway, the run succeeds. Canceling a finished run has no effect.
+
+        Args:
+            reason: An explanation to store with the run.
+
+        Returns:
+            A snapshot of the run after the request.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            PolicyDenied: The policy rejected the cancellation.
+        """
         return await self._reader.cancel(self.id, reason=reason)
 
     async def replay(self, *, delay: Duration | None = None, reason: str | None = None) -> RunHandle[R_co]:
-        """Create a new run with the same payload. Its `replay_of` is the id of this run, whose place it takes if this
-        one has failed."""
-        wait = None if delay is None else seconds(delay, "delay")
-        new_id = await self._reader.replay_run(self.id, delay=wait, reason=reason)
-        return RunHandle(new_id, job=self._job, decode=self._decode, runs=self._runs, dispatcher=self._dispatcher)
+        """Create a new run with the same payload.
 
-    def events(self) -> AsyncIterator[HistoryEntry]:
-        """Yield the history and the progress of the run as it happens. Its end comes last.
+        The new run's `replay_of` is this run's ID. If this run has failed, the new run
+        supersedes it, so its batch and its dependent runs use the outcome of the new
+        run.
+
+        Args:
+            delay: The delay before the new run is due, in seconds or as a `timedelta`.
+            reason: An explanation to record with the replay.
+
+        Returns:
+            The handle of the new run.
 
         Raises:
-            RunFailed: The run depends on a run or a batch that has failed, as the last run
-                of a failed chain does.
+            RunNotFound: The run does not exist.
+            PolicyDenied: The policy rejected the replay.
+        """
+        delay_seconds = None if delay is None else seconds(delay, "delay")
+        replay_id = await self._reader.replay_run(self.id, delay=delay_seconds, reason=reason)
+        return RunHandle(replay_id, job=self._job, decode=self._decode, runs=self._runs, dispatcher=self._dispatcher)
+
+    def events(self) -> AsyncIterator[HistoryEntry]:
+        """Stream the run's history and progress updates until it finishes.
+
+        Returns:
+            An async iterator of history entries. The last entry is the run's final
+            state.
+
+        Raises:
+            RunFailed: The run depends on a failed run or batch, as the last run of a
+                failed chain does.
         """
         return self._reader.events(self.id)
 
@@ -117,61 +219,75 @@ class RunHandle(Generic[R_co]):
     def _reader(self) -> RunReader:
         if self._runs is not None:
             return self._runs
-        # Looked up each time: a runtime that was closed and reopened has a new reader.
+        # Look up the reader each time, because reopening a runtime creates a new reader.
         return (self._dispatcher or find_dispatcher(self._job)).runs
 
     def __repr__(self) -> str:
         return f"<run {self.id} of {self._job!r}>"
 
 
-def _restored(id: str, job: str, decode: Callable[[Any], Any], existing: bool) -> RunHandle[Any]:
-    """A handle out of a pickle. It uses the runtime that is open here."""
+def _unpickle_handle(id: str, job: str, decode: Callable[[Any], Any], existing: bool) -> RunHandle[Any]:
+    """Restore a pickled handle, which uses the runtime that is open in this process."""
     return RunHandle(id, job=job, decode=decode, existing=existing)
 
 
 def check_result_stored(run: Run) -> None:
     """Raise `ResultInvalid` if the run succeeded with a result that could not be stored."""
     if run.state is RunState.SUCCEEDED and run.reason == RESULT_REJECTED:
-        cause = f": {run.errors[-1].message}" if run.errors else ""
-        raise ResultInvalid(f"run {run.id} has succeeded, but its result was not kept{cause}")
+        cause = f": {run.errors[-1].message}" if run.errors else "."
+        raise ResultInvalid(f"Run {run.id} succeeded, but its result could not be stored{cause}")
 
 
 def run_failed_error(run: Run) -> RunFailed:
-    """The error for a run that has ended without a result."""
+    """Return the error for a run that finished without succeeding."""
     error = run.errors[-1] if run.errors else None
-    why = f": {error.name}: {error.message}" if error else f": {run.reason}" if run.reason else ""
+    if error:
+        cause = f": {error.name}: {error.message}"
+    elif run.reason:
+        cause = f": {run.reason}"
+    else:
+        cause = "."
     attempts = f" after {run.attempt} attempts" if run.attempt > 1 else ""
-    return RunFailed(f"run {run.id} of {run.job!r} is {run.state}{attempts}{why}", run_id=run.id, state=run.state)
+    message = f"Run {run.id} of {run.job!r} {describe_state(run.state)}{attempts}{cause}"
+    return RunFailed(message, run_id=run.id, state=run.state)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DispatchRequest(Generic[R]):
-    """A validated dispatch that was not sent yet. `decode` makes the typed result from its JSON value."""
+    """A validated dispatch that is ready to send, with the decoder for its result."""
 
     envelope: Envelope
     decode: Callable[[Any], R]
     tx: Transaction | None = None
 
     async def send(self, dispatcher: Dispatcher | None = None) -> RunHandle[R]:
-        """Send it to `dispatcher`; None means the runtime that is open here."""
+        """Send the request to `dispatcher`, which defaults to the open runtime."""
         dispatcher = dispatcher or find_dispatcher(self.envelope.job)
         return self.build_handle(await dispatcher.accept(self.envelope, tx=self.tx), dispatcher)
 
     def send_sync(self) -> RunHandle[R]:
-        """`send` from a thread without the event loop."""
+        """Send the request from a thread other than the event loop's thread."""
         dispatcher = find_dispatcher(self.envelope.job)
         return self.build_handle(dispatcher.accept_sync(self.envelope, tx=self.tx), dispatcher)
 
-    def build_handle(self, answer: Accepted, dispatcher: Dispatcher) -> RunHandle[R]:
-        """The handle of the run that was accepted."""
+    def build_handle(self, accepted: Accepted, dispatcher: Dispatcher) -> RunHandle[R]:
+        """Return the handle of the accepted run."""
         job = self.envelope.job
-        return RunHandle(answer.run_id, job=job, decode=self.decode, dispatcher=dispatcher, existing=answer.existing)
+        return RunHandle(
+            accepted.run_id, job=job, decode=self.decode, dispatcher=dispatcher, existing=accepted.existing
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChainLink(Generic[R_co]):
-    """A step of a chain. `input_fields` names the fields of its payload that come from the result of the step before: see
-    `After`."""
+    """One job in a chain, as returned by `job.step(...)`. Pass links to `chain`.
+
+    Attributes:
+        request: The dispatch request, whose payload can be incomplete.
+        input_fields: The payload fields that come from the previous link's result, or
+            `None` if the payload is complete. See `After` for the format.
+        signature: The job's name and types.
+    """
 
     request: DispatchRequest[Any]
     input_fields: tuple[str, ...] | str | None
@@ -179,31 +295,42 @@ class ChainLink(Generic[R_co]):
 
 
 def build_request(job: Any, /, *args: Any, **kwargs: Any) -> DispatchRequest[Any]:
-    """What `job.dispatch(*args, **kwargs)` sends. `job` may be an `Envelope`, which takes only `tx=`."""
+    """Build the request that `job.dispatch(*args, **kwargs)` would send.
+
+    `job` can also be an `Envelope`, which accepts only `tx`.
+
+    Returns:
+        The request, which has not been sent yet.
+
+    Raises:
+        InvalidOption: `job` is neither a job nor an envelope.
+    """
     if isinstance(job, Envelope):
         return _request_for_envelope(job, *args, **kwargs)
     make_request = getattr(job, "_request", None)
     if make_request is None:
-        raise InvalidOption(f"dispatch takes a job or an envelope, not a value of type {type(job).__name__}")
+        raise InvalidOption(f"Expected a job or an envelope to dispatch, got a value of type {type(job).__name__}.")
     request: DispatchRequest[Any] = make_request(*args, **kwargs)
     return request
 
 
 def _request_for_envelope(
-    envelope: Envelope, /, *more: object, tx: Transaction | None = None, **options: object
+    envelope: Envelope, /, *args: object, tx: Transaction | None = None, **options: object
 ) -> DispatchRequest[Any]:
-    if more or options:
+    if args or options:
         raise InvalidOption(
-            "an envelope has its payload and options already, and takes only tx=: set them when you build it, as in "
-            "job.options(delay=5).envelope(...)"
+            "An envelope already has its payload and options, so dispatching it accepts only tx=. Set options when "
+            "you build the envelope, as in job.options(delay=5).envelope(...)."
         )
     return DispatchRequest(envelope=envelope, decode=lambda value: value, tx=check_options({"tx": tx}).get("tx"))
 
 
 class JobClass(Protocol[P_contra, R_co]):
-    """A subclass of `Job`, as seen by the code that dispatches it."""
+    """The protocol that a `Job` subclass satisfies when it is passed to `dispatch`."""
 
-    async def dispatch(self, payload: P_contra, /) -> RunHandle[R_co]: ...
+    async def dispatch(self, payload: P_contra, /) -> RunHandle[R_co]:
+        """Create a run and return its handle. See `Job.dispatch`."""
+        ...
 
 
 class BaseDispatchable(Generic[R]):
@@ -226,61 +353,71 @@ class BaseDispatchable(Generic[R]):
         return self._signature.name
 
     def handle(self, run_id: str) -> RunHandle[R]:
-        """The typed handle of an earlier run. Does not check whether the run exists."""
+        """Return a typed handle for an existing run.
+
+        Args:
+            run_id: The ID of a run of this job. The run's existence is not checked.
+
+        Returns:
+            A handle that decodes the result as this job's result type.
+        """
         return RunHandle(run_id, job=self._signature.name, decode=self._signature.decode_result)
 
-    def _build(self, payload: Any, options: Mapping[str, Any], *, is_whole: bool = True) -> DispatchRequest[R]:
-        """A run with the job's options, replaced by `options`, in the current tenant and trace. `is_whole`: it takes
-        nothing of its payload from another run."""
-        job, here = self._signature, inherited_fields()
-        if "traceparent" not in here:
-            here["traceparent"] = new_traceparent()
-        values: dict[str, Any] = {**here, **job.template, "payload": payload}
-        chosen = check_options(options, self._preset) if options else dict(self._preset)
-        tx = chosen.pop("tx", None)
-        if chosen:
-            values |= envelope_fields(chosen)
-        if "retry" in chosen:
-            values["retry"] = chosen["retry"].to_json()
-        if relation := chosen.get("trace") or job.declared.get("trace"):
-            values["tracestate"] = tracestate.with_member(here.get("tracestate"), tracestate.Member(relation))
+    def _build(self, payload: Any, options: Mapping[str, Any], *, complete: bool = True) -> DispatchRequest[R]:
+        """Build a request in the current tenant and trace, applying `options`."""
+        # `complete` is false if part of the payload will come from another run's
+        # result.
+        job = self._signature
+        inherited = inherited_fields()
+        if "traceparent" not in inherited:
+            inherited["traceparent"] = new_traceparent()
+        values: dict[str, Any] = {**inherited, **job.template, "payload": payload}
+        overrides = check_options(options, self._preset) if options else dict(self._preset)
+        tx = overrides.pop("tx", None)
+        if overrides:
+            values |= envelope_fields(overrides)
+        if "retry" in overrides:
+            values["retry"] = overrides["retry"].to_json()
+        relation = overrides.get("trace") or job.declared.get("trace")
+        if relation:
+            values["tracestate"] = tracestate.with_member(inherited.get("tracestate"), tracestate.Member(relation))
         if self._constructor_args:
             values["constructor_args"] = self._constructor_args
-        if "tenant" in here and "tenant" not in chosen:
-            check_tenant(here["tenant"])
+        if "tenant" in inherited and "tenant" not in overrides:
+            check_tenant(inherited["tenant"])
         envelope = Envelope(**values)
-        envelope.model_fields_set.discard("traceparent")  # the user did not set it: see `in_trace`
-        if envelope.unique is not None and is_whole:
-            unique_digest(envelope)  # raises if the payload lacks a field to compare
+        envelope.model_fields_set.discard("traceparent")  # Not set by the user. See `with_inherited_trace`.
+        if envelope.unique is not None and complete:
+            unique_digest(envelope)  # Fail early if the payload lacks a compared field.
         return DispatchRequest(envelope=envelope, decode=job.decode_result, tx=tx)
 
     def _envelope(self, request: DispatchRequest[R]) -> Envelope:
         if request.tx is not None:
-            raise InvalidOption("an envelope cannot hold a transaction: pass tx= when you dispatch it")
+            raise InvalidOption("An envelope cannot hold a transaction. Pass tx= when you dispatch the envelope.")
         return self._signature.validated.add(request.envelope)
 
     def _envelopes(self, payloads: Sequence[str], options: Mapping[str, Any]) -> Sequence[Envelope]:
-        """Runs with these payloads, which are JSON texts."""
+        """Build one envelope per payload, given as JSON text."""
         if not payloads:
             return []
         first = self._envelope(self._build(decode(payloads[0]), options))
-        if first.unique is not None or first.idempotency_key is not None:  # these go with the payload
+        if first.unique is not None or first.idempotency_key is not None:  # Both need a check per payload.
             return [first, *(self._envelope(self._build(decode(text), options)) for text in payloads[1:])]
         trace = inherited_fields().get("traceparent")
         return Envelopes(first, [(new_id(), text, trace or new_traceparent()) for text in payloads])
 
-    def _step(self, some: tuple[Any, tuple[str, ...]]) -> ChainLink[R]:
-        """A step with a part of its payload, and the names of the other fields."""
-        payload, missing = some
+    def _build_link(self, partial_payload: tuple[Any, tuple[str, ...]]) -> ChainLink[R]:
+        """Build a chain link from a partial payload and the names of its missing fields."""
+        payload, missing = partial_payload
         input_fields = None if payload is not None and not missing else missing
-        request = self._build(payload, {}, is_whole=input_fields is None)
+        request = self._build(payload, {}, complete=input_fields is None)
         if input_fields and (unique := request.envelope.unique) is not None:
             rule = {**unique, "defaults": self._signature.payload.partial.defaults(input_fields)}
             request = replace(request, envelope=request.envelope.model_copy(update={"unique": rule}))
         fields = self._signature.payload
-        only = input_fields[0][1:] if input_fields and input_fields[0].startswith("*") else None
-        if only and isinstance(fields, ParametersPayload) and fields.is_dict(only):
-            return ChainLink(request=request, input_fields=only, signature=self._signature)
+        dict_field = input_fields[0][1:] if input_fields and input_fields[0].startswith("*") else None
+        if dict_field and isinstance(fields, ParametersPayload) and fields.is_dict(dict_field):
+            return ChainLink(request=request, input_fields=dict_field, signature=self._signature)
         return ChainLink(request=request, input_fields=input_fields, signature=self._signature)
 
     def __repr__(self) -> str:
@@ -288,96 +425,328 @@ class BaseDispatchable(Generic[R]):
 
 
 class Dispatchable(BaseDispatchable[R], Generic[P, R]):
-    """A job that takes one pydantic model."""
+    """A dispatchable job that takes one Pydantic model as its payload.
+
+    `@job`, `JobRef`, `Job.build`, and `Job.options` all provide this interface.
+    """
 
     def _request(self, payload: P, **options: Unpack[Options]) -> DispatchRequest[R]:
         return self._build(self._signature.payload.encode(payload), options)
 
     def envelope(self, payload: P, **options: Unpack[EnvelopeOptions]) -> Envelope:
-        """A validated run to dispatch later. Dispatching it twice creates one run."""
+        """Build a validated run without dispatching it.
+
+        The envelope has a fixed run ID, so dispatching it twice creates only one run.
+
+        Args:
+            payload: An instance of the job's payload model.
+            **options: Any of the `EnvelopeOptions`.
+
+        Returns:
+            An envelope for `Runtime.dispatch`, `Runtime.dispatch_many`, or a batch.
+
+        Raises:
+            PayloadInvalid: The payload does not match the job's type or exceeds 256
+                KiB.
+            InvalidOption: An option is unknown or invalid.
+        """
         return self._envelope(self._request(payload, **options))
 
     schedule = envelope
+    """An alias of `envelope`."""
 
     def envelopes(self, payloads: Iterable[P], **options: Unpack[EnvelopeOptions]) -> Sequence[Envelope]:
-        """Validated runs with the same options, for `dispatch_many`: much faster than one envelope after the other. The
-        error of a bad payload names its index."""
+        """Build many validated runs that share the same options.
+
+        This is much faster than calling `envelope` in a loop.
+
+        Args:
+            payloads: One payload per run.
+            **options: Any of the `EnvelopeOptions`.
+
+        Returns:
+            The envelopes in order, for `dispatch_many`.
+
+        Raises:
+            PayloadInvalid: A payload is invalid. The message includes its index.
+            InvalidOption: An option is invalid, or `payloads` is a single payload.
+        """
         payload = cast("ModelPayload", self._signature.payload)
-        return self._envelopes(payload.encode_many(_several(payloads)), options)
+        return self._envelopes(payload.encode_many(_to_list(payloads)), options)
 
     async def dispatch(self, payload: P, **options: Unpack[Options]) -> RunHandle[R]:
-        """Create a run. Returns when the run is stored; `PayloadInvalid` or `InvalidOption` before that.
+        """Create a run and return once it is stored.
 
-        If the call is canceled while it waits, the run may exist or not: use `idempotency_key` where that matters.
+        If the call is canceled or the database connection fails, the run may or may not
+        exist. Pass an `idempotency_key` to make the dispatch safe to repeat.
+
+        Args:
+            payload: An instance of the job's payload model.
+            **options: Any of the `Options`, such as `delay`, `priority`,
+                `idempotency_key`, and `tx`.
+
+        Returns:
+            The handle of the new run, or of an existing run if the dispatch is a
+            duplicate.
+
+        Raises:
+            PayloadInvalid: The payload does not match the job's type or exceeds 256
+                KiB.
+            InvalidOption: An option is unknown or invalid.
+            NoRuntime: No runtime is open.
+            AmbiguousRuntime: Several runtimes are open, and the job is not registered
+                with exactly one of them.
+            UnknownQueue: The runtime has no such queue.
+            IdempotencyConflict: The idempotency key was used with a different payload.
+            DuplicateRun: A duplicate exists, and the `Unique` rule has
+                `on_conflict="raise"`.
+            PolicyDenied: The policy rejected the dispatch.
+            StoreUnavailable: The database is unavailable. Check `may_have_committed` on
+                the error.
+            TransactionRolledBack: The database rolled back `tx`.
+
+        Example:
+            ```python
+            run = await send_welcome.dispatch(
+                Welcome(user_id=42), delay=300, idempotency_key="welcome:42"
+            )
+            ```
         """
         return await self._request(payload, **options).send()
 
     async def dispatch_to(self, queue: str, payload: P, /, **options: Unpack[Options]) -> RunHandle[R]:
-        """`dispatch` to this queue."""
+        """Create a run in a specific queue.
+
+        In all other respects, this behaves like `dispatch`.
+
+        Args:
+            queue: The queue to use instead of the job's queue.
+            payload: An instance of the job's payload model.
+            **options: Any of the `Options` except `queue`.
+
+        Returns:
+            The handle of the run.
+
+        Raises:
+            InvalidOption: An option is invalid, or `options` includes `queue`.
+            UnknownQueue: The runtime has no such queue.
+        """
         return await self.dispatch(payload, **with_queue(queue, options))
 
     def dispatch_sync(self, payload: P, **options: Unpack[Options]) -> RunHandle[R]:
-        """`dispatch` from a thread without the event loop. On the loop's own thread it raises an error."""
+        """Create a run from synchronous code.
+
+        In all other respects, this behaves like `dispatch`.
+
+        The call blocks, so it raises an error if it is made from the runtime's event
+        loop.
+
+        Args:
+            payload: An instance of the job's payload model.
+            **options: Any of the `Options`.
+
+        Returns:
+            The handle of the run.
+        """
         return self._request(payload, **options).send_sync()
 
     def step(self, payload: P | None = None, /, **fields: Any) -> ChainLink[R]:
-        """This job as a step of a chain, with a whole payload or some of its fields. What you do not give, it takes
-        from the result of the step before."""
+        """Create a link for `chain`.
+
+        Args:
+            payload: A complete payload, in which case the previous result is ignored.
+            **fields: Individual payload fields. Any fields that you omit are taken from
+                the previous link's result.
+
+        Returns:
+            The chain link.
+
+        Raises:
+            InvalidOption: Both `payload` and `fields` were given.
+            PayloadInvalid: A field is unknown or has the wrong type.
+        """
         if payload is None:
-            return self._step(self._signature.payload.encode_partial(**fields))
+            return self._build_link(self._signature.payload.encode_partial(**fields))
         if fields:
-            raise InvalidOption("give a step a whole payload or single fields, not both")
+            raise InvalidOption("step() accepts either a complete payload or individual fields, not both.")
         return ChainLink(request=self._request(payload), input_fields=None, signature=self._signature)
 
     def options(self, **options: Unpack[Options]) -> Dispatchable[P, R]:
-        """This job with preset options. Options of a later call replace them."""
+        """Preset dispatch options, without changing the original job.
+
+        Args:
+            **options: Any of the `Options`. They override the job's options and earlier
+                presets, and can be overridden by a later call.
+
+        Returns:
+            A job that applies these options to every dispatch.
+
+        Raises:
+            InvalidOption: An option is unknown or invalid.
+        """
         preset = check_options(options, self._preset)
         return Dispatchable(self._signature, preset=preset, constructor_args=self._constructor_args)
 
 
 class ArgsDispatchable(BaseDispatchable[R], Generic[A, R]):
-    """A job that takes plain parameters. Its options are set with `.options(...)`."""
+    """A dispatchable job that takes plain parameters.
+
+    The dispatch methods take the same arguments as the handler, without `ctx`. Set
+    dispatch options with `options`.
+
+    Example:
+        ```python
+        run = await export.options(priority=9).dispatch(7, fmt="csv")
+        ```
+    """
 
     def _request(self, *args: A.args, **kwargs: A.kwargs) -> DispatchRequest[R]:
         parameters = cast("ParametersPayload", self._signature.payload)
         return self._build(parameters.bind(*args, **kwargs)[0], {})
 
     def envelope(self, *args: A.args, **kwargs: A.kwargs) -> Envelope:
-        """A validated run to dispatch later. Dispatching it twice creates one run."""
+        """Build a validated run without dispatching it.
+
+        The envelope has a fixed run ID, so dispatching it twice creates only one run.
+
+        Args:
+            *args: Positional arguments for the handler.
+            **kwargs: Keyword arguments for the handler.
+
+        Returns:
+            An envelope for `Runtime.dispatch`, `Runtime.dispatch_many`, or a batch.
+
+        Raises:
+            PayloadInvalid: The arguments do not match the handler's parameters.
+            InvalidOption: The preset options include `tx`.
+        """
         return self._envelope(self._request(*args, **kwargs))
 
     schedule = envelope
+    """An alias of `envelope`."""
 
     def envelopes(self, arguments: Iterable[Mapping[str, Any]]) -> Sequence[Envelope]:
-        """The same for many calls, each given as its keyword arguments: `export.envelopes([{"report": 7}, ...])`."""
+        """Build many validated runs that share the same options.
+
+        This is much faster than calling `envelope` in a loop.
+
+        Args:
+            arguments: One mapping of keyword arguments per run, as in
+                `[{"report": 7}, {"report": 8}]`.
+
+        Returns:
+            The envelopes in order, for `dispatch_many`.
+
+        Raises:
+            PayloadInvalid: An item is invalid. The message includes its index.
+            InvalidOption: `arguments` is a single mapping, or the preset options
+                include `tx`.
+        """
         parameters = cast("ParametersPayload", self._signature.payload)
-        return self._envelopes(parameters.bind_many(_several(arguments)), {})
+        return self._envelopes(parameters.bind_many(_to_list(arguments)), {})
 
     async def dispatch(self, *args: A.args, **kwargs: A.kwargs) -> RunHandle[R]:
-        """Create a run. Returns when the run is stored. Set options first: `job.options(delay=5).dispatch(...)`."""
+        """Create a run and return once it is stored.
+
+        To set options, use `job.options(delay=5).dispatch(...)`. If the call is
+        canceled or the database connection fails, the run may or may not exist. Set an
+        `idempotency_key` to make the dispatch safe to repeat.
+
+        Args:
+            *args: Positional arguments for the handler.
+            **kwargs: Keyword arguments for the handler.
+
+        Returns:
+            The handle of the new run, or of an existing run if the dispatch is a
+            duplicate.
+
+        Raises:
+            PayloadInvalid: The arguments do not match the handler's parameters.
+            NoRuntime: No runtime is open.
+            AmbiguousRuntime: Several runtimes are open, and the job is not registered
+                with exactly one of them.
+            UnknownQueue: The runtime has no such queue.
+            IdempotencyConflict: The idempotency key was used with a different payload.
+            DuplicateRun: A duplicate exists, and the `Unique` rule has
+                `on_conflict="raise"`.
+            PolicyDenied: The policy rejected the dispatch.
+            StoreUnavailable: The database is unavailable. Check `may_have_committed` on
+                the error.
+            TransactionRolledBack: The database rolled back `tx`.
+        """
         return await self._request(*args, **kwargs).send()
 
     async def dispatch_to(self, queue: str, /, *args: A.args, **kwargs: A.kwargs) -> RunHandle[R]:
-        """`dispatch` to this queue."""
+        """Create a run in a specific queue.
+
+        In all other respects, this behaves like `dispatch`.
+
+        Args:
+            queue: The queue to use instead of the job's queue.
+            *args: Positional arguments for the handler.
+            **kwargs: Keyword arguments for the handler.
+
+        Returns:
+            The handle of the run.
+
+        Raises:
+            UnknownQueue: The runtime has no such queue.
+        """
         return await self.options(queue=queue).dispatch(*args, **kwargs)
 
     def dispatch_sync(self, *args: A.args, **kwargs: A.kwargs) -> RunHandle[R]:
-        """`dispatch` from a thread without the event loop. On the loop's own thread it raises an error."""
+        """Create a run from synchronous code.
+
+        In all other respects, this behaves like `dispatch`.
+
+        The call blocks, so it raises an error if it is made from the runtime's event
+        loop.
+
+        Args:
+            *args: Positional arguments for the handler.
+            **kwargs: Keyword arguments for the handler.
+
+        Returns:
+            The handle of the run.
+        """
         return self._request(*args, **kwargs).send_sync()
 
     def step(self, /, *args: Any, **kwargs: Any) -> ChainLink[R]:
-        """This job as a step of a chain, with all of its arguments or some. What you do not give, it takes from the
-        result of the step before."""
+        """Create a link for `chain`.
+
+        Any arguments that you omit are taken from the previous link's result.
+
+        Args:
+            *args: Positional arguments for the handler.
+            **kwargs: Keyword arguments for the handler.
+
+        Returns:
+            The chain link.
+
+        Raises:
+            PayloadInvalid: An argument is unknown or has the wrong type.
+        """
         parameters = cast("ParametersPayload", self._signature.payload)
-        return self._step(parameters.encode_partial(*args, **kwargs))
+        return self._build_link(parameters.encode_partial(*args, **kwargs))
 
     def options(self, **options: Unpack[Options]) -> ArgsDispatchable[A, R]:
-        """This job with preset options. Options of a later call replace them."""
+        """Preset dispatch options, without changing the original job.
+
+        Args:
+            **options: Any of the `Options`. They override the job's options and earlier
+                presets, and can be overridden by a later call.
+
+        Returns:
+            A job that applies these options to every dispatch.
+
+        Raises:
+            InvalidOption: An option is unknown or invalid.
+        """
         return ArgsDispatchable(self._signature, preset=check_options(options, self._preset))
 
 
 class DispatchMixin:
-    """The typed `dispatch(job, ...)` method of runtimes, contexts and test doubles."""
+    """The typed `dispatch(job, ...)` method of runtimes, contexts, and test doubles."""
 
     __slots__ = ()
 
@@ -396,8 +765,9 @@ class DispatchMixin:
     async def dispatch(self, job: Any, /, *args: Any, **kwargs: Any) -> RunHandle[Any]:
         """Create a run and return once it is stored.
 
-        Called on a `JobContext`, this creates a child run with the trace and tenant of
-        its parent. In a handler that uses steps, the dispatch is itself a step.
+        When called on a `JobContext`, this method creates a child run with the trace
+        and tenant of its parent. In a handler that uses steps, the dispatch is itself a
+        step.
 
         Args:
             job: A job or an envelope.
@@ -418,15 +788,15 @@ class DispatchMixin:
         raise NotImplementedError
 
 
-def _several(payloads: object) -> Sequence[Any]:
-    """`InvalidOption` for a single payload instead of a list."""
+def _to_list(payloads: object) -> Sequence[Any]:
+    """Convert payloads to a list, rejecting a single payload passed by mistake."""
     if isinstance(payloads, BaseModel | Mapping | str) or not isinstance(payloads, Iterable):
-        raise InvalidOption("envelopes() takes a list, as in envelopes([payload, ...])")
-    return [*cast("Any", payloads)]
+        raise InvalidOption("envelopes() expects a list, as in envelopes([payload, ...]).")
+    return list(cast("Any", payloads))
 
 
 def with_queue(queue: str, options: Options) -> Options:
-    """`options` with the queue of a `dispatch_to`."""
+    """Return `options` with the queue argument of `dispatch_to` added."""
     if options.get("queue") is not None:
-        raise InvalidOption("dispatch_to() already names the queue: leave out queue=")
+        raise InvalidOption("dispatch_to() already specifies the queue. Remove queue=.")
     return {**options, "queue": queue}

@@ -1,6 +1,7 @@
-"""What a dispatch takes from the code that makes it: its runtime, its tenant, its trace and the running handler.
+"""The ambient state of a dispatch: its runtime, tenant, trace, and running handler.
 
-Context variables hold them. Tasks and threads started below inherit them.
+The state is held in context variables, so it propagates to tasks and threads that
+inherit the current context.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 
 from actorjobs._model.run import Accepted, Envelope, HistoryEntry, Run, new_traceparent
 from actorjobs._model.transaction import Transaction
-from actorjobs._tasks import FORKED
+from actorjobs._tasks import FORKED_MESSAGE
 from actorjobs.errors import AmbiguousRuntime, NoRuntime
 
 T = TypeVar("T")
@@ -29,7 +30,7 @@ class ParentRun(Protocol):
 
 
 class RunningHandler(Protocol):
-    """The part of `ContextInternals` that a dispatch depends on."""
+    """The subset of `ContextInternals` that a dispatch depends on."""
 
     @property
     def context(self) -> ParentRun: ...
@@ -42,12 +43,12 @@ class RunningHandler(Protocol):
 
 
 class RunReader(Protocol):
-    """The methods of a runtime that a RunHandle uses."""
+    """The methods of a runtime that a `RunHandle` uses."""
 
     async def get(self, run_id: str) -> Run: ...
 
     async def wait(self, run_id: str, timeout: float | None) -> Run:
-        """The run once it is over. `ResultTimeout` after `timeout` seconds."""
+        """Wait for the run to finish, or raise `ResultTimeout` after `timeout` seconds."""
         ...
 
     def events(self, run_id: str) -> AsyncIterator[HistoryEntry]: ...
@@ -58,23 +59,23 @@ class RunReader(Protocol):
 
 
 class Dispatcher(Protocol):
-    """Accepts envelopes: a runtime, or a replacement in a test."""
+    """An object that accepts envelopes, such as a runtime or a test double."""
 
     @property
     def runs(self) -> RunReader: ...
 
     def has_job(self, job: str) -> bool:
-        """Whether a job with this name is registered here."""
+        """Return `True` if a job with this name is registered."""
         ...
 
     async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted: ...
 
     async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
-        """Accept all or none."""
+        """Accept the envelopes atomically."""
         ...
 
     def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        """`accept` from another thread than the event loop's."""
+        """Accept an envelope from a thread other than the event loop's thread."""
         ...
 
 
@@ -84,22 +85,42 @@ _dispatching: ContextVar[RunningHandler | None] = ContextVar("actorjobs_dispatch
 _trace: ContextVar[Mapping[str, str] | None] = ContextVar("actorjobs_trace", default=None)
 _override: ContextVar[Dispatcher | None] = ContextVar("actorjobs_dispatcher", default=None)
 current_step: ContextVar[str] = ContextVar("actorjobs_step", default="")
-"""The name of the step that is at work here."""
+"""The key of the running step, or `""` outside a step."""
 _open: dict[Dispatcher, AbstractEventLoop] = {}
-"""With the event loop that each was opened on."""
-_left_to_parent: list[Dispatcher] = []
-_in_place_of_all: list[Dispatcher] = []
-_default: list[Callable[[], Dispatcher]] = []
+"""The open dispatchers and the event loops that they were opened on."""
+_opened_before_fork: list[Dispatcher] = []
+_global_overrides: list[Dispatcher] = []
+_default_factories: list[Callable[[], Dispatcher]] = []
 
 
 def current_tenant() -> str | None:
-    """The tenant set by `tenant()` or of the running handler; None outside of both."""
+    """Return the current tenant.
+
+    Returns:
+        The tenant of the innermost `tenant` block or of the running handler, or `None`
+        if there is no tenant.
+    """
     return _tenant.get()
 
 
 @contextmanager
 def tenant(name: str | None) -> Generator[None]:
-    """Dispatch, read and manage runs of this tenant inside the block."""
+    """Set the current tenant for the duration of a `with` block.
+
+    Runs dispatched inside the block belong to the tenant, and the runtime's `Policy`
+    sees the tenant as `Access.caller` when the block reads or manages runs. The value
+    is a context variable, so tasks started inside the block inherit it.
+
+    Args:
+        name: The tenant, or `None` to clear it. A dispatch requires the name to have 1
+            to 128 characters.
+
+    Example:
+        ```python
+        with aj.tenant("acme"):
+            await send_welcome.dispatch(42)
+        ```
+    """
     token = _tenant.set(name)
     try:
         yield
@@ -107,27 +128,31 @@ def tenant(name: str | None) -> Generator[None]:
         _tenant.reset(token)
 
 
-def bind_handler(handler: RunningHandler, dispatcher: Dispatcher, *, is_here: bool = True) -> None:
-    """Set what the rest of this `contextvars` context dispatches with. Each attempt has its own. `is_here` is False in
-    the worker of a handler that runs in a child process."""
+def bind_handler(handler: RunningHandler, dispatcher: Dispatcher, *, local: bool = True) -> None:
+    """Bind an attempt's handler and dispatcher to the current `contextvars` context.
+
+    Each attempt has its own context, so the variables are never reset. `local` is false
+    in the worker when the handler itself runs in a child process.
+    """
     _tenant.set(handler.context.tenant)
     running_handler.set(handler)
     _override.set(dispatcher)
-    _dispatching.set(handler if is_here else None)
+    _dispatching.set(handler if local else None)
 
 
 AcceptMany: TypeAlias = "Callable[[Sequence[Envelope]], Awaitable[Sequence[Accepted]]]"
-"""Accepts all of these envelopes or none."""
+"""A function that accepts envelopes atomically."""
 
 
 async def accept_once(
     envelopes: Sequence[Envelope], accept: AcceptMany, tx: Transaction | None = None
 ) -> Sequence[Accepted]:
-    """Every dispatch comes through here. In a handler with steps it is a step by itself."""
+    """Dispatch envelopes, recording the dispatch as a step if the handler uses steps."""
+    # Every dispatch goes through this function.
     handler = _dispatching.get()
     if handler is None:
         return await accept(envelopes)
-    token = _dispatching.set(None)  # what this dispatch consists of is no other step
+    token = _dispatching.set(None)  # Nested calls are part of this dispatch and not separate steps.
     try:
         return await handler.accept_once(envelopes, accept, tx)
     finally:
@@ -135,13 +160,16 @@ async def accept_once(
 
 
 def dispatches_once() -> bool:
-    """Whether a handler runs here whose dispatches may be steps."""
+    """Return `True` if dispatches from this context may be recorded as steps."""
     return _dispatching.get() is not None
 
 
 @contextmanager
 def dispatching_in(trace: Mapping[str, str]) -> Generator[None]:
-    """Give dispatches inside this block, but outside of handlers, this `traceparent`, `tracestate` and `baggage`."""
+    """Set the `traceparent`, `tracestate`, and `baggage` of dispatches in the block.
+
+    Dispatches from a handler use the handler's trace instead.
+    """
     token = _trace.set(trace)
     try:
         yield
@@ -150,14 +178,18 @@ def dispatching_in(trace: Mapping[str, str]) -> Generator[None]:
 
 
 def inherited_fields() -> dict[str, str]:
-    """The envelope fields that a dispatch takes from here: the tenant, the running handler as its parent, and the trace
-    of the handler or of the request. Outside of both, there is no `traceparent`."""
+    """Return the envelope fields that a dispatch inherits from the current context.
+
+    These are the tenant, the parent run, and the trace of the handler or web request.
+    `traceparent` is absent outside a handler or a request.
+    """
     handler = running_handler.get()
     if handler is None:
         fields = dict(_trace.get() or {})
     else:
         fields = {"traceparent": handler.context.traceparent or new_traceparent(), "parent": handler.context.run_id}
-    if (tenant := _tenant.get()) is not None:
+    tenant = _tenant.get()
+    if tenant is not None:
         fields["tenant"] = tenant
     return fields
 
@@ -174,22 +206,25 @@ def dispatching_through(dispatcher: Dispatcher | None) -> Generator[None]:
 
 @contextmanager
 def dispatching_everywhere_through(dispatcher: Dispatcher) -> Generator[None]:
-    """The same for the whole process, except where a context has set its own. For tests, whose fixtures run in other
-    contexts than the tested code."""
-    _in_place_of_all.append(dispatcher)
+    """Send every dispatch in the process through `dispatcher` during the block.
+
+    A context-local override still takes precedence. Tests need this because fixtures
+    run in a different context from the code under test.
+    """
+    _global_overrides.append(dispatcher)
     try:
         yield
     finally:
-        _in_place_of_all.remove(dispatcher)
+        _global_overrides.remove(dispatcher)
 
 
 def dispatch_by_default(dispatcher: Callable[[], Dispatcher]) -> None:
-    """Call this for a dispatcher whenever none is open."""
-    _default.append(dispatcher)
+    """Register a factory that supplies a dispatcher when none is open."""
+    _default_factories.append(dispatcher)
 
 
 def open_dispatcher(dispatcher: Dispatcher) -> None:
-    """Let dispatches find it. Call this on its event loop."""
+    """Make a dispatcher available to `find_dispatcher`. Call this on its event loop."""
     _open[dispatcher] = get_running_loop()
 
 
@@ -197,41 +232,52 @@ def close_dispatcher(dispatcher: Dispatcher) -> None:
     _open.pop(dispatcher, None)
 
 
-def _leave_to_parent() -> None:
-    """In a forked process: forget the open dispatchers. Their event loops run only in the parent."""
-    _left_to_parent.extend(_open)
+def _reset_after_fork() -> None:
+    """Forget the open dispatchers after a fork, because their loops run in the parent."""
+    _opened_before_fork.extend(_open)
     if _override.get() in _open:
         _override.set(None)
     _open.clear()
 
 
-os.register_at_fork(after_in_child=_leave_to_parent)
+os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 def find_dispatcher(job: str) -> Dispatcher:
-    """The dispatcher for a dispatch of `job`: the one that was set, or the running handler's runtime; the only open
-    one; or the only open one that registers the job. `NoRuntime` or `AmbiguousRuntime` otherwise."""
-    chosen = _override.get()
-    if chosen is not None:
-        return chosen
-    if _in_place_of_all:
-        return _in_place_of_all[-1]
-    for lost in [one for one, loop in _open.items() if loop.is_closed()]:  # nobody has closed it
-        close_dispatcher(lost)
+    """Return the dispatcher to use for a job.
+
+    An override or the running handler's runtime takes precedence. Otherwise, if only
+    one dispatcher is open, it is used. If several are open, the one that has the job
+    registered is used. If none is open, the default factory supplies one.
+
+    Raises:
+        NoRuntime: No dispatcher is open, and there is no default.
+        AmbiguousRuntime: Several dispatchers are open, and the job is not registered
+            with exactly one of them.
+    """
+    override = _override.get()
+    if override is not None:
+        return override
+    if _global_overrides:
+        return _global_overrides[-1]
+    # Drop dispatchers that were still open when their event loop closed.
+    for stale in [dispatcher for dispatcher, loop in _open.items() if loop.is_closed()]:
+        close_dispatcher(stale)
     if len(_open) == 1:
         return next(iter(_open))
-    if not _open and _default:
-        return _default[-1]()
-    if not _open and _left_to_parent:
-        raise NoRuntime(FORKED)
+    if not _open and _default_factories:
+        return _default_factories[-1]()
+    if not _open and _opened_before_fork:
+        raise NoRuntime(FORKED_MESSAGE)
     if not _open:
         raise NoRuntime(
-            f"no runtime is open to accept {job!r}: enter `async with runtime:` or `async with runtime.client():` first"
+            f"No runtime is open to dispatch {job!r}. "
+            "Enter `async with runtime:` or `async with runtime.client():` first."
         )
-    knowing = [candidate for candidate in _open if candidate.has_job(job)]
-    if len(knowing) == 1:
-        return knowing[0]
+    candidates = [candidate for candidate in _open if candidate.has_job(job)]
+    if len(candidates) == 1:
+        return candidates[0]
     raise AmbiguousRuntime(
-        f"{len(_open)} runtimes are open and {len(knowing)} of them register {job!r}: "
-        "name one with `runtime.dispatch(...)` or `with runtime.override():`"
+        f"{len(_open)} runtimes are open, and {job!r} is registered in {len(candidates)} of them. "
+        "Choose one with `runtime.dispatch(...)` or `with runtime.override():`."
     )

@@ -1,4 +1,4 @@
-"""The part of a job that dispatching needs: its name, types and options."""
+"""Job signatures, which hold the name, types, and options needed to dispatch a job."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ from actorjobs.errors import ResultInvalid
 
 
 class ValidationCache:
-    """The envelopes that a job has validated, so that dispatching them does not validate them again.
+    """A cache of validated envelopes, so that dispatching does not validate them again.
 
-    It holds weak references, each with a copy of the content: an envelope is frozen, its dicts are not.
+    Each entry is a weak reference plus a snapshot of the content, because an envelope
+    is frozen but its dictionaries are mutable.
     """
 
     def __init__(self) -> None:
@@ -34,34 +35,42 @@ class ValidationCache:
     def add(self, envelope: Envelope) -> Envelope:
         """Remember a valid envelope, and return it."""
         key = id(envelope)
-        self._contents[key] = (ref(envelope, partial(self._remove, key)), _content_of(envelope))
+        self._contents[key] = (ref(envelope, partial(self._remove, key)), _snapshot(envelope))
         return envelope
 
     def __contains__(self, envelope: Envelope) -> bool:
-        """Whether this very envelope, not a copy, was added and has not changed since."""
-        known = self._contents.get(id(envelope))
-        if known is None or known[0]() is not envelope:
+        """Return `True` if this exact object was added and has not changed since."""
+        entry = self._contents.get(id(envelope))
+        if entry is None or entry[0]() is not envelope:
             return False
         try:
-            return known[1] == _content_of(envelope)
-        except TypeError:  # a value that is not JSON was put into it
+            return entry[1] == _snapshot(envelope)
+        except TypeError:  # The envelope was mutated to hold a non-JSON value.
             return False
 
     def _remove(self, key: int, _reference: Any) -> None:
         self._contents.pop(key, None)
 
 
-def _content_of(envelope: Envelope) -> bytes:
-    """The parts that can change."""
+def _snapshot(envelope: Envelope) -> bytes:
+    """Serialize the mutable fields of an envelope."""
     return orjson.dumps((envelope.payload, envelope.constructor_args, envelope.meta, envelope.retry, envelope.unique))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class JobSignature:
-    """What is needed to dispatch a job, even one that another service performs.
+    """The information needed to dispatch a job, even if another service implements it.
 
-    `declared` holds the checked options that the job itself sets; `template` the envelope fields that all its runs
-    share.
+    Attributes:
+        name: The job name.
+        payload: The payload schema.
+        result: The codec for the result type.
+        declared: The validated run options that the job itself sets.
+        script: The handler's import path, or `None` for a `JobRef`.
+        version: The current version of the payload format.
+        template: The envelope fields that all runs of the job share.
+        returns_none: Whether `None` is a valid result.
+        validated: The envelopes that this job has already validated.
     """
 
     name: str
@@ -84,24 +93,44 @@ class JobSignature:
         set_fields(self, template=template, returns_none=_accepts_none(self.result))
 
     def encode_result(self, value: object) -> str | None:
-        """The JSON text of a result, None for None. `ResultInvalid` if it is not of the declared type."""
+        """Validate a result and serialize it.
+
+        Args:
+            value: The handler's return value.
+
+        Returns:
+            The JSON text, or `None` if the result is `None`.
+
+        Raises:
+            ResultInvalid: The value does not match the result type or is too large.
+        """
         if value is None and self.returns_none:
             return None
         return self.result.encode(self.result.conform(value))[1]
 
     @property
     def hidden_fields(self) -> frozenset[str]:
-        """The names of fields that nobody may be shown: secrets, and those marked with `Field(repr=False)`."""
-        unprinted = no_repr_fields(self.payload.codec.annotation) | no_repr_fields(self.result.annotation)
-        return self.payload.codec.secret_names | self.result.secret_names | unprinted
+        """The names of the fields to redact: secrets and fields with `repr=False`."""
+        no_repr = no_repr_fields(self.payload.codec.annotation) | no_repr_fields(self.result.annotation)
+        return self.payload.codec.secret_names | self.result.secret_names | no_repr
 
     def decode_result(self, json_value: Any) -> Any:
-        """The typed result of a stored JSON value. `ResultInvalid` if it no longer fits."""
+        """Convert a stored result to the result type.
+
+        Args:
+            json_value: The result as a JSON value.
+
+        Returns:
+            The typed result.
+
+        Raises:
+            ResultInvalid: The value no longer matches the result type.
+        """
         return None if json_value is None and self.returns_none else self.result.decode(orjson.dumps(json_value))
 
 
 def result_codec(annotation: object, *, allow_untyped: bool = True) -> TypeCodec:
-    """Converts results to JSON and back, as the handler's declared return type."""
+    """Return the JSON codec for a handler's return type."""
     return TypeCodec(annotation, what="result", error=ResultInvalid, limit=LIMITS.result, allow_untyped=allow_untyped)
 
 

@@ -1,1 +1,1 @@
-"""The options of jobs, dispatches and queues, and their validation."""
+"""Options for jobs, dispatches, and queues, with their validation."""

@@ -17,7 +17,26 @@ from actorjobs._support.validation import set_fields
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobDefaults:
-    """Options for the jobs of a runtime that do not set them. Durations are seconds or a timedelta."""
+    """Default options for the jobs of a runtime.
+
+    A default applies only if neither the job nor the dispatch sets that option.
+    Durations are seconds or a `timedelta`. An invalid value raises `InvalidOption`. See
+    `JobOptions` for the ranges.
+
+    Attributes:
+        retry: The retry policy.
+        timeout: The time limit per attempt.
+        expires_in: The time after which a run expires if it has not started.
+        retention: The time for which a finished run is kept.
+        tags: The tags of each run.
+        trace: The relation between the spans of a dispatch and its attempts.
+
+    Example:
+        ```python
+        defaults = aj.JobDefaults(retry=aj.Retry(attempts=3), timeout=300)
+        runtime = aj.Runtime(jobs=[send_welcome], defaults=defaults)
+        ```
+    """
 
     retry: Retry | None = None
     timeout: Duration | None = None
@@ -30,14 +49,21 @@ class JobDefaults:
         set_fields(self, **check_options({field.name: getattr(self, field.name) for field in fields(self)}))
 
     def explicit_options(self) -> dict[str, Any]:
-        """The options that are set."""
+        """Return the options that are set, by name."""
         values = {field.name: getattr(self, field.name) for field in fields(self)}
         return {name: value for name, value in values.items() if value}
 
     def complete(self, envelope: Envelope) -> Envelope:
-        """The envelope with these defaults for what neither its job nor its dispatch set."""
-        given = envelope_fields(self.explicit_options())
-        missing = {name: value for name, value in given.items() if name not in envelope.model_fields_set}
+        """Apply these defaults to an envelope.
+
+        Args:
+            envelope: The run to be dispatched.
+
+        Returns:
+            An envelope with defaults for the options that its job and dispatch omit.
+        """
+        defaults = envelope_fields(self.explicit_options())
+        missing = {name: value for name, value in defaults.items() if name not in envelope.model_fields_set}
         if self.trace is not None and (member := tracestate.read_member(envelope.tracestate)).relation is None:
             missing["tracestate"] = tracestate.with_member(envelope.tracestate, replace(member, relation=self.trace))
         return envelope.model_copy(update=missing) if missing else envelope

@@ -1,4 +1,4 @@
-"""Where a handler runs: in the worker's own process, or in a child process that can be killed."""
+"""Options for running handlers in child processes."""
 
 from __future__ import annotations
 
@@ -10,19 +10,36 @@ from actorjobs._support.validation import check_integer, set_fields
 from actorjobs.errors import InvalidOption, describe
 
 MIB: Final = 1024 * 1024
-LEAST_MEMORY: Final = 256 * MIB
-"""A child process takes about 160 MB of address space before its first run."""
+MIN_MEMORY: Final = 256 * MIB
+"""The lowest memory limit. A child process uses about 160 MB before its first run."""
 
-_HIGHEST: Final = 1 << 50
+_MAX_RESOURCE_LIMIT: Final = 1 << 50
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class Process:
-    """A child process that performs one run after another. Limits are set with `setrlimit`.
+    """Settings for running a job's handler in a child process.
 
-    `memory` limits its address space in bytes, `cpu` the processor time of an attempt in seconds, `files` the number of
-    open files. After `recycle_after` runs another process takes its place, and also when earlier runs have kept more than
-    half of the memory or of the files.
+    Use process isolation for code that is CPU-bound, might crash, or must be killed on
+    timeout. `isolation="process"` is shorthand for `Process()`. A child process
+    performs one run at a time and is reused. If it dies, the attempt fails with
+    `ProcessDied`. The child imports the handler, so define the job at module level.
+
+    Resource limits are enforced with `setrlimit`. A child process is replaced once
+    earlier runs have leaked more than half of its `memory` or `files` limit.
+
+    Attributes:
+        memory: The address space limit in bytes, or `None`.
+        cpu: The CPU time limit per attempt in seconds, or `None`.
+        files: The maximum number of open files, or `None`.
+        recycle_after: The number of runs after which the process is replaced, or
+            `None`.
+
+    Example:
+        ```python
+        @aj.job("videos:convert", isolation=aj.Process(memory=2 * 1024**3, cpu=600))
+        def convert(path: str) -> str: ...
+        ```
     """
 
     memory: int | None
@@ -38,27 +55,39 @@ class Process:
         files: int | None = None,
         recycle_after: int | None = None,
     ) -> None:
-        hint = "; a child process takes about 160 MB before its first run"
+        """Create the settings. Each limit is disabled by default.
+
+        Args:
+            memory: The address space limit in bytes, at least 256 MiB.
+            cpu: The CPU time limit per attempt, in seconds or as a `timedelta`.
+            files: The maximum number of open files, at least 32.
+            recycle_after: The number of runs after which to replace the process.
+
+        Raises:
+            InvalidOption: An argument has the wrong type or is out of range.
+        """
+        hint = "A child process uses about 160 MB before its first run."
         set_fields(
             self,
-            memory=_checked(memory, "memory", low=LEAST_MEMORY, hint=hint),
+            memory=_check_limit(memory, "memory", low=MIN_MEMORY, hint=hint),
             cpu=None if cpu is None else seconds(cpu, "cpu", positive=True),
-            files=_checked(files, "files", low=32),
-            recycle_after=_checked(recycle_after, "recycle_after", low=1),
+            files=_check_limit(files, "files", low=32),
+            recycle_after=_check_limit(recycle_after, "recycle_after", low=1),
         )
 
 
-def _checked(value: int | None, name: str, *, low: int, hint: str = "") -> int | None:
-    return None if value is None else check_integer(value, name, low=low, high=_HIGHEST, hint=hint)
+def _check_limit(value: int | None, name: str, *, low: int, hint: str = "") -> int | None:
+    return None if value is None else check_integer(value, name, low=low, high=_MAX_RESOURCE_LIMIT, hint=hint)
 
 
 Isolation: TypeAlias = Literal["process"] | Process
+"""The type of the `isolation` option. `"process"` is shorthand for `Process()`."""
 
 
 def check_isolation(value: object, name: str) -> Process:
-    """The child process that `isolation=` describes; `InvalidOption` for anything else."""
+    """Validate the `isolation` option and convert it to a `Process`."""
     if isinstance(value, Process):
         return value
     if value == "process":
         return Process()
-    raise InvalidOption(f"{name} is 'process' or Process(memory=..., cpu=...), not {describe(value)}")
+    raise InvalidOption(f"{name} must be 'process' or Process(memory=..., cpu=...), got {describe(value)}.")

@@ -1,6 +1,7 @@
-"""Limits of jobs and queues: how many runs may work at once, and how many may start in a period.
+"""Concurrency limits, rate limits, and circuit breakers.
 
-A limit counts for a key. Runs with the same key share it, whatever their job, queue or host.
+Every limit has a key. Runs with the same key share the limit across all jobs, queues,
+and hosts.
 """
 
 from __future__ import annotations
@@ -16,12 +17,16 @@ from actorjobs._support.validation import check_integer, set_fields
 from actorjobs.errors import InvalidOption, describe
 
 By: TypeAlias = str | tuple[str, ...] | Callable[[Any], object]
-"""A field of the payload, "tenant", several of these, or a function of the payload."""
+"""A selector that groups runs for a limit or for fair queueing.
+
+It is a payload field name, `"tenant"`, a tuple of these, or a plain function of the
+payload. For a job with plain parameters, the function receives a dictionary.
+"""
 
 MAX_LIMIT: Final = 1_000_000
-MOST_PER_JOB: Final = 5
+MAX_LIMITS_PER_JOB: Final = 5
 MAX_VALUE_LENGTH: Final = 40
-"""Longer values of `by=` are kept as a digest."""
+"""The maximum length of a `by=` value. Longer values are stored as a digest."""
 MAX_PERIOD: Final = 31 * 86400.0
 
 _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:/-]{0,39}")
@@ -29,13 +34,27 @@ _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:/-]{0,39}")
 
 @dataclass(frozen=True, slots=True, init=False)
 class Limit:
-    """What all limits have: the key that they count for.
+    """The base class of `Concurrency`, `Rate`, and `Breaker`.
 
-    `key` is a fixed name, as in `key="crm-api"`. `by` gives each value a limit of its own: a field of the payload, as
-    in `by="customer_id"`, `by="tenant"`, several, as in `by=("tenant", "customer_id")`, or a function of the payload,
-    which gets a dict if the job takes plain parameters. Runs for which a value is None have no limit. With both, `key`
-    is the name of these values; without a `key`, it is the name of the field or function. With neither, the limit
-    counts for the job or queue that has it.
+    Limits are enforced in the database, so they apply across all workers. A run that is
+    held back by a limit uses neither an attempt nor a worker slot. A job or a queue can
+    have up to five limits, and a run starts once all of them allow it.
+
+    `key` and `by` determine which runs share a limit:
+
+    - With neither, all runs of the job or queue that declares the limit share it.
+    - With `key="crm-api"`, the runs of all jobs that use this key share it.
+    - With `by="customer_id"`, each value has its own limit, shared by all jobs that use
+      the same field or function name. Runs whose value is `None` are not limited.
+    - With both, each value has its own limit, shared by all jobs that use the key.
+
+    See docs/jobs/limits.md.
+
+    Attributes:
+        key: The limit's name, 1 to 40 letters, digits, or `_.:/-`. It defaults to the
+            field or function name in `by`, and is `None` if neither argument is given.
+        by: The selector that groups runs (see `By`), or `None`. A lambda has no name,
+            so it requires a `key`.
     """
 
     key: str | None
@@ -43,73 +62,125 @@ class Limit:
 
     @property
     def fields(self) -> frozenset[str]:
-        """The fields that it counts by."""
+        """The field names in `by`, which is an empty set if `by` is a function."""
         return frozenset(field_names(self.by))
 
     def _set_key(self, key: str | None, by: By | None) -> None:
         by = None if by is None else check_by(by)
-        own = "/".join(field_names(by)) or getattr(by, "__name__", "")
-        named = own if key is None else key
+        default_name = "/".join(field_names(by)) or getattr(by, "__name__", "")
+        key_name = default_name if key is None else key
         if by is not None or key is not None:
-            check_key(named, hint=" (a lambda has no name of its own)" if named == "<lambda>" else "")
-        set_fields(self, key=named or None, by=by)
+            check_key(
+                key_name, hint=" A lambda has no name, so it needs an explicit key." if key_name == "<lambda>" else ""
+            )
+        set_fields(self, key=key_name or None, by=by)
 
 
 def field_names(by: By | None) -> tuple[str, ...]:
-    """The fields that `by` names."""
+    """Return the field names in a selector."""
     if by is None or callable(by):
         return ()
     return (by,) if isinstance(by, str) else by
 
 
 def check_by(value: object, name: str = "by") -> By:
-    """`value` if it can tell runs apart; `InvalidOption` otherwise. Lists become tuples."""
+    """Validate a selector, converting a list to a tuple."""
     if iscoroutinefunction(value):
-        raise InvalidOption(f"{name}= takes a plain function: `async def` cannot tell the limit of a run")
+        raise InvalidOption(f"{name}= must be a plain function, not an `async def` function.")
     is_list = isinstance(value, list | tuple)
     names = tuple(cast("Iterable[object]", value)) if is_list else (value,)
-    if callable(value) or (names and all(isinstance(one, str) and one for one in names)):
+    if callable(value) or (names and all(isinstance(field, str) and field for field in names)):
         return cast("By", names) if is_list else cast("By", value)
-    raise InvalidOption(f"{name}= takes the name of a field, 'tenant', several names, or a function of the payload")
+    raise InvalidOption(f"{name}= must be a field name, 'tenant', a tuple of names, or a function of the payload.")
 
 
 def check_key(value: object, name: str = "key", *, hint: str = "") -> str:
-    """`value` if it can be the key of a limit; `InvalidOption` otherwise."""
+    """Validate the name of a limit."""
     if isinstance(value, str) and _KEY.fullmatch(value):
         return value
-    raise InvalidOption(f"{name}= has 1 to 40 letters, digits and _ . : / -, as in key='crm-api'{hint}")
+    raise InvalidOption(f"{name}= must be 1 to 40 letters, digits, or the characters _.:/-, as in key='crm-api'.{hint}")
 
 
 def check_setting(key: object) -> str:
-    """`key` if it can be the key of a limit or the name of several; `InvalidOption` otherwise."""
+    """Validate the target of an override: a limit key, or the name of a limit."""
     name, has_value, value = key.partition("=") if isinstance(key, str) else ("", "", "")
     if _KEY.fullmatch(name) and bool(has_value) == bool(value):
         return cast("str", key)
     raise InvalidOption(
-        "a limit has a key as `limits list` shows it: crm-api, customer_id=42, customer_id or tenant=acme"
+        "Expected a limit key as shown by `limits list`, such as crm-api, customer_id=42, customer_id, or tenant=acme."
     )
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class Concurrency(Limit):
-    """At most `limit` runs with the same key at once, as in `Concurrency(2, by="customer_id")`. See `Limit`."""
+    """A limit on the number of concurrent runs.
+
+    The limit applies across all workers, unlike `Queue.concurrency`, which applies per
+    process. See `Limit` for how `key` and `by` group runs.
+
+    Attributes:
+        limit: The maximum number of running runs per key.
+
+    Example:
+        ```python
+        @aj.job("crm:sync", limits=aj.Concurrency(2, by="customer_id"))
+        async def sync(customer_id: int) -> None: ...
+        ```
+    """
 
     limit: int
 
     def __init__(self, limit: int, *, by: By | None = None, key: str | None = None) -> None:
+        """Create a concurrency limit.
+
+        Args:
+            limit: The maximum number of running runs per key, from 1 to 1,000,000.
+            by: A selector that gives each value its own limit.
+            key: A name for sharing the limit between jobs.
+
+        Raises:
+            InvalidOption: An argument has the wrong type or is out of range.
+        """
         set_fields(self, limit=check_integer(limit, "limit", low=1, high=MAX_LIMIT))
         self._set_key(key, by)
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class Rate(Limit):
-    """At most `limit` runs with the same key start in any `per` seconds, as in `Rate(10, per=1, key="crm-api")`. See
-    `Limit`."""
+    """A limit on the number of runs that start within a sliding time window.
+
+    The limit applies across all workers. A start is counted when a worker claims the
+    run, slightly before the handler is called, so leave some headroom below a strict
+    external quota. Resuming a suspended run does not count as a start. See `Limit` for
+    how `key` and `by` group runs.
+
+    Attributes:
+        limit: The maximum number of starts per key and window.
+        per: The length of the window, in seconds.
+
+    Example:
+        ```python
+        @aj.job("crm:export", limits=aj.Rate(100, per=60, key="crm-api"))
+        async def export(month: str) -> None: ...
+        ```
+    """
 
     limit: int
     per: float
 
     def __init__(self, limit: int, *, per: Duration = 1.0, by: By | None = None, key: str | None = None) -> None:
+        """Create a rate limit.
+
+        Args:
+            limit: The maximum number of starts per key and window, from 1 to 1,000,000.
+            per: The length of the window, in seconds or as a `timedelta`, from 0.01
+                seconds to 31 days.
+            by: A selector that gives each value its own limit.
+            key: A name for sharing the limit between jobs.
+
+        Raises:
+            InvalidOption: An argument has the wrong type or is out of range.
+        """
         set_fields(
             self,
             limit=check_integer(limit, "limit", low=1, high=MAX_LIMIT),
@@ -120,8 +191,27 @@ class Rate(Limit):
 
 @dataclass(frozen=True, slots=True, init=False)
 class Breaker(Limit):
-    """Pauses all runs with the same key for `pause` seconds when `after` of the last `of` attempts have failed. Then
-    one run tries. If it succeeds, the others go on; if it fails, there is another pause. See `Limit`."""
+    """A circuit breaker that pauses runs while too many attempts are failing.
+
+    With `after=5, of=10`, the breaker opens when 5 of the last 10 attempts have failed.
+    No run with the same key starts for `pause` seconds. The breaker then becomes
+    half-open and lets one probe run start. If the probe succeeds, the breaker closes.
+    If the probe fails, the breaker opens again.
+
+    Timeouts count as failures. Canceled, interrupted, and lost attempts are ignored.
+    See `Limit` for how `key` and `by` group runs.
+
+    Attributes:
+        after: The number of failures that opens the breaker.
+        of: The number of recent attempts to consider.
+        pause: The time for which the breaker stays open, in seconds.
+
+    Example:
+        ```python
+        @aj.job("crm:export", limits=aj.Breaker(key="crm-api", after=5, of=10))
+        async def export(month: str) -> None: ...
+        ```
+    """
 
     after: int
     of: int
@@ -130,6 +220,19 @@ class Breaker(Limit):
     def __init__(
         self, *, key: str | None = None, by: By | None = None, after: int = 10, of: int = 20, pause: Duration = 60.0
     ) -> None:
+        """Create a circuit breaker.
+
+        Args:
+            key: A name for sharing the breaker between jobs.
+            by: A selector that gives each value its own breaker.
+            after: The number of failures that opens the breaker, from 1 to `of`.
+            of: The number of recent attempts to consider, from 1 to 1,000.
+            pause: The time for which the breaker stays open, in seconds or as a
+                `timedelta`, from 0.01 seconds to 31 days.
+
+        Raises:
+            InvalidOption: An argument is invalid, or `after` is greater than `of`.
+        """
         set_fields(
             self,
             of=check_integer(of, "of", low=1, high=1000),
@@ -137,58 +240,77 @@ class Breaker(Limit):
             pause=seconds(pause, "pause", low=0.01, high=MAX_PERIOD),
         )
         if after > of:
-            raise InvalidOption(f"after={after} of the last {of} attempts can never fail: make `of` at least as large")
+            raise InvalidOption(
+                f"after={after} is greater than of={of}, so the breaker could never open. Increase `of`."
+            )
         self._set_key(key, by)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
-    """All limits of one key. `rate` is a number of runs and the seconds in which they may start. `is_paused` lets no
-    run start."""
+    """The combined limits of one key. A field that is `None` is unset.
+
+    Attributes:
+        is_paused: Whether runs with this key are prevented from starting.
+        concurrency: The maximum number of running runs.
+        rate: The maximum number of starts and the window length in seconds.
+        breaker: The `after`, `of`, and `pause` values of a `Breaker`.
+    """
 
     is_paused: bool | None = None
 
     concurrency: int | None = None
     rate: tuple[int, float] | None = None
     breaker: tuple[int, int, float] | None = None
-    """`after`, `of` and `pause` of a `Breaker`."""
 
     def to_json(self) -> dict[str, Any]:
+        """Serialize the rule as a dictionary, omitting unset fields."""
         return {name: value for name, value in asdict(self).items() if value is not None}
 
     @classmethod
     def from_json(cls, data: Any) -> Rule:
-        """The rule that `to_json` wrote; `InvalidOption` for anything else."""
+        """Deserialize a stored rule.
+
+        Args:
+            data: The output of `to_json`.
+
+        Returns:
+            The rule.
+
+        Raises:
+            InvalidOption: `data` is not a valid serialized rule.
+        """
         try:
-            paused, at_once, rate, breaker = (data.get(one.name) for one in fields(cls))
+            paused, concurrency, rate, breaker = (data.get(field.name) for field in fields(cls))
+            if concurrency is not None:
+                concurrency = check_integer(concurrency, "concurrency", low=0, high=MAX_LIMIT)
+            if rate is not None:
+                rate = limit_to_rule(Rate(rate[0], per=rate[1])).rate
+            if breaker is not None:
+                breaker = limit_to_rule(Breaker(after=breaker[0], of=breaker[1], pause=breaker[2])).breaker
             return cls(
-                is_paused=None if paused is None else bool(paused),
-                concurrency=None if at_once is None else check_integer(at_once, "concurrency", low=0, high=MAX_LIMIT),
-                rate=None if rate is None else limit_to_rule(Rate(rate[0], per=rate[1])).rate,
-                breaker=None
-                if breaker is None
-                else limit_to_rule(Breaker(after=breaker[0], of=breaker[1], pause=breaker[2])).breaker,
+                is_paused=None if paused is None else bool(paused), concurrency=concurrency, rate=rate, breaker=breaker
             )
         except (AttributeError, LookupError, TypeError):
-            raise InvalidOption("this is not a limit as Rule.to_json() writes it") from None
+            raise InvalidOption("Expected a limit in the format produced by Rule.to_json().") from None
 
     def overridden_by(self, other: Rule | None) -> Rule:
-        """This rule, where `other` does not replace it."""
+        """Return this rule, updated with the fields that are set in `other`."""
         return self if other is None else replace(self, **other.to_json())
 
     def __str__(self) -> str:
         parts = ["paused"] if self.is_paused else []
         if self.concurrency is not None:
-            parts.append(f"{self.concurrency} at once")
+            parts.append(f"{self.concurrency} concurrent")
         if self.rate is not None:
-            parts.append(f"{self.rate[0]} in {self.rate[1]:g} s")
+            parts.append(f"{self.rate[0]} per {self.rate[1]:g} s")
         if self.breaker is not None:
-            parts.append("pause of {2:g} s after {0} failures of {1}".format(*self.breaker))
+            parts.append("pause for {2:g} s if {0} of {1} attempts fail".format(*self.breaker))
         return ", ".join(parts) or "no limit"
 
 
 def limit_to_rule(limit: Limit) -> Rule:
-    """A single limit as the rule of its key."""
+    """Convert a single limit to a `Rule`."""
     match limit:
         case Concurrency():
             return Rule(concurrency=limit.limit)
@@ -197,15 +319,15 @@ def limit_to_rule(limit: Limit) -> Rule:
         case Breaker():
             return Rule(breaker=(limit.after, limit.of, limit.pause))
         case _:
-            raise InvalidOption(f"limits are Concurrency, Rate and Breaker, not {describe(limit)}")
+            raise InvalidOption(f"Expected a Concurrency, Rate, or Breaker, got {describe(limit)}.")
 
 
 def check_limits(value: object, name: str) -> tuple[Limit, ...]:
-    """A limit or several as a tuple; `InvalidOption` for anything else."""
-    given = list(cast("Iterable[object]", value)) if isinstance(value, list | tuple) else [value]
-    for one in given:
-        if not isinstance(one, Limit):
-            raise InvalidOption(f"{name} takes Concurrency, Rate and Breaker, as in {name}=[Concurrency(2)]")
-    if len(given) > MOST_PER_JOB:
-        raise InvalidOption(f"{name} takes at most {MOST_PER_JOB} limits")
-    return tuple(cast("list[Limit]", given))
+    """Validate a limit or a list of limits and return them as a tuple."""
+    limits = list(cast("Iterable[object]", value)) if isinstance(value, list | tuple) else [value]
+    for limit in limits:
+        if not isinstance(limit, Limit):
+            raise InvalidOption(f"{name}= accepts only Concurrency, Rate, and Breaker, as in {name}=[Concurrency(2)].")
+    if len(limits) > MAX_LIMITS_PER_JOB:
+        raise InvalidOption(f"{name}= accepts at most {MAX_LIMITS_PER_JOB} limits.")
+    return tuple(cast("list[Limit]", limits))

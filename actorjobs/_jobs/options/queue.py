@@ -1,4 +1,4 @@
-"""`Queue`: how a process serves a queue. `Actor`: state that is kept between its runs."""
+"""Queue settings and stateful actors."""
 
 from __future__ import annotations
 
@@ -15,47 +15,93 @@ MAX_CONCURRENCY: Final = 10_000
 
 
 class Actor:
-    """Base class for state between runs. Set it with `Queue(concurrency=4, actor=Mailer)`; read it with
-    `ctx.actor(Mailer)`.
+    """The base class for state that is reused between runs, such as a connection.
 
-    Each actor of the queue's pool has its own instance, created without arguments, so only one run at a time uses it.
-    While `on_start` fails, the queue starts no runs and logs why. An instance is replaced if `is_alive` says no, if a
-    handler raises `RestartActor`, and after a run that was canceled or has timed out.
+    Assign a subclass to a queue with `Queue(actor=...)`, and get the instance in a
+    handler with `ctx.actor(...)`. Each slot in the queue's pool has its own instance,
+    created without arguments. Only one run uses an instance at a time, so it needs no
+    locking.
+
+    An instance is replaced when `is_alive` fails, when a handler raises `RestartActor`,
+    and after a run is canceled or times out.
+
+    Example:
+        ```python
+        class Mailer(aj.Actor):
+            async def on_start(self) -> None:
+                self.smtp = await connect("smtp.example.org")
+
+            async def on_stop(self) -> None:
+                await self.smtp.quit()
+
+
+        @aj.job("mail:send", queue="smtp")
+        async def send(payload: Email, ctx: aj.JobContext) -> None:
+            await ctx.actor(Mailer).smtp.send(payload.text)
+
+
+        queues = {"smtp": aj.Queue(concurrency=4, actor=Mailer)}
+        runtime = aj.Runtime(jobs=[send], queues=queues)
+        ```
     """
 
     app: Any = None
-    """The application's context, set before `on_start`."""
+    """The application context (`ctx.app`), which is set before `on_start` is called."""
 
     start_timeout: float | None = 30.0
-    """The seconds that `on_start` may take, or `None` for no limit.
+    """The time limit for `on_start` in seconds (up to one day), or `None` for no limit.
 
     After the timeout, `on_start` is canceled and retried on a new instance. If it was
     awaiting a thread, the retry waits until the thread's call has returned.
     """
 
     async def on_start(self) -> None:
-        """Open connections and load what takes long to load."""
+        """Acquire resources, such as connections or models, before the first run.
+
+        If this method raises, the error is logged and the start is retried. The queue
+        starts no runs in the meantime.
+        """
 
     async def is_alive(self) -> bool:
-        """Whether the next run can use what `on_start` opened. Asked before a run if there was none for a second. If it
-        is False, raises an error or takes over five seconds, a new instance performs the run."""
+        """Check that the actor's resources are still usable.
+
+        This is called before a run if the actor has been idle for a second or more.
+
+        Returns:
+            `True` to keep this instance. If the method returns `False`, raises, or
+            takes more than five seconds, a new instance performs the run.
+        """
         return True
 
     async def on_stop(self) -> None:
-        """Close what `on_start` opened. Called only if `on_start` succeeded."""
+        """Release the actor's resources. This is called only if `on_start` succeeded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Queue:
-    """How a process serves a queue: `concurrency` is how many runs it performs at once.
+    """The settings of a queue, as passed to `Runtime(queues={...})`.
 
-    `actor` is a subclass of `Actor` whose instances keep state between runs, such as an open connection.
+    An invalid value raises `InvalidOption` on construction.
 
-    `limit` counts for the runs of this queue in all processes together: `Concurrency(50)`, `Rate(10, per=1)`, or a
-    list.
+    Attributes:
+        concurrency: The number of runs that each worker process performs concurrently,
+            from 1 to 10,000. Defaults to 10.
+        actor: An `Actor` subclass whose instances keep state between runs.
+        limit: A limit, or a list of up to five, that applies to the queue's runs across
+            all processes, such as `Concurrency(50)` or `Rate(10, per=1)`.
+        fair_by: A selector for fair queueing, such as `"tenant"`, a payload field, or a
+            function of the payload. Each value with waiting runs gets an equal share of
+            the slots. Priority takes precedence over fairness.
+        weights: The relative share of each `fair_by` value, from 0.01 to 1,000. Values
+            that are not listed have a weight of 1. Requires `fair_by`.
 
-    With `fair_by="tenant"`, or a field of the payload, or a function of it, each value gets the same share of the slots
-    while its runs wait. `weights={"acme": 3}` gives some of them a larger share; the others have 1.
+    Example:
+        ```python
+        runtime = aj.Runtime(
+            jobs=[export],
+            queues={"exports": aj.Queue(20, fair_by="tenant", weights={"acme": 3})},
+        )
+        ```
     """
 
     concurrency: int = DEFAULT_CONCURRENCY
@@ -71,25 +117,25 @@ class Queue:
         if self.fair_by is not None:
             set_fields(self, fair_by=check_by(self.fair_by, "fair_by"))
         elif self.weights:
-            raise InvalidOption("weights= are those of shares: say fair_by=, too")
+            raise InvalidOption("weights= requires fair_by=.")
         if not isinstance(cast("object", self.weights), Mapping):
-            raise InvalidOption("weights= maps shares to numbers, as in weights={'acme': 3}")
+            raise InvalidOption("weights= must map fairness keys to numbers, as in weights={'acme': 3}.")
         for weight in self.weights.values():
             check_number(weight, "a weight", low=0.01, high=1000)
 
     @property
     def limits(self) -> tuple[Limit, ...]:
-        """`limit` as a tuple, which may be empty."""
+        """The `limit` option as a tuple, which is empty if the queue has no limits."""
         return () if self.limit is None else check_limits(self.limit, "limit")
 
 
 def _check_actor(value: object) -> None:
     if value is not None and not (isinstance(value, type) and issubclass(value, Actor)):
-        raise InvalidOption("actor= must be a class derived from Actor, as in Queue(concurrency=4, actor=Mailer)")
+        raise InvalidOption("actor= must be a subclass of Actor, as in Queue(concurrency=4, actor=Mailer).")
     if value is not None and value.start_timeout is not None:
         check_number(value.start_timeout, f"{value.__name__}.start_timeout", low=0.001, high=86_400)
 
 
 def check_concurrency(value: object) -> int:
-    """A whole number from 1 to 10,000; `InvalidOption` otherwise."""
+    """Validate a concurrency, which must be an integer from 1 to 10,000."""
     return check_integer(value, "concurrency", low=1, high=MAX_CONCURRENCY)

@@ -1,6 +1,7 @@
-"""Unique runs: a dispatch that equals a waiting or running one does not create a second run.
+"""Unique jobs, which deduplicate runs by their payload.
 
-A unique index in the database decides, so that two dispatches at the same moment cannot both create a run.
+A unique index in the database enforces the rule, so two concurrent dispatches cannot
+both create a run.
 """
 
 from __future__ import annotations
@@ -19,26 +20,41 @@ from actorjobs._support.validation import check_choice, set_fields
 from actorjobs.errors import InvalidOption, describe
 
 While: TypeAlias = Literal["active", "queued"]
+"""The period in which a run holds its unique key. See `Unique`."""
 OnConflict: TypeAlias = Literal["return", "raise", "replace"]
+"""The behavior of a dispatch that finds a duplicate. See `Unique`."""
 
-_LONGEST_PERIOD: Final = 366 * 86400.0
-_MOST_FIELDS: Final = 20
+_MAX_PERIOD: Final = 366 * 86400.0
+_MAX_FIELDS: Final = 20
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class Unique:
-    """Allows one run of a job at a time with the same values.
+    """A rule that allows only one run of a job per unique key.
 
-    `by` names the fields of the payload (or constructor arguments) to compare; None compares all. A run blocks others
-    until it has ended (`while_="active"`) or until it starts (`"queued"`). With `period`, time is cut into periods of
-    this many seconds, and each allows one run, even after that has ended.
+    The unique key consists of the job, the tenant, and the values of the `by` fields. A
+    unique index in the database enforces the rule, so it holds for concurrent
+    dispatches too. See docs/jobs/deduplication.md.
 
-    A dispatch that finds such a run returns it (`on_conflict="return"`), raises `DuplicateRun` (`"raise"`), or replaces
-    it if it still waits (`"replace"`): the run keeps its id and gets the payload, options, start time and attempts of
-    the new dispatch; its checkpoint is deleted. `max_wait` limits how long replacing can put off the start: so many
-    seconds after the first dispatch.
+    Attributes:
+        by: The sorted names of the compared fields, or `None` for all fields.
+        while_: The period in which a run holds its unique key.
+        period: The length of the uniqueness window in seconds, or `None`.
+        on_conflict: The behavior of a dispatch that finds a duplicate.
+        max_wait: The maximum time in seconds by which replacements can postpone the
+            run, or `None`.
 
-    With `while_="queued"` a run that has started is not retried once a newer one was dispatched: it ends as canceled.
+    Example:
+        ```python
+        # Allow one unfinished run per customer.
+        @aj.job("search:reindex", unique=aj.Unique(["customer_id"]))
+        async def reindex(customer_id: int) -> None: ...
+
+
+        # Debounce: start 10 seconds after the last dispatch.
+        debounce = aj.Unique(while_="queued", on_conflict="replace", max_wait=60)
+        await reindex.options(unique=debounce, delay=10).dispatch(42)
+        ```
     """
 
     by: tuple[str, ...] | None
@@ -56,102 +72,169 @@ class Unique:
         on_conflict: OnConflict = "return",
         max_wait: Duration | None = None,
     ) -> None:
+        """Create a uniqueness rule.
+
+        Args:
+            by: The names of 1 to 20 payload fields or constructor arguments to compare.
+                By default, all of them are compared.
+            while_: `"active"` holds the key until the run finishes, and `"queued"`
+                holds it until the run starts. With `"queued"`, a started run is
+                canceled instead of retried if a newer run has been dispatched.
+            period: Allow one run per fixed window of this length, even after that run
+                has succeeded. In seconds or as a `timedelta`, from 1 second to 366
+                days. Requires `while_="active"`.
+            on_conflict: `"return"` returns the existing run, and `"raise"` raises
+                `DuplicateRun`. `"replace"` updates the existing run if it is still
+                waiting. The run keeps its ID, loses its checkpoint, and takes the
+                payload, options, start time, and attempt limit of the new dispatch.
+            max_wait: The maximum time by which replacements can postpone the start,
+                measured from the first dispatch, in seconds or as a `timedelta`.
+                Requires `on_conflict="replace"`.
+
+        Raises:
+            InvalidOption: An argument is invalid or conflicts with another argument.
+        """
         set_fields(
             self,
             by=None if by is None else _check_by(by),
             while_=check_choice(while_, "while_", While),
-            period=None if period is None else seconds(period, "period", low=1, high=_LONGEST_PERIOD),
+            period=None if period is None else seconds(period, "period", low=1, high=_MAX_PERIOD),
             on_conflict=check_choice(on_conflict, "on_conflict", OnConflict),
             max_wait=None if max_wait is None else seconds(max_wait, "max_wait"),
         )
         if period is not None and while_ == "queued":
-            raise InvalidOption("period= does not go with while_='queued': leave out while_")
+            raise InvalidOption("period= cannot be combined with while_='queued'. Remove while_=.")
         if max_wait is not None and on_conflict != "replace":
-            raise InvalidOption("max_wait= needs on_conflict='replace'")
+            raise InvalidOption("max_wait= requires on_conflict='replace'.")
 
     def to_json(self) -> dict[str, Any]:
-        """The rule as JSON, to store it with a run."""
+        """Serialize the rule for storage with a run.
+
+        Returns:
+            A JSON-compatible dictionary with one key per attribute.
+        """
         by = None if self.by is None else list(self.by)
         others = {name: getattr(self, name) for name in ("while_", "period", "on_conflict", "max_wait")}
         return {"by": by, **others}
 
     @classmethod
     def from_json(cls, data: object) -> Unique:
-        """The rule that `to_json` wrote; `InvalidOption` for anything else."""
+        """Deserialize a stored rule.
+
+        Args:
+            data: The output of `to_json`.
+
+        Returns:
+            The rule.
+
+        Raises:
+            InvalidOption: `data` is not a valid serialized rule.
+        """
         if not isinstance(data, Mapping):
-            raise InvalidOption(f"unique must be a JSON object as Unique.to_json() writes it, not {describe(data)}")
-        kept = dict(cast("Mapping[str, Any]", data))
-        kept.pop("at", None)  # see `digest_at`
-        kept.pop("defaults", None)  # see `start_unique`
-        unknown = kept.keys() - {"by", "while_", "period", "on_conflict", "max_wait"}
+            raise InvalidOption(f"unique must be a JSON object produced by Unique.to_json(), got {describe(data)}.")
+        arguments = dict(cast("Mapping[str, Any]", data))
+        arguments.pop("at", None)  # Added by `envelope_for_tick` for scheduled runs.
+        arguments.pop("defaults", None)  # Added for chain links with a partial payload.
+        unknown = arguments.keys() - {"by", "while_", "period", "on_conflict", "max_wait"}
         if unknown:
             raise InvalidOption(
-                f"unique has no {sorted(map(str, unknown))[0][:40]!a}: by, while_, period, on_conflict, max_wait"
+                f"unique has an unknown key {sorted(map(str, unknown))[0][:40]!a}. "
+                "Valid keys: by, while_, period, on_conflict, max_wait."
             )
-        return cls(kept.pop("by", None), **kept)
+        return cls(arguments.pop("by", None), **arguments)
 
-    def check_fields(self, known: Iterable[str]) -> None:
-        """`InvalidOption` if `by` names a field that is not in `known`."""
-        names = set(known)
+    def check_fields(self, available: Iterable[str]) -> None:
+        """Check that every field in `by` exists.
+
+        Args:
+            available: The names of the payload fields and constructor arguments.
+
+        Raises:
+            InvalidOption: `by` refers to an unknown field.
+        """
+        names = set(available)
         for name in self.by or ():
             if name not in names:
-                have = ", ".join(sorted(names)) or "no fields at all"
-                raise InvalidOption(f"unique: there is no field {name!r}; the payload has {have}")
+                listing = ", ".join(sorted(names)) or "none"
+                raise InvalidOption(f"unique refers to an unknown field {name!r}. Available fields: {listing}.")
 
     def digest(self, payload: Any, constructor_args: Mapping[str, Any]) -> str:
-        """The same text for equal runs: 40 hex digits and a letter (p: period, q: queued, w: the whole life).
+        """Compute the digest that duplicate runs have in common.
 
-        With a period, the store appends the number of the current period by its own clock.
+        Args:
+            payload: The payload as a JSON value.
+            constructor_args: The constructor arguments as JSON values.
+
+        Returns:
+            40 hex digits followed by `p` (with `period`), `q` (`while_="queued"`), or
+            `w` (`while_="active"`). With `period`, the store appends the number of the
+            current window, based on the database's clock.
+
+        Raises:
+            InvalidOption: `by` refers to an unknown field.
         """
-        compared = decode(encode(self._compared(payload, constructor_args)))
+        compared = decode(encode(self._compared_values(payload, constructor_args)))
         content = orjson.dumps(compared, option=orjson.OPT_SORT_KEYS)
-        kind = "p" if self.period is not None else "q" if self.while_ == "queued" else "w"
+        if self.period is not None:
+            kind = "p"
+        elif self.while_ == "queued":
+            kind = "q"
+        else:
+            kind = "w"
         return sha256(content).hexdigest()[:40] + kind
 
-    def _compared(self, payload: Any, constructor_args: Mapping[str, Any]) -> Any:
+    def _compared_values(self, payload: Any, constructor_args: Mapping[str, Any]) -> Any:
         if self.by is None:
             return [payload, constructor_args]
         fields = dict(cast("Mapping[str, Any]", payload)) if isinstance(payload, Mapping) else {}
-        known = {**constructor_args, **fields}
-        for name in self.by:  # a task of Django's has its arguments one level down, as in "kwargs.order_id"
+        values = {**constructor_args, **fields}
+        for name in self.by:  # The arguments of a Django task are nested, as in "kwargs.order_id".
             outer, _, inner = name.partition(".")
-            if inner and isinstance(known.get(outer), dict) and inner in known[outer]:
-                known.setdefault(name, known[outer][inner])
-        self.check_fields(known)
-        return {name: known[name] for name in self.by}
+            if inner and isinstance(values.get(outer), dict) and inner in values[outer]:
+                values.setdefault(name, values[outer][inner])
+        self.check_fields(values)
+        return {name: values[name] for name in self.by}
 
 
 def check_unique(value: object, name: str) -> Unique | None:
-    """`value` if it is a `Unique`, None for False; `InvalidOption` otherwise."""
+    """Validate the `unique` option, converting `False` to `None`."""
     if value is False:
         return None
     if not isinstance(value, Unique):
-        raise InvalidOption(f"{name} must be Unique(...), as in unique=Unique(by=('email',)), not {describe(value)}")
+        raise InvalidOption(f"{name} must be a Unique, as in unique=Unique(by=('email',)), got {describe(value)}.")
     return value
 
 
 def _check_by(by: Iterable[str]) -> tuple[str, ...]:
     if isinstance(by, str) or not isinstance(by, list | tuple | set | frozenset):
-        raise InvalidOption(f"by must be a list of field names, as in by=('email',), not {describe(by)}")
+        raise InvalidOption(f"by must be a list of field names, as in by=('email',), got {describe(by)}.")
     names = tuple(cast("Iterable[object]", by))
-    if not 1 <= len(names) <= _MOST_FIELDS or not all(isinstance(name, str) and name for name in names):
-        raise InvalidOption(f"by must name 1 to {_MOST_FIELDS} fields; leave it out to compare the whole payload")
+    if not 1 <= len(names) <= _MAX_FIELDS or not all(isinstance(name, str) and name for name in names):
+        raise InvalidOption(f"by must name 1 to {_MAX_FIELDS} fields. Omit it to compare the whole payload.")
     return tuple(sorted(set(cast("tuple[str, ...]", names))))
 
 
 def may_replace(envelope: Envelope) -> bool:
-    """Whether its dispatch may change a run that is there."""
+    """Return `True` if dispatching the envelope can replace an existing run."""
     return envelope.unique is not None and envelope.unique.get("on_conflict") == "replace"
 
 
 def unique_digest(envelope: Envelope) -> str | None:
-    """`Unique.digest` of an envelope. None without `unique`, and for a run that waits for others: it has no place yet,
-    because its payload may not be whole. `InvalidOption` if the payload lacks a field of `by`."""
+    """Return the envelope's `Unique.digest`, or `None` if it has no unique key.
+
+    A run with dependencies has no unique key yet, because its payload may be
+    incomplete.
+
+    Raises:
+        InvalidOption: The rule is invalid, refers to a missing field, or conflicts with
+            the envelope's idempotency key.
+    """
     if envelope.unique is None:
         return None
     rule = Unique.from_json(envelope.unique)
     if rule.on_conflict == "replace" and envelope.idempotency_key is not None:
         raise InvalidOption(
-            "idempotency_key= does not go with on_conflict='replace': a repeated dispatch would replace a newer one"
+            "idempotency_key= cannot be combined with on_conflict='replace', "
+            "because repeating an old dispatch would overwrite a newer one."
         )
     return None if envelope.after else rule.digest(envelope.payload, envelope.constructor_args)

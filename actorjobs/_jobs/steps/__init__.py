@@ -1,1 +1,1 @@
-"""Durable steps, sleeps and messages, as a handler sees them."""
+"""The handler's side of durable steps, sleeps, and messages."""

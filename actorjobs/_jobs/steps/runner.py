@@ -1,4 +1,4 @@
-"""Steps of a handler: what is done is recorded, and later attempts of the run go on from there."""
+"""Durable step execution, which records results so that later attempts can resume."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from actorjobs import _codec as codec
 from actorjobs._codec.encryption import MISSING_KEY_DELAY, check_decrypted
 from actorjobs._codec.lookalikes import find_ambiguity
 from actorjobs._codec.redaction import Redactor
-from actorjobs._jobs.dispatch.envelopes import Envelopes, outline
+from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
 from actorjobs._jobs.dispatch.request import RunHandle
 from actorjobs._jobs.dispatch.routing import AcceptMany, current_step
 from actorjobs._jobs.payloads import no_repr_fields
@@ -41,14 +41,14 @@ from actorjobs._jobs.steps.values import (
     decode_step,
     decode_step_error,
     dispatched_ids,
-    error_text,
+    encode_step_error,
     is_async,
     is_dispatch,
     return_codec,
     type_codec,
 )
 from actorjobs._model.lifecycle import RESULT_REJECTED
-from actorjobs._model.run import Accepted, CancelReason, Envelope, ErrorInfo, RunState, StepRecord
+from actorjobs._model.run import Accepted, CancelReason, Envelope, ErrorInfo, RunState, StepRecord, describe_state
 from actorjobs._model.transaction import Transaction
 from actorjobs.errors import (
     AttemptCanceled,
@@ -64,20 +64,27 @@ from actorjobs.errors import (
 R = TypeVar("R")
 
 StepName: TypeAlias = str | tuple[str, ...]
-"""The name of a step, or that and those that it had in earlier releases."""
+"""A step name, or a tuple of the current name followed by the step's former names."""
 
-STAYS_SECONDS = 1.0
-"""A run that sleeps no longer than this stays in its actor. One with parallel branches leaves when none of them has
-worked for so long."""
-GAP_TURNS = 10
-"""Turns of the event loop between two messages, in which the handler may decide that it needs only the first."""
-MANY_STEPS = 10_000
-MOST_DISPATCHED = 1000
-"""Runs that can be dispatched at once as a step, and dispatches before the first step."""
+SUSPEND_THRESHOLD = 1.0
+"""The longest sleep, in seconds, that does not suspend the run.
+
+A handler with concurrent branches (the asyncio tasks that it starts) is suspended once
+all of them have been idle this long.
+"""
+YIELD_ITERATIONS = 10
+"""The number of event loop iterations to yield so that other branches can run.
+
+For example, a handler that has received one message gets the chance to cancel its other
+waits before a second message is delivered.
+"""
+STEP_WARNING_THRESHOLD = 10_000
+MAX_RECORDED_DISPATCHES = 1000
+"""The limit on runs per recorded dispatch, and on dispatches before the first step."""
 
 
 class StepOwner(Protocol):
-    """The part of `JobContext` that steps depend on."""
+    """The subset of `JobContext` that steps depend on."""
 
     run_id: str
     job: str
@@ -97,96 +104,112 @@ class StepOwner(Protocol):
 
 
 class StepBackend(Protocol):
-    """What the steps need of their attempt."""
+    """The storage and control operations that steps need from their attempt."""
 
     @property
     def is_cancelable(self) -> bool:
-        """Whether the handler can be canceled. A function in a thread cannot."""
+        """Whether the handler can be canceled, which a function in a thread cannot."""
         ...
 
     @property
     def is_replay(self) -> bool:
-        """Whether the run does the work of an older one."""
+        """Whether the run is a replay of an earlier run."""
         ...
 
     async def load_steps(self) -> Mapping[str, StepRecord]: ...
 
     async def save_step(self, step: StepRecord) -> bool:
-        """False if another attempt owns the run, or a message was there first. A step that was recorded before, and has
-        a time, is no progress: the failures count on."""
+        """Save a record and return whether it was written.
+
+        The write is rejected if another attempt owns the run, or if the record is for a
+        wait whose message has already arrived.
+
+        If `step.at` is set, the call updates an existing record. An update does not
+        count as progress, so it does not reset the run's failure count.
+        """
         ...
 
     async def save_step_in(self, step: StepRecord, tx: Transaction, /) -> bool: ...
 
     async def has_run(self, run_id: str, /) -> bool:
-        """Whether the dispatch of this run is committed."""
+        """Return `True` if the run's dispatch has been committed."""
         ...
 
     def span(self, name: str, /) -> AbstractContextManager[object]:
-        """Trace the block as the work of a step."""
+        """Return a context manager that traces a step."""
         ...
 
     def now(self) -> datetime:
-        """The time by the store's clock."""
+        """Return the current time according to the store's clock."""
         ...
 
     async def pause(self, seconds: float) -> None: ...
 
     def suspend(self, delay: float | None, awaits: tuple[str, ...]) -> None:
-        """End the attempt. The run goes on after `delay` seconds, or when one of these messages comes."""
+        """End the attempt, resuming after `delay` seconds or on a message in `awaits`."""
         ...
 
     def lost(self) -> None:
-        """Another attempt owns the run: cancel the handler."""
+        """Cancel the handler because another attempt owns the run."""
         ...
 
 
 class AttemptSteps:
-    """The steps of one attempt."""
+    """The state of the steps, sleeps, and waits of one attempt."""
 
-    def __init__(self, ctx: StepOwner, link: StepBackend) -> None:
-        self._ctx, self._link = ctx, link
-        # A replay may begin with the records of the old run.
-        self._known: Mapping[str, StepRecord] | None = {} if ctx.attempt == 1 and not link.is_replay else None
-        self._loading, self._saving = asyncio.Lock(), asyncio.Lock()
-        self._names = dict[str, Iterator[str]]()
-        self._has_steps = self._has_failed = self._is_over = False
-        self._dispatched: list[tuple[StepRecord, str | None]] = []
-        """What was dispatched before the first step, with one of its runs if that may have been rolled back."""
+    def __init__(self, ctx: StepOwner, backend: StepBackend) -> None:
+        self._ctx = ctx
+        self._backend = backend
+        # A replay can start with records copied from the original run.
+        self._records: Mapping[str, StepRecord] | None = {} if ctx.attempt == 1 and not backend.is_replay else None
+        self._loading = asyncio.Lock()
+        self._saving = asyncio.Lock()
+        self._names: dict[str, Iterator[str]] = {}
+        self._has_steps = False
+        self._has_failed = False
+        self._is_closed = False
+        self._early_dispatches: list[tuple[StepRecord, str | None]] = []
+        """The dispatches that were made before the first step and are not recorded yet.
+
+        Each can include a run ID, which is used to detect a rolled-back dispatch.
+        """
         self._unused: defaultdict[str, dict[str, str]] | None = None
-        """The recorded dispatches that this attempt has not come to, by name and key."""
-        self._keys = dict[str, Sequence[str]]()
-        """The keys that were asked for, each with those that it had in earlier releases."""
-        self._values = list[tuple[codec.TypeCodec | frozenset[str], str]]()
-        """The results and messages that the handler has got, each with its type or its secret fields."""
-        self._working: dict[str, codec.TypeCodec] = {}
-        self.in_threads = 0
-        """How many steps work in threads now."""
-        self._in_tx = dict[str, tuple[str, Any]]()
-        """By step, the results that were recorded in a transaction of the application, with that."""
-        self._failed: dict[str, _Failure] = {}
-        self._given_up: list[str] = []
-        self._asked = set[str]()
-        """The messages and sleeps that the handler waits for, over or not."""
-        self._let_through = 0
-        """How many waits for messages have ended."""
-        self._begins = 0
-        """Steps and waits that are about to begin."""
-        self._waits: dict[str, datetime | None] = {}
-        """Until when the handler waits for what is not there."""
-        self._is_idle = asyncio.Event()
-        self._active_at = link.now()
-        self.last_progress_at: datetime | None = None
-        """When the run got on for the last time: `max_elapsed` counts from there."""
+        """Recorded dispatches that this attempt has not reached, by name and key."""
+        self._keys: dict[str, Sequence[str]] = {}
+        """The keys to look up for each record key that this attempt has used.
 
-    # --- steps -------------------------------------------------------------------------------------------------------
+        The current key comes first, followed by the keys for the step's former names.
+        """
+        self._values: list[tuple[codec.TypeCodec | frozenset[str], str]] = []
+        """Results and messages to redact, each with its codec or secret field names."""
+        self._running: dict[str, codec.TypeCodec] = {}
+        self.in_threads = 0
+        """The number of steps that are running in threads."""
+        self._in_tx: dict[str, tuple[str, Any]] = {}
+        """The result and transaction of each step recorded with `record_step_in`."""
+        self._failed: dict[str, _Failure] = {}
+        self._abandoned: list[str] = []
+        self._pending: set[str] = set()
+        """The sleeps and waits that have not returned yet, even if they are ready."""
+        self._completed_waits = 0
+        """A counter of completed waits, which `_is_next` watches for changes."""
+        self._starting = 0
+        """The number of steps and waits that are about to start."""
+        self._waits: dict[str, datetime | None] = {}
+        """The deadline of each sleep or wait that is in progress."""
+        self._is_idle = asyncio.Event()
+        self._active_at = backend.now()
+        self.last_progress_at: datetime | None = None
+        """The time of the run's last progress. `max_elapsed` is measured from it."""
+
+    # Steps
 
     def step(self, name: StepName, work: Callable[..., Any], args: Any, kwargs: Any) -> Awaitable[Any]:
-        """Do the work, or return what an earlier attempt has recorded. Functions run in a thread."""
-        with suppress(RuntimeError):  # no event loop here
+        """Run a step, or return its recorded result. A `def` function runs in a thread."""
+        with suppress(RuntimeError):  # There may be no running event loop.
             task = asyncio.current_task()
-            if task is not None and task.get_name() not in (above := _branches.get()):
-                _branches.set((*above, task.get_name()))  # now: another task may await the step
+            if task is not None and task.get_name() not in (ancestors := _branches.get()):
+                _branches.set((*ancestors, task.get_name()))  # Do this now, because another task may await the step.
         return self._step(name, work, args, kwargs)
 
     async def _step(self, name: StepName, work: Callable[..., Any], args: Any, kwargs: Any) -> Any:
@@ -198,8 +221,8 @@ class AttemptSteps:
             return step.recorded_result()
         with step.running():
             try:
-                value = await (call() if is_async(work) else self._in_thread(call))
-                if isawaitable(value):  # such as of a lambda that calls a coroutine function
+                value = await (call() if is_async(work) else self._run_in_thread(call))
+                if isawaitable(value):  # For example, a lambda that calls a coroutine function.
                     value = await value
             except BaseException as error:
                 await self.failed(step, error)
@@ -207,561 +230,658 @@ class AttemptSteps:
         return await self.end(step, value)
 
     async def _named_dispatch(self, name: StepName, dispatch: Callable[[], Awaitable[R]]) -> R:
-        """A dispatch has a record of its own, from which each attempt gets the handle. It only needs the name."""
-        self._has_steps, token = True, current_step.set(self._step_key(name))
+        """Dispatch under a step name, without recording a separate step.
+
+        The dispatch writes its own record, from which every attempt gets the handle.
+        """
+        self._has_steps = True
+        token = current_step.set(self._step_key(name))
         try:
             return await dispatch()
         finally:
             current_step.reset(token)
 
-    async def _in_thread(self, call: Callable[[], Any]) -> Any:
+    async def _run_in_thread(self, call: Callable[[], Any]) -> Any:
         self.in_threads += 1
         error = None
         try:
-            value, error = await asyncio.to_thread(_result_of, call)
+            value, error = await asyncio.to_thread(_call_capturing_error, call)
             if error is not None:
                 raise error
             return value
         finally:
             self.in_threads -= 1
-            del error  # its traceback has this frame
+            del error  # Break the reference cycle between the traceback and this frame.
 
     async def begin(self, name: StepName, work: Callable[..., Any]) -> StartedStep:
-        """The next step of this name."""
+        """Start the next step with this name, or load its record if it has finished."""
         try:
             returns = return_codec(work)
         except InvalidOption as error:
-            raise InvalidOption(f"step {name!r}: {error}") from None
+            raise InvalidOption(f"Invalid step {name!r}: {error}") from None
         key = self._step_key(name)
-        known = await self._record(key)
-        if known is None or not known.is_finished:
-            await self._catch_up()
-            self._check_goes_on()
-            self._working[key] = returns
-            known = None
-        elif known.error == ABANDONED:
-            await self._until_canceled()
-        elif known.result is not None:
-            self._values.append((returns, known.result))
-        return StartedStep(key, known, returns, self._link)
+        record = await self._find_record(key)
+        if record is None or not record.is_finished:
+            await self._flush()
+            self._check_active()
+            self._running[key] = returns
+            record = None
+        elif record.error == ABANDONED:
+            await self._wait_until_canceled()
+        elif record.result is not None:
+            self._values.append((returns, record.result))
+        return StartedStep(key, record, returns, self._backend)
 
     async def failed(self, step: StartedStep, error: BaseException) -> None:
-        """The work of a step has raised this."""
-        is_given_up = isinstance(error, asyncio.CancelledError) and self._is_given_up()
-        if is_given_up or (isinstance(error, Exception) and not isinstance(error, Snooze)):
+        """Track a step's error, so that it can be recorded if the handler catches it."""
+        is_abandoned = isinstance(error, asyncio.CancelledError) and self._is_canceled_by_handler()
+        if is_abandoned or (isinstance(error, Exception) and not isinstance(error, Snooze)):
             self._failed[step.key] = _Failure(step.key, error)
-            with suppress(Exception):  # some errors are frozen
+            with suppress(Exception):  # Some exceptions are frozen.
                 error.add_note(step_error_note(step.key))
-        self._ended(step.key)
+        self._mark_finished(step.key)
 
-    def _is_given_up(self) -> bool:
-        """Whether it is the handler itself that has canceled what it was doing, as with `asyncio.timeout`."""
-        return not self._is_over and self._ctx.cancel_reason is None
+    def _is_canceled_by_handler(self) -> bool:
+        """Return `True` if the handler caused the cancellation, as `asyncio.timeout` does."""
+        return not self._is_closed and self._ctx.cancel_reason is None
 
-    async def _until_canceled(self) -> NoReturn:
-        """The handler has canceled this step before, and has gone on. It will do so again."""
-        with self._beginning():
-            while not self._is_over:
-                await self._link.pause(STAYS_SECONDS)
+    async def _wait_until_canceled(self) -> NoReturn:
+        """Block until the handler cancels this step, as it did in an earlier attempt."""
+        with self._prevent_suspend():
+            while not self._is_closed:
+                await self._backend.pause(SUSPEND_THRESHOLD)
         raise asyncio.CancelledError
 
-    def _ended(self, key: str) -> None:
-        self._working.pop(key, None)
-        self._active_at = self._link.now()
+    def _mark_finished(self, key: str) -> None:
+        self._running.pop(key, None)
+        self._active_at = self._backend.now()
         self._is_idle.set()
 
     async def end(self, step: StartedStep, value: Any) -> Any:
-        """Record what a step has returned, and return it as later attempts will get it."""
+        """Record a step's result and return it as later attempts will decode it."""
         try:
             try:
                 text = step.returns.encode(step.returns.conform(value))[1]
-            except ResultInvalid as error:  # a retry would do the work again
-                failure = Fail(f"step {step.key!r} did its work, but its result cannot be kept: {error}")
+            except ResultInvalid as error:  # Fail the run, because a retry would repeat the work.
+                failure = Fail(f"Step {step.key!r} completed, but its result cannot be stored: {error}")
                 self._failed[step.key] = _Failure(step.key, failure)
                 raise failure from None
             recorded, tx = self._in_tx.pop(step.key, (text, None))
-            is_open = getattr(tx, "in_transaction", bool)()  # then a second write would wait for it
-            if recorded != text and (is_open or step.key in await self._load(again=True)):  # it was not rolled back
+            is_open = getattr(tx, "in_transaction", bool)()  # A second write would block on an open transaction.
+            # Prefer the result from `record_step_in`, unless its transaction was rolled back.
+            if recorded != text and (is_open or step.key in await self._load(again=True)):
                 text = recorded
             if not is_open and not await self._save(StepRecord(name=step.key, result=text)):
-                self._link.lost()
+                self._backend.lost()
         finally:
-            self._ended(step.key)
+            self._mark_finished(step.key)
         self._values.append((step.returns, text))
         return step.returns.decode(text)
 
     async def accept(
         self, envelopes: Sequence[Envelope], accept: AcceptMany, tx: Transaction | None
     ) -> Sequence[Accepted]:
-        """Dispatch once, if the handler has steps. If none has come before, it may have none: then each attempt
-        dispatches."""
-        if self._is_over or not 0 < len(envelopes) <= MOST_DISPATCHED:
+        """Dispatch envelopes once across attempts, if the handler uses steps.
+
+        A dispatch before the first step is recorded together with that step. If the
+        handler never runs a step, every attempt dispatches again.
+        """
+        if self._is_closed or not 0 < len(envelopes) <= MAX_RECORDED_DISPATCHES:
             return await accept(envelopes)
-        records, digest = await self._load(), _digest(envelopes)
-        key = self._dispatch_key(outline(envelopes)[0], digest, records)
-        before = dispatched_ids(records[key].result) if key in records else []
-        known = [Accepted(run_id=run_id, existing=True) for run_id in before[: len(envelopes)]]
-        if len(known) == len(envelopes):
-            return known
-        rest = envelopes[len(known) :]
+        records = await self._load()
+        digest = _digest(envelopes)
+        key = self._dispatch_key(shared_views(envelopes)[0], digest, records)
+        recorded_ids = dispatched_ids(records[key].result) if key in records else []
+        recorded = [Accepted(run_id=run_id, existing=True) for run_id in recorded_ids[: len(envelopes)]]
+        if len(recorded) == len(envelopes):
+            return recorded
+        remaining = envelopes[len(recorded) :]
         if records or self._has_steps:
-            await self._catch_up()
-            self._check_goes_on()
-            if not isinstance(rest, Envelopes):  # in case that this process dies before the step is recorded
-                rest = [self._with_key(one, f"{key}/{i}") for i, one in enumerate(rest, len(known))]
-        answers = [*known, *await accept(rest)]
-        await self._made(key, [one.run_id for one in answers], tx, digest)
-        return answers
+            await self._flush()
+            self._check_active()
+            if not isinstance(remaining, Envelopes):
+                # The keys prevent duplicates if the process dies before the dispatch is recorded.
+                remaining = [
+                    self._with_key(envelope, f"{key}/{i}") for i, envelope in enumerate(remaining, len(recorded))
+                ]
+        accepted = [*recorded, *await accept(remaining)]
+        await self._record_dispatch(key, [result.run_id for result in accepted], tx, digest)
+        return accepted
 
     def _dispatch_key(self, first: Envelope, digest: str, records: Mapping[str, StepRecord]) -> str:
-        """The key under which an earlier attempt has recorded this dispatch, or a new one.
+        """Return the key that an earlier attempt used for this dispatch, or a new key.
 
-        Between steps each attempt does the same, so there it is the next one of its job even if the payload differs, as
-        by a new field. Inside a step, after a checkpoint, and with a key of its own, other content is other work."""
-        names = self._names_of(f"{DISPATCH}{first.job})")
+        Code between steps must be deterministic. A dispatch from such code therefore
+        matches the next record for the same job even if the payload differs, for
+        example because a deploy added a field. The content must match exactly if the
+        dispatch is inside a step, follows a checkpoint, or has an idempotency key.
+        """
+        names = self._qualify(f"{DISPATCH}{first.job})")
         if self._unused is None:
             self._unused = defaultdict(dict)
-            for one in records.values():
-                if DISPATCH in one.name:
-                    self._unused[one.name.partition("#")[0]][one.name] = one.result or ""
+            for record in records.values():
+                if DISPATCH in record.name:
+                    self._unused[record.name.partition("#")[0]][record.name] = record.result or ""
         step = current_step.get()
-        may_differ = step in self._working or (not step and bool(self._ctx.state or first.idempotency_key))
-        for wanted in (digest,) if may_differ else (digest, ""):
+        may_differ = step in self._running or (not step and bool(self._ctx.state or first.idempotency_key))
+        for candidate in (digest,) if may_differ else (digest, ""):
             for unused in map(self._unused.__getitem__, names):
                 for key, text in unused.items():
-                    if wanted in text:
+                    if candidate in text:
                         del unused[key]
                         return key
         return next(key for key in self._names.setdefault(names[0], numbered_names(names[0])) if key not in records)
 
     def _with_key(self, envelope: Envelope, name: str) -> Envelope:
-        """The run is made once. Its `ctx.idempotency_key` is the same in a replay of this one."""
+        """Add keys that make a dispatch idempotent.
+
+        The child's `ctx.idempotency_key` stays the same if the parent run is replayed.
+        """
         if envelope.idempotency_key is not None or (envelope.unique or {}).get("on_conflict") == "replace":
             return envelope
-        own = sha256(f"{self._ctx.job}/{self._ctx.tenant}/{self._ctx.idempotency_key}/{name}".encode()).hexdigest()
-        keys = {"idempotency_key": f"{self._ctx.run_id}/{name}", "deduplication_key": envelope.deduplication_key or own}
+        digest = sha256(f"{self._ctx.job}/{self._ctx.tenant}/{self._ctx.idempotency_key}/{name}".encode()).hexdigest()
+        keys = {
+            "idempotency_key": f"{self._ctx.run_id}/{name}",
+            "deduplication_key": envelope.deduplication_key or digest,
+        }
         return envelope.model_copy(update={**keys, "on_failed_key": "return"})
 
     async def make_batch(self, kind: str, make: Callable[[str | None], Awaitable[str]]) -> str:
-        """The id of a batch, which is recorded like a dispatch. `make` gets the id that an earlier attempt has
-        recorded."""
-        key = self._key(f"{DISPATCH}batch {kind})")
-        record = await self._record(key)
-        known = None if record is None else dispatched_ids(record.result)[0]
-        batch_id = await make(known)
-        if known is None:
-            await self._made(key, [batch_id], None)
+        """Create a batch, record it like a dispatch, and return its ID.
+
+        `make` receives the ID that an earlier attempt recorded, if any.
+        """
+        key = self._next_key(f"{DISPATCH}batch {kind})")
+        record = await self._find_record(key)
+        recorded_id = None if record is None else dispatched_ids(record.result)[0]
+        batch_id = await make(recorded_id)
+        if recorded_id is None:
+            await self._record_dispatch(key, [batch_id], None)
         return batch_id
 
-    async def _made(self, key: str, ids: Sequence[str], tx: Transaction | None, digest: str = "") -> None:
-        """Record what was dispatched, at once or with the first step."""
+    async def _record_dispatch(self, key: str, ids: Sequence[str], tx: Transaction | None, digest: str = "") -> None:
+        """Record a dispatch now, or buffer it until the first step."""
         record = StepRecord(name=key, result=codec.encode({"ids": ids, "digest": digest}))
         if await self._load() or self._has_steps:
-            if not await (self._save(record) if tx is None else self._link.save_step_in(record, tx)):
-                self._link.lost()
-        elif len(self._dispatched) <= MOST_DISPATCHED:
-            self._dispatched.append((record, None if tx is None else ids[-1]))
+            if not await (self._save(record) if tx is None else self._backend.save_step_in(record, tx)):
+                self._backend.lost()
+        elif len(self._early_dispatches) <= MAX_RECORDED_DISPATCHES:
+            self._early_dispatches.append((record, None if tx is None else ids[-1]))
 
     async def record_in(self, tx: Transaction, value: Any) -> None:
-        """Record the result of the step at work in the caller's transaction."""
+        """Record the running step's result in the caller's transaction."""
         key = current_step.get()
-        if key not in self._working:
-            raise InvalidOption("record_step_in() works inside a step")
-        returns = self._working[key]
+        if key not in self._running:
+            raise InvalidOption("record_step_in() must be called inside a step.")
+        returns = self._running[key]
         text = returns.encode(returns.conform(value))[1]
-        if not await self._link.save_step_in(StepRecord(name=key, result=text), tx):
-            raise LeaseLost(f"another attempt has done step {key!r}: do not commit")
+        if not await self._backend.save_step_in(StepRecord(name=key, result=text), tx):
+            raise LeaseLost(f"Another attempt has already completed step {key!r}. Do not commit.")
         self._in_tx[key] = (text, tx)
 
-    async def close(self, *, has_failed: bool) -> None:
-        """The handler has ended. If it has failed, wait for the steps that work beside it: their effects must be
-        recorded."""
-        self._has_failed = has_failed
-        while has_failed and self._working:
+    async def close(self, *, failed: bool) -> None:
+        """Stop accepting steps after the handler has exited.
+
+        If the handler failed, first wait for its concurrent steps, because their
+        effects must be recorded.
+        """
+        self._has_failed = failed
+        while failed and self._running:
             self._is_idle.clear()
             await self._is_idle.wait()
-        self._is_over = True
-        if self._known and not has_failed and self._ctx.cancel_reason is None:
-            asked = {one for keys in self._keys.values() for one in keys}
-            if left := [name for name in self._known if name not in asked and set(name).isdisjoint("(/")]:
-                text = "run %s has recorded steps that its handler no longer asks for: %s. A renamed step is done again"
-                self._ctx.log.warning(text, self._ctx.run_id, ", ".join(left[:10]))
+        self._is_closed = True
+        if self._records and not failed and self._ctx.cancel_reason is None:
+            used = {key for keys in self._keys.values() for key in keys}
+            unused = [name for name in self._records if name not in used and set(name).isdisjoint("(/")]
+            if unused:
+                self._ctx.log.warning(
+                    "Run %s has recorded steps that its handler no longer uses: %s. A renamed step runs again.",
+                    self._ctx.run_id,
+                    ", ".join(unused[:10]),
+                )
 
     def redact(self, error: ErrorInfo) -> ErrorInfo:
-        """The error without the secrets of results and messages."""
+        """Redact the secrets of step results and messages from an error."""
         for kind in {kind for kind, _ in self._values}:
-            values = list[Any]()
-            for text in (text for its, text in self._values if its == kind):
-                with suppress(ValueError):  # a damaged record, which the handler could not read either
+            values: list[Any] = []
+            for text in (text for value_kind, text in self._values if value_kind == kind):
+                with suppress(ValueError):  # The record is corrupt, so the handler could not read it either.
                     values.append(codec.decode(text))
             names = kind if isinstance(kind, frozenset) else kind.secret_names | no_repr_fields(kind.annotation)
             error = Redactor(names, *values).recorded_error(error)
         return error
 
-    # --- waiting -----------------------------------------------------------------------------------------------------
+    # Sleeps and waits
 
     async def sleep(self, seconds: float, name: str) -> None:
-        key = self._key(f"{SLEEP}{name})")
-        self._asked.add(key)
+        key = self._next_key(f"{SLEEP}{name})")
+        self._pending.add(key)
         try:
             await self._wait(key, await self._begin_wait(key, seconds))
         finally:
-            self._asked.discard(key)
-            self._let_through += any(map(is_wait, self._asked))
+            self._pending.discard(key)
+            self._completed_waits += any(map(is_wait, self._pending))
 
     async def wait_for(self, name: str, kind: Any, seconds: float | None, *, declared: bool) -> Any:
-        """The next message of this name. None if none has come in time."""
-        returns, known = type_codec(kind), await self._message(self._key(wait_key(check_step_name(name))), seconds)
-        if known is None:
+        """Return the next message with this name, or `None` on timeout."""
+        returns = type_codec(kind)
+        record = await self._receive(self._next_key(wait_key(check_step_name(name))), seconds)
+        if record is None:
             return None
-        self._values.append((returns, known.result or "null"))
-        value = decode_step(returns, known)
-        # The sender has checked a declared message against this type.
-        if not declared and (ambiguity := find_ambiguity(codec.decode(known.result or "null"), value, kind)):
+        self._values.append((returns, record.result or "null"))
+        value = decode_step(returns, record)
+        # A declared message was already validated against this type by its sender.
+        if not declared and (ambiguity := find_ambiguity(codec.decode(record.result or "null"), value, kind)):
             raise ResultInvalid(
                 f"Message {name!r} is ambiguous: {ambiguity}. Wait for its exact class, give the members of the union "
                 "a discriminator field, or declare the message with messages=."
             )
         return value
 
-    async def _message(self, key: str, seconds: float | None) -> StepRecord | None:
-        self._asked.add(key)
+    async def _receive(self, key: str, seconds: float | None) -> StepRecord | None:
+        self._pending.add(key)
         try:
-            await self._load(again=True)  # it may have been sent before
+            await self._load(again=True)  # The message may have been sent already.
             due = await self._begin_wait(key, seconds)
             if not await self._wait(key, due) and (await self._load())[key].error is None:
                 late = StepRecord(name=key, error=TIMED_OUT, due_at=due)
                 if not await self._save(late):
-                    await self._load(again=True)  # it came just now
+                    await self._load(again=True)  # The message arrived just before the timeout was saved.
         except asyncio.CancelledError:
-            before = (self._known or {}).get(key)
-            if self._is_given_up() and (before is None or before.error is None):
-                self._given_up.append(key)
+            previous = (self._records or {}).get(key)
+            if self._is_canceled_by_handler() and (previous is None or previous.error is None):
+                self._abandoned.append(key)
             raise
         finally:
-            self._asked.discard(key)
-            self._let_through += 1
-        known = (await self._load()).get(key)
-        return None if known is None or known.result is None else known
+            self._pending.discard(key)
+            self._completed_waits += 1
+        record = (await self._load()).get(key)
+        return None if record is None or record.result is None else record
 
     async def wait_for_run(self, run: RunHandle[R], seconds: float | None) -> R | None:
-        """The result of another run, or of the one that does its work now. None if it is not over in time. `RunFailed`
-        if it has none."""
+        """Return the result of another run or its replacement, or `None` on timeout.
+
+        Raises:
+            RunFailed: The run finished without succeeding.
+        """
         run_id = run.id
         while True:
             name = wait_key(run_message(run_id))
             if run_id == self._ctx.run_id:
-                raise InvalidOption(f"run {run_id} cannot wait for itself")
-            if any(one.partition("#")[0] == name for one in self._asked):
-                raise InvalidOption(f"the handler waits for run {run_id} already: keep what the first wait returns")
-            key = self._key(name)
-            await self._ask_again(key, seconds)
-            known = await self._message(key, seconds)
-            if known is None:
+                raise InvalidOption(f"Run {run_id} cannot wait for itself.")
+            if any(pending.partition("#")[0] == name for pending in self._pending):
+                raise InvalidOption(
+                    f"The handler is already waiting for run {run_id}. Reuse the result of the first wait."
+                )
+            key = self._next_key(name)
+            await self._refresh_failed_wait(key, seconds)
+            record = await self._receive(key, seconds)
+            if record is None:
                 return None
-            end = _end_in(known)
-            if end["state"] == RunState.SUCCEEDED:
-                if end["reason"] == RESULT_REJECTED:
-                    raise ResultInvalid(f"run {run_id} succeeded, but its result could not be stored. See its error.")
-                self._values.append((run.hidden_fields, known.result or "null"))
-                return run.decode_result(end["result"])
-            if end["replayed_as"] is None:
+            outcome = _decode_outcome(record)
+            if outcome["state"] == RunState.SUCCEEDED:
+                if outcome["reason"] == RESULT_REJECTED:
+                    raise ResultInvalid(f"Run {run_id} succeeded, but its result could not be stored. See its error.")
+                self._values.append((run.hidden_fields, record.result or "null"))
+                return run.decode_result(outcome["result"])
+            if outcome["replayed_as"] is None:
                 break
-            run_id = end["replayed_as"]
-            if known.due_at is not None:
-                seconds = max(0.0, (known.due_at - self._link.now()).total_seconds())
-        why = f": {end['reason']}" if end["reason"] else ""
-        error = RunFailed(f"run {run_id} is {end['state']}{why}", run_id=run_id, state=end["state"])
+            run_id = outcome["replayed_as"]
+            if record.due_at is not None:
+                seconds = max(0.0, (record.due_at - self._backend.now()).total_seconds())
+        cause = f": {outcome['reason']}" if outcome["reason"] else "."
+        error = RunFailed(
+            f"Run {run_id} {describe_state(outcome['state'])}{cause}", run_id=run_id, state=outcome["state"]
+        )
         if caught_key(key) not in await self._load():
             self._failed[caught_key(key)] = _Failure(caught_key(key), error)
         raise error
 
-    async def _ask_again(self, key: str, seconds: float | None) -> None:
-        """If an earlier attempt has failed because another run had, that one may have been retried or replayed."""
+    async def _refresh_failed_wait(self, key: str, seconds: float | None) -> None:
+        """Reset a wait whose uncaught `RunFailed` ended an earlier attempt.
+
+        The awaited run may have been retried or replayed since then.
+        """
         records = await self._load()
-        known = records.get(key)
-        if known is None or known.result is None or caught_key(key) in records:
+        record = records.get(key)
+        if record is None or record.result is None or caught_key(key) in records:
             return
-        end = _end_in(known)
-        if end["state"] != RunState.SUCCEEDED and end["replayed_as"] is None:
-            due = None if seconds is None else self._link.now() + timedelta(seconds=seconds)
-            if not await self._link.save_step(replace(known, result=None, due_at=due)):
-                self._link.lost()
+        outcome = _decode_outcome(record)
+        if outcome["state"] != RunState.SUCCEEDED and outcome["replayed_as"] is None:
+            due = None if seconds is None else self._backend.now() + timedelta(seconds=seconds)
+            if not await self._backend.save_step(replace(record, result=None, due_at=due)):
+                self._backend.lost()
 
     async def _begin_wait(self, key: str, seconds: float | None) -> datetime | None:
-        """Record that the run waits, unless it did before. Until when."""
+        """Record a wait unless it is already recorded, and return its deadline."""
         if current_step.get():
-            raise InvalidOption("a step cannot sleep or wait: do that between steps")
-        with self._beginning():
-            await self._catch_up()
-            known = (await self._load()).get(key)
-            if known is not None:
-                return known.due_at
-            due = None if seconds is None else self._link.now() + timedelta(seconds=seconds)
+            raise InvalidOption("A step cannot sleep or wait. Call sleep() and wait_for() between steps.")
+        with self._prevent_suspend():
+            await self._flush()
+            record = (await self._load()).get(key)
+            if record is not None:
+                return record.due_at
+            due = None if seconds is None else self._backend.now() + timedelta(seconds=seconds)
             if not await self._save(StepRecord(name=key, due_at=due)) and key not in await self._load(again=True):
-                self._link.lost()
+                self._backend.lost()
             return due
 
     @contextmanager
-    def _beginning(self) -> Generator[None]:
-        """The run does not leave its actor meanwhile."""
-        self._begins += 1
+    def _prevent_suspend(self) -> Generator[None]:
+        """Keep the run from being suspended during the block."""
+        self._starting += 1
         try:
             yield
         finally:
-            self._begins -= 1
+            self._starting -= 1
 
     async def _wait(self, key: str, due: datetime | None) -> bool:
-        """True if the message has come, False when the time is over. Mostly neither: the run leaves its actor."""
-        if (known := (await self._load()).get(key)) is not None and known.error is not None:
-            if known.error == TIMED_OUT:
+        """Return `True` when the message arrives, or `False` at the deadline.
+
+        Usually the run is suspended before either happens, and this does not return.
+        """
+        record = (await self._load()).get(key)
+        if record is not None and record.error is not None:
+            if record.error == TIMED_OUT:
                 return False
-            due = None  # the handler did not wait for it: if it does now, it waits for ever
+            due = None  # An earlier attempt abandoned this wait. Block until the handler cancels it again.
         self._waits[key] = due
         try:
-            while not self._is_over:
-                known = (await self._load()).get(key)
-                if known is not None and known.result is not None:
+            while not self._is_closed:
+                record = (await self._load()).get(key)
+                if record is not None and record.result is not None:
                     if await self._is_next(key):
                         return True
-                    continue  # those that came before go first
-                left = math.inf if due is None else (due - self._link.now()).total_seconds()
-                if left <= 0:
+                    continue  # Earlier messages are delivered first.
+                remaining = math.inf if due is None else (due - self._backend.now()).total_seconds()
+                if remaining <= 0:
                     if is_wait(key) or await self._is_next(key):
                         return False
                     continue
-                if left > STAYS_SECONDS and await self._may_leave():
-                    if await self._save_caught(is_leaving=True):
+                if remaining > SUSPEND_THRESHOLD and await self._can_suspend():
+                    if await self._save_caught(suspending=True):
                         continue
-                    self._leave()
-                await self._link.pause(min(left, STAYS_SECONDS))  # another branch may keep the run here
+                    self._suspend()
+                await self._backend.pause(min(remaining, SUSPEND_THRESHOLD))  # Another branch may keep the run active.
                 if is_wait(key):
                     await self._load(again=True)
-            raise asyncio.CancelledError  # the handler has left this task behind
+            raise asyncio.CancelledError  # The handler exited and left this task running.
         finally:
             del self._waits[key]
 
     async def _is_next(self, key: str) -> bool:
-        """Whether this message came, or this sleep ended, before the others that the handler waits for. It gets one
-        after the other, so that each attempt sees the same one first. Sleeps do not wait for each other."""
-        turns, before = 0, self._let_through
-        while turns < GAP_TURNS:
+        """Return `True` if this wait or sleep is the earliest of those that are ready.
+
+        Waits complete one at a time, so that every attempt sees the same order. Sleeps
+        are not ordered relative to each other.
+        """
+        iterations = 0
+        completed = self._completed_waits
+        while iterations < YIELD_ITERATIONS:
             await asyncio.sleep(0)
-            turns, before = turns + 1 if before == self._let_through else 0, self._let_through
-        known, now, ends = await self._load(), self._link.now(), list[tuple[datetime, str]]()
-        for name in self._asked:
-            step = known.get(name)
+            iterations = iterations + 1 if completed == self._completed_waits else 0
+            completed = self._completed_waits
+        records = await self._load()
+        now = self._backend.now()
+        ready: list[tuple[datetime, str]] = []
+        for name in self._pending:
+            step = records.get(name)
             if step is not None and step.result is not None:
-                ends.append((step.at or now, name))
+                ready.append((step.at or now, name))
             elif not is_wait(name) and (name == key or is_wait(key)):
                 due = self._waits.get(name) or (step and step.due_at)
                 if due and due <= now:
-                    ends.append((due, name))
-        return bool(ends) and min(ends)[1] == key  # its message may have moved to another wait
+                    ready.append((due, name))
+        # The list can be empty if the message has moved to another wait.
+        return bool(ready) and min(ready)[1] == key
 
-    async def _may_leave(self) -> bool:
-        """Whether nothing else works. If the handler itself waits, that is sure at once; if a branch does, later."""
-        for _ in range(GAP_TURNS):  # other branches may be about to begin or to go on
+    async def _can_suspend(self) -> bool:
+        """Return `True` if no other branch of the handler is active.
+
+        The main task can suspend immediately. Any other task must first wait until the
+        handler has been idle for `SUSPEND_THRESHOLD` seconds.
+        """
+        for _ in range(YIELD_ITERATIONS):  # Other branches may be about to start or resume.
             await asyncio.sleep(0)
-        now = self._link.now()
-        is_quiet = self._is_main() or (now - self._active_at).total_seconds() >= STAYS_SECONDS
+        now = self._backend.now()
+        is_quiet = self._is_main() or (now - self._active_at).total_seconds() >= SUSPEND_THRESHOLD
         is_due = any(due is not None and due <= now for due in self._waits.values())
-        return is_quiet and not (is_due or self._working or self._begins)
+        return is_quiet and not (is_due or self._running or self._starting)
 
-    def _leave(self) -> None:
-        """Leave the actor until the first thing that the run waits for is due."""
+    def _suspend(self) -> None:
+        """Suspend the run until its earliest deadline or an awaited message."""
         due = min((due for due in self._waits.values() if due is not None), default=None)
-        delay = None if due is None else max((due - self._link.now()).total_seconds(), 0.0)
-        self._link.suspend(delay, tuple(filter(is_wait, self._waits)))
-        if not self._link.is_cancelable:
-            raise AttemptCanceled(CancelReason.SLEEPING)
+        delay = None if due is None else max((due - self._backend.now()).total_seconds(), 0.0)
+        self._backend.suspend(delay, tuple(filter(is_wait, self._waits)))
+        if not self._backend.is_cancelable:
+            raise AttemptCanceled(CancelReason.SUSPENDED)
 
     def _is_main(self) -> bool:
-        """Whether the handler itself asks, and no task that it has started."""
+        """Return `True` in the handler's main task, and `False` in tasks it started."""
         task = asyncio.current_task()
-        return not self._link.is_cancelable or (task is not None and task.get_name() == self._ctx.run_id)
+        return not self._backend.is_cancelable or (task is not None and task.get_name() == self._ctx.run_id)
 
-    # --- the record --------------------------------------------------------------------------------------------------
+    # Records
 
     def _step_key(self, name: StepName) -> str:
-        name, *before = (name,) if isinstance(name, str) else name
-        return self._key(check_step_name(name), *before)
+        name, *former_names = (name,) if isinstance(name, str) else name
+        return self._next_key(check_step_name(name), *former_names)
 
-    def _key(self, own: str, *before: str) -> str:
-        """The key of the next record with this name. It had the names `before` in earlier releases."""
-        name = (names := self._names_of(own, *before))[0]
-        if self._working and any(key.partition("#")[0] == name for key in self._working):
-            raise InvalidOption(f"two steps {name!r} at once: give each a name of its own, like f'{name}:{{order.id}}'")
+    def _next_key(self, current_name: str, *former_names: str) -> str:
+        """Return the next key for a name, and remember the keys of its former names."""
+        names = self._qualify(current_name, *former_names)
+        name = names[0]
+        if self._running and any(key.partition("#")[0] == name for key in self._running):
+            raise InvalidOption(
+                f"Two steps named {name!r} are running concurrently. "
+                f"Give each a unique name, such as f'{name}:{{order.id}}'."
+            )
         key = next(self._names.setdefault(name, numbered_names(name)))
-        self._keys[key] = names if key == name else [one + key.removeprefix(name) for one in names]
+        self._keys[key] = names if key == name else [alias + key.removeprefix(name) for alias in names]
         return key
 
-    def _names_of(self, *names: str) -> Sequence[str]:
-        """These names within the step at work, under each name that it has had. The present one comes first."""
-        if self._ctx.cancel_reason is CancelReason.SLEEPING:  # the handler has caught that, and goes on
-            raise self._asleep()
-        self._check_goes_on()
+    def _qualify(self, *names: str) -> Sequence[str]:
+        """Prefix names with each name of the enclosing step, current name first."""
+        if self._ctx.cancel_reason is CancelReason.SUSPENDED:  # The handler caught the suspension and continued.
+            raise self._suspension_error()
+        self._check_active()
         outer = current_step.get()
-        return [f"{one}/{name}" for one in self._keys.get(outer, (outer,)) for name in names] if outer else names
+        return [f"{prefix}/{name}" for prefix in self._keys.get(outer, (outer,)) for name in names] if outer else names
 
-    async def _record(self, key: str) -> StepRecord | None:
-        """What an earlier attempt has recorded, under this key or an old one."""
+    async def _find_record(self, key: str) -> StepRecord | None:
+        """Return an earlier attempt's record under this key or a former key."""
         return next(filter(None, map((await self._load()).get, self._keys[key])), None)
 
-    def _check_goes_on(self) -> None:
-        """End a task that the handler has left behind: the next attempt does its work."""
-        has_ended = self._has_failed or (self._is_over and self._ctx.cancel_reason is not None)
-        if has_ended and (self._is_over or current_step.get() not in self._working):
+    def _check_active(self) -> None:
+        """Cancel a task that outlived the handler. The next attempt will do its work."""
+        has_ended = self._has_failed or (self._is_closed and self._ctx.cancel_reason is not None)
+        if has_ended and (self._is_closed or current_step.get() not in self._running):
             raise asyncio.CancelledError
 
     async def _load(self, *, again: bool = False) -> Mapping[str, StepRecord]:
-        if self._known is None or again:
+        if self._records is None or again:
             async with self._loading:
-                if self._known is None or again:
-                    self._known = self._decrypted(await self._link.load_steps())
-                    now = self._link.now()
-                    times = [time for one in self._known.values() for time in (one.at, one.due_at) if time is not None]
+                if self._records is None or again:
+                    self._records = self._check_decrypted(await self._backend.load_steps())
+                    now = self._backend.now()
+                    times = [
+                        time
+                        for record in self._records.values()
+                        for time in (record.at, record.due_at)
+                        if time is not None
+                    ]
                     self.last_progress_at = max((time for time in times if time <= now), default=self.last_progress_at)
-                    if len(self._known) >= MANY_STEPS:
+                    if len(self._records) >= STEP_WARNING_THRESHOLD:
                         self._ctx.log.warning(
-                            "run %s has %d steps, and reads them all when it goes on: use Snooze and ctx.checkpoint()",
+                            "Run %s has %d steps and reloads all of them whenever it resumes. "
+                            "Use Snooze and ctx.checkpoint() instead.",
                             self._ctx.run_id,
-                            len(self._known),
+                            len(self._records),
                         )
-        return self._known
+        return self._records
 
-    def _decrypted(self, records: Mapping[str, StepRecord]) -> Mapping[str, StepRecord]:
-        """If a key is missing, the run goes on later. An error would let the handler take a step for failed."""
+    def _check_decrypted(self, records: Mapping[str, StepRecord]) -> Mapping[str, StepRecord]:
+        """Return the records, or suspend the run if an encryption key is missing.
+
+        Raising an ordinary error would let the handler mistake it for a failed step.
+        """
         try:
-            check_decrypted(*(text for one in records.values() for text in (one.result, one.error)))
+            check_decrypted(*(text for record in records.values() for text in (record.result, record.error)))
         except EncryptionKeyMissing as error:
-            self._ctx.log.error("run %s is put off because of a step: %s", self._ctx.run_id, error)
-            self._link.suspend(MISSING_KEY_DELAY, ())
-            raise self._asleep() from None
+            self._ctx.log.error("Postponing run %s because a step cannot be decrypted: %s", self._ctx.run_id, error)
+            self._backend.suspend(MISSING_KEY_DELAY, ())
+            raise self._suspension_error() from None
         return records
 
-    def _asleep(self) -> BaseException:
-        """What ends a handler whose run has fallen asleep."""
-        return asyncio.CancelledError() if self._link.is_cancelable else AttemptCanceled(CancelReason.SLEEPING)
+    def _suspension_error(self) -> BaseException:
+        """Return the exception that unwinds the handler of a suspended run."""
+        return asyncio.CancelledError() if self._backend.is_cancelable else AttemptCanceled(CancelReason.SUSPENDED)
 
     async def _save(self, step: StepRecord) -> bool:
         self._ctx.failures = 0
-        self.last_progress_at = self._link.now()
-        return await self._link.save_step(step)
+        self.last_progress_at = self._backend.now()
+        return await self._backend.save_step(step)
 
-    async def _catch_up(self) -> None:
-        """Before the handler goes on, record what it has done so far: that it has dispatched runs, has caught the error
-        of a step, or needs a message no more."""
+    async def _flush(self) -> None:
+        """Record early dispatches, abandoned waits, and caught errors before continuing."""
         self._has_steps = True
-        if not (self._asked or self._dispatched or self._given_up or self._failed):
+        if not (self._pending or self._early_dispatches or self._abandoned or self._failed):
             return
-        with self._beginning():
-            for _ in range(GAP_TURNS if self._asked else 0):  # a task learns only now that the handler has canceled it
+        with self._prevent_suspend():
+            # Yield, so that tasks that the handler has just canceled can process their cancellation.
+            for _ in range(YIELD_ITERATIONS if self._pending else 0):
                 await asyncio.sleep(0)
-        if len(self._dispatched) > MOST_DISPATCHED:
-            raise InvalidOption(f"more than {MOST_DISPATCHED} dispatches before the first step: make them in a step")
-        while self._dispatched:
-            record, unsure = self._dispatched.pop(0)
-            if unsure is None or await self._link.has_run(unsure):
+        if len(self._early_dispatches) > MAX_RECORDED_DISPATCHES:
+            raise InvalidOption(
+                f"The handler dispatched more than {MAX_RECORDED_DISPATCHES} times before its first step. "
+                "Move the dispatches into a step."
+            )
+        while self._early_dispatches:
+            record, unconfirmed_run_id = self._early_dispatches.pop(0)
+            if unconfirmed_run_id is None or await self._backend.has_run(unconfirmed_run_id):
                 await self._save(record)
-        if self._given_up:
-            async with self._saving:  # messages move to later waits: no branch may go on with what it knew before
-                while self._given_up:
-                    await self._save(StepRecord(name=self._given_up[0], error=ABANDONED))
+        if self._abandoned:
+            async with self._saving:  # Messages move to later waits, so no branch may continue with stale records.
+                while self._abandoned:
+                    await self._save(StepRecord(name=self._abandoned[0], error=ABANDONED))
                     await self._load(again=True)
-                    del self._given_up[0]
+                    del self._abandoned[0]
         await self._save_caught()
 
-    async def _save_caught(self, *, is_leaving: bool = False) -> bool:
-        """Record the errors of steps that the handler has caught. Whether there were any."""
+    async def _save_caught(self, *, suspending: bool = False) -> bool:
+        """Record the step errors that the handler caught. Return whether any exist."""
         if not self._failed:
             return False
         is_main = self._is_main()
-        with self._beginning():
-            async with self._saving:  # other branches go on when all is recorded
-                failures = [*self._failed.values()]
-                failures = [one for one in failures if one.was_caught(is_main=is_main, is_leaving=is_leaving)]
-                for one in failures:
-                    await self._save(StepRecord(name=one.key, error=error_text(one.error)))
-                    self._failed.pop(one.key, None)
+        with self._prevent_suspend():
+            async with self._saving:  # Other branches must not continue until every error is recorded.
+                failures = list(self._failed.values())
+                failures = [
+                    failure for failure in failures if failure.was_caught(is_main=is_main, suspending=suspending)
+                ]
+                for failure in failures:
+                    await self._save(StepRecord(name=failure.key, error=encode_step_error(failure.error)))
+                    self._failed.pop(failure.key, None)
         return bool(failures)
 
 
 _branches: ContextVar[tuple[str, ...]] = ContextVar("actorjobs_branches", default=())
-"""The names of the tasks of a handler that have led to this one: each has begun steps."""
+"""The names of the tasks that have started a step.
+
+Only the current task and its ancestors (the tasks that led to its creation) are listed.
+"""
 
 
-_failures: ContextVar[tuple[str, ...]] = ContextVar("actorjobs_failures", default=())
-"""The steps that have failed in this task, or in one above it before it made this one."""
+_failed_keys: ContextVar[tuple[str, ...]] = ContextVar("actorjobs_failures", default=())
+"""The keys of the steps that failed in the current task.
+
+A new task inherits the keys that its parent task had when it was created.
+"""
 
 
 class _Failure:
-    """What a step has raised, in the current task."""
+    """A step's error and the task in which it was raised."""
 
     def __init__(self, key: str, error: BaseException) -> None:
-        self.key, self.error = key, error
-        self._task, self._branches = asyncio.current_task(), _branches.get()
-        _failures.set((*_failures.get(), key))
+        self.key = key
+        self.error = error
+        self._task = asyncio.current_task()
+        self._branches = _branches.get()
+        _failed_keys.set((*_failed_keys.get(), key))
 
-    def was_caught(self, *, is_main: bool, is_leaving: bool) -> bool:
-        """Whether a task that knows of the error goes on: the current one, or the one that made it, or one whose
-        branch has seen the end of its task. If the run leaves its actor, the task of the error goes on as well."""
+    def was_caught(self, *, is_main: bool, suspending: bool) -> bool:
+        """Return `True` if the handler is continuing despite this error.
+
+        That is the case if the error was raised in the current task or an ancestor, or
+        if the failed task has finished and its outcome was retrieved by a branch that
+        is continuing. When the run is being suspended, a failed task that is still
+        running also counts as continuing.
+        """
         task = asyncio.current_task()
-        if task is None or self._task is None or self.key in _failures.get():
+        if task is None or self._task is None or self.key in _failed_keys.get():
             return True
         if not self._task.done():
-            return is_leaving
+            return suspending
         if getattr(self._task, "_log_traceback", False):
-            return False  # nobody has seen it
+            return False  # The task's exception has not been retrieved.
         if self._task.cancelled():
-            return is_leaving or is_main or task.get_name() in self._branches
-        return self._task.exception() is None or (not is_leaving and (is_main or task.get_name() in self._branches))
+            return suspending or is_main or task.get_name() in self._branches
+        return self._task.exception() is None or (not suspending and (is_main or task.get_name() in self._branches))
 
 
 def _digest(envelopes: Sequence[Envelope]) -> str:
-    """The same for the same work."""
+    """Return a digest that identifies a dispatch across attempts."""
     if isinstance(envelopes, Envelopes):
-        work: Any = [envelopes.shared.tenant, *(payload for _, payload, _ in envelopes.own)]
+        work: Any = [envelopes.shared.tenant, *(payload for _, payload, _ in envelopes.entries)]
     else:
-        work = [(one.job, one.tenant, one.idempotency_key or (one.payload, one.constructor_args)) for one in envelopes]
+        work = [
+            (envelope.job, envelope.tenant, envelope.idempotency_key or (envelope.payload, envelope.constructor_args))
+            for envelope in envelopes
+        ]
     return sha256(repr(work).encode()).hexdigest()[:32]
 
 
 class StartedStep:
-    """A step that an earlier attempt has done, or that this one has to do."""
+    """A step that either has a record from an earlier attempt or still has to run."""
 
-    def __init__(self, key: str, known: StepRecord | None, returns: codec.TypeCodec, link: StepBackend) -> None:
-        self.key, self._known, self.returns, self._link = key, known, returns, link
+    def __init__(self, key: str, record: StepRecord | None, returns: codec.TypeCodec, backend: StepBackend) -> None:
+        self.key = key
+        self._record = record
+        self.returns = returns
+        self._backend = backend
 
     @property
     def is_recorded(self) -> bool:
-        return self._known is not None
+        return self._record is not None
 
     def recorded_result(self) -> Any:
-        """What it has returned. Raises what it has raised, if the handler has caught that."""
-        assert self._known is not None
-        if self._known.error is not None:
-            raise decode_step_error(self._known)
-        return decode_step(self.returns, self._known)
+        """Return the recorded result, or raise the recorded error."""
+        assert self._record is not None
+        if self._record.error is not None:
+            raise decode_step_error(self._record)
+        return decode_step(self.returns, self._record)
 
     @contextmanager
     def running(self) -> Generator[None]:
         token = current_step.set(self.key)
         try:
-            with self._link.span(self.key):
+            with self._backend.span(self.key):
                 yield
         finally:
             current_step.reset(token)
 
 
-def _end_in(known: StepRecord) -> dict[str, Any]:
-    """How another run has ended: see `notify_parents`."""
-    return cast("dict[str, Any]", codec.decode(known.result or "null"))
+def _decode_outcome(record: StepRecord) -> dict[str, Any]:
+    """Decode an awaited run's outcome, as written by `notify_parents`."""
+    return cast("dict[str, Any]", codec.decode(record.result or "null"))
 
 
-def _result_of(call: Callable[[], Any]) -> tuple[Any, Exception | None]:
-    """What a function returns, or the error that it raises, as a value: of a `TimeoutError` in a thread asyncio makes
-    a new one, whose traceback does not say where."""
+def _call_capturing_error(call: Callable[[], Any]) -> tuple[Any, Exception | None]:
+    """Call a function and return `(result, None)` or `(None, error)`.
+
+    asyncio replaces a `TimeoutError` raised in a thread with a new exception, which
+    loses the traceback. Returning the error as a value preserves it.
+    """
     try:
         return call(), None
     except Exception as error:

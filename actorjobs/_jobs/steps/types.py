@@ -1,4 +1,4 @@
-"""Which types the steps and messages of a handler have, as far as its code says so."""
+"""Static analysis of the types of a handler's steps and messages."""
 
 from __future__ import annotations
 
@@ -20,35 +20,42 @@ from actorjobs.errors import ResultInvalid
 
 
 class StepTypes:
-    """Knows the declared messages of a job, and calls like `ctx.step("name", function)` and `ctx.wait_for("name",
-    Type)` in its handler and in the functions of its package that this names."""
+    """The step and message types that can be inferred from a job's source code.
+
+    The types come from the job's declared messages and from calls such as
+    `ctx.step("name", function)` and `ctx.wait_for("name", Type)`. The scan covers the
+    handler and the functions that it references in the same package.
+    """
 
     def __init__(self, handler: Callable[..., Any], messages: Mapping[str, TypeCodec]) -> None:
-        self._types = defaultdict[str, list[TypeCodec]](list)
-        """By a pattern for the name of the record."""
-        self._seen = set[object]()
-        self._package = _package_of(handler)
-        self._read(handler)
-        self._types |= {escape(wait_key(name)): [one] for name, one in messages.items()}
+        self._types: defaultdict[str, list[TypeCodec]] = defaultdict(list)
+        """Codecs by a glob pattern for the record name."""
+        self._seen: set[object] = set()
+        self._package = _top_level_package(handler)
+        self._scan(handler)
+        self._types |= {escape(wait_key(name)): [codec] for name, codec in messages.items()}
 
-    def of(self, step: StepRecord) -> Sequence[TypeCodec]:
-        """The types that the code may read this record with; empty if the code does not say."""
+    def find_codecs(self, step: StepRecord) -> Sequence[TypeCodec]:
+        """Return the codecs that may decode this record, or none if they are unknown."""
         name = step.name.rpartition("/")[2].partition("#")[0]
-        alike = (one for pattern, types in self._types.items() if fnmatchcase(name, pattern) for one in types)
-        return self._types.get(escape(name)) or [*alike]
+        matches = (codec for pattern, types in self._types.items() if fnmatchcase(name, pattern) for codec in types)
+        return self._types.get(escape(name)) or list(matches)
 
     def find_incompatibility(self, step: StepRecord) -> str | None:
-        """Why the handler could not read a record of an earlier attempt, without any value of it. None if it could."""
-        why = None
-        for one in self.of(step):
+        """Return the reason that the handler cannot decode a record, or `None`.
+
+        The reason never includes the record's values.
+        """
+        error_message = None
+        for codec in self.find_codecs(step):
             try:
-                one.decode(step.result or "null")
+                codec.decode(step.result or "null")
                 return None
             except ResultInvalid as error:
-                why = f"{step.name}: {error}"
-        return why
+                error_message = f"{step.name}: {error}"
+        return error_message
 
-    def _read(self, function: Callable[..., Any]) -> None:
+    def _scan(self, function: Callable[..., Any]) -> None:
         function = inspect.unwrap(function)
         if function in self._seen:
             return
@@ -58,45 +65,52 @@ class StepTypes:
         except (OSError, TypeError, SyntaxError):
             return
         for node in ast.walk(tree):
-            with suppress(Exception):  # a local name, or a type that no JSON can hold: the record is not checked
+            with suppress(Exception):  # Skip local names and types that JSON cannot represent.
                 match node:
                     case ast.Call(func=ast.Attribute(attr="step" | "step_sync"), args=[name, work, *_]):
                         for pattern in _patterns(name):
-                            self._types[pattern].append(return_codec(_value(work, function)))
+                            self._types[pattern].append(return_codec(_evaluate(work, function)))
                     case ast.Call(func=ast.Attribute(attr="wait_for" | "wait_for_sync"), args=[name, kind, *_]):
                         for pattern in _patterns(name):
-                            self._types[wait_key(pattern)].append(type_codec(_value(kind, function)))
+                            self._types[wait_key(pattern)].append(type_codec(_evaluate(kind, function)))
                     case ast.Name() | ast.Attribute():
-                        other = _value(node, function)
-                        if inspect.isfunction(other) and _package_of(other) == self._package:
-                            self._read(other)
+                        referenced = _evaluate(node, function)
+                        if inspect.isfunction(referenced) and _top_level_package(referenced) == self._package:
+                            self._scan(referenced)
                     case _:
                         pass
 
 
-def _package_of(function: Callable[..., Any]) -> str:
+def _top_level_package(function: Callable[..., Any]) -> str:
     return function.__module__.partition(".")[0]
 
 
 def _patterns(name: ast.expr) -> Iterator[str]:
-    """For a text, an f-string with some text in it, or several of these."""
+    """Yield glob patterns for a string, an f-string with literal text, or a tuple."""
     match name:
         case ast.Constant(value=str(text)):
             yield escape(text)
-        case ast.JoinedStr(values=parts) if any(isinstance(one, ast.Constant) for one in parts):
-            yield "".join(next(_patterns(one), "*") for one in parts)
+        case ast.JoinedStr(values=parts) if any(isinstance(part, ast.Constant) for part in parts):
+            yield "".join(next(_patterns(part), "*") for part in parts)
         case ast.Tuple(elts=names):
-            for one in names:
-                yield from _patterns(one)
+            for part in names:
+                yield from _patterns(part)
         case _:
             pass
 
 
-def _value(node: ast.expr, function: Any) -> Any:
-    """What this stands for in the module of the function. Raises an error for a call and for a local name."""
+def _evaluate(node: ast.expr, function: Any) -> Any:
+    """Evaluate an expression in the function's module.
+
+    Raises:
+        LookupError: The expression contains a call or a local name.
+    """
     if isinstance(node, ast.Lambda):
-        return lambda: None  # it has no type
-    own = {*function.__code__.co_varnames, *function.__code__.co_cellvars, *function.__code__.co_freevars}
-    if any(isinstance(one, ast.Call) or (isinstance(one, ast.Name) and one.id in own) for one in ast.walk(node)):
+        return lambda: None  # A lambda has no return annotation.
+    local_names = {*function.__code__.co_varnames, *function.__code__.co_cellvars, *function.__code__.co_freevars}
+    if any(
+        isinstance(child, ast.Call) or (isinstance(child, ast.Name) and child.id in local_names)
+        for child in ast.walk(node)
+    ):
         raise LookupError
     return eval(ast.unparse(node), function.__globals__)
