@@ -1,4 +1,4 @@
-"""Stores: the durable record of runs."""
+"""The store, which keeps the durable record of runs."""
 
 from actorjobs._store.backends.registry import is_in_memory, redact_store_url, upgrade_sql
 from actorjobs._store.commit_hooks import after_transaction

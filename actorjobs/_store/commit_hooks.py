@@ -1,4 +1,4 @@
-"""Functions to call when the transaction of a caller's session is over."""
+"""Callbacks that run when the transaction of an application's session ends."""
 
 from __future__ import annotations
 
@@ -10,12 +10,16 @@ from sqlalchemy import event
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session, SessionTransaction
 
-_CALLS = "actorjobs_calls"
+_CALLBACKS = "actorjobs_calls"
 
 
 def after_transaction(tx: object, call: Callable[[bool], object]) -> None:
-    """Call `call(is_committed)` when the session's transaction is over, and `call(False)` when it rolls back to a
-    savepoint from before this call. Does nothing for a plain connection, which has no such events."""
+    """Register a callback for the end of a session's transaction.
+
+    `call` receives `True` after a commit and `False` otherwise. It also receives
+    `False` if the session rolls back to a savepoint created before the registration.
+    Plain connections are ignored, because they have no such events.
+    """
     from sqlalchemy.ext.asyncio import AsyncSession
     from sqlalchemy.orm import Session
 
@@ -24,34 +28,35 @@ def after_transaction(tx: object, call: Callable[[bool], object]) -> None:
         return
     if not session.in_transaction():
         session.begin()
-    if _CALLS not in session.info:
-        session.info[_CALLS] = []
-        event.listen(session, "after_commit", _committed)
-        event.listen(session, "after_soft_rollback", _rolled_back)
-        event.listen(session, "after_transaction_end", _ended)
-    session.info[_CALLS].append((session.get_nested_transaction() or session.get_transaction(), call))
+    if _CALLBACKS not in session.info:
+        session.info[_CALLBACKS] = []
+        event.listen(session, "after_commit", _on_commit)
+        event.listen(session, "after_soft_rollback", _on_rollback)
+        event.listen(session, "after_transaction_end", _on_transaction_end)
+    session.info[_CALLBACKS].append((session.get_nested_transaction() or session.get_transaction(), call))
 
 
-def _committed(session: Session) -> None:
+def _on_commit(session: Session) -> None:
     if not session.in_nested_transaction():
-        _call(session, is_committed=True)
+        _run_callbacks(session, committed=True)
 
 
-def _rolled_back(session: Session, transaction: SessionTransaction) -> None:
-    _call(session, is_committed=False, within=transaction)
+def _on_rollback(session: Session, transaction: SessionTransaction) -> None:
+    _run_callbacks(session, committed=False, within=transaction)
 
 
-def _ended(session: Session, transaction: SessionTransaction) -> None:
-    if transaction.parent is None:  # not the end of a savepoint
-        _call(session, is_committed=False)
+def _on_transaction_end(session: Session, transaction: SessionTransaction) -> None:
+    # A transaction that has a parent is only a savepoint.
+    if transaction.parent is None:
+        _run_callbacks(session, committed=False)
 
 
-def _call(session: Session, *, is_committed: bool, within: SessionTransaction | None = None) -> None:
-    waiting = session.info[_CALLS]
-    due = [one for one in waiting if within is None or _is_within(one[0], within)]
-    session.info[_CALLS] = [one for one in waiting if one not in due]
-    for _, call in due:
-        call(is_committed)
+def _run_callbacks(session: Session, *, committed: bool, within: SessionTransaction | None = None) -> None:
+    pending = session.info[_CALLBACKS]
+    due = [entry for entry in pending if within is None or _is_within(entry[0], within)]
+    session.info[_CALLBACKS] = [entry for entry in pending if entry not in due]
+    for _, callback in due:
+        callback(committed)
 
 
 def _is_within(transaction: Any, outer: SessionTransaction) -> bool:

@@ -1,4 +1,4 @@
-"""Records that the store returns for workers, queues and lists of runs."""
+"""The records that the store returns for workers, queues, schedules and runs."""
 
 from __future__ import annotations
 
@@ -13,16 +13,28 @@ from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Observation, Run
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerMetadata:
-    """What a worker serves: jobs with the newest version it knows, and queues with their concurrency.
+    """The jobs, queues and health that a worker publishes with its lease.
 
-    `startup_errors` gives the reasons why it does not serve all of its application, as in `{"job reports:build": ...}`.
-    `holds` gives for a queue the reason why the worker takes no runs of it. `problems` says what fails in the worker at
-    present, by part. `measures`: the worker can report the metrics that one worker reports for all. `schedules` has
-    those that its application declares, and `release` the digest of these, `time_zones` the release of its time zone
-    data, `version` that of actorjobs, `connections` the number that it opens to the database server at most. By job,
-    `hidden` has the fields of payloads and results that nobody may be shown, `titles` what people call a run, and
-    `shows` the fields by which they know it. `limits` has the limits that its application declares, by key: see
-    `Rule.to_json`."""
+    Attributes:
+        jobs: The newest payload version that the worker supports, by job.
+        queues: The worker's concurrency, by queue.
+        startup_errors: The reasons why parts of the application could not be started,
+            with keys such as `"job reports:build"`.
+        unavailable_queues: The reason why the worker is not claiming runs, by queue.
+        errors: The current error of each failing component.
+        reports_metrics: Whether the worker can report the global metrics.
+        schedules: The names of the schedules that the application declares.
+        schedules_digest: The digest of the declared schedules.
+        time_zones: The version of the worker's time zone data.
+        version: The worker's version of actorjobs.
+        connections: The maximum number of database connections that the worker opens.
+        secret_fields: The payload and result fields to redact, by job.
+        titles: The display title for runs, by job.
+        display_fields: The payload fields that identify a run in lists, by job.
+        limits: The declared limits by key, in the format of `Rule.to_json`.
+        partitions: The partition layout of each limited job and queue. See
+            `Partitions.layouts`.
+    """
 
     jobs: Mapping[str, int] = field(default_factory=dict[str, int])
     queues: Mapping[str, int] = field(default_factory=dict[str, int])
@@ -40,17 +52,32 @@ class WorkerMetadata:
     display_fields: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
     limits: Mapping[str, Mapping[str, Any]] = field(default_factory=dict[str, Mapping[str, Any]])
     partitions: Mapping[str, str] = field(default_factory=dict[str, str])
-    """The layout of the partitions of each limited job and queue. See `Partitions.layouts`."""
 
     def has_job(self, job: str) -> bool:
-        """Whether its application has this job, even if the worker cannot serve it."""
+        """Return whether the job is defined, even if it has a startup error."""
         return job in self.jobs or f"job {job}" in self.startup_errors
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerInfo:
-    """The lease of one worker process: while the worker renews it, the runs that it claimed are its own. `loop_lag` is
-    the longest delay of its event loop between the last two heartbeats, in seconds."""
+    """A worker process and its lease.
+
+    The worker owns the runs that it has claimed for as long as it renews the lease.
+
+    Attributes:
+        id: The ID of the worker.
+        host: The name of the worker's host.
+        boot_id: An identifier of the host's current boot.
+        pid: The process ID.
+        lock_path: The path of the worker's lock file, if it has one.
+        started_at: The time when the worker registered.
+        last_heartbeat_at: The time of the last heartbeat.
+        is_dead: Whether the worker has been declared dead.
+        blocking_run_id: The ID of the run that is blocking the event loop, if any.
+        loop_lag: The longest event loop delay between the last two heartbeats, in
+            seconds.
+        metadata: The worker's jobs, queues and health.
+    """
 
     id: str
     host: str
@@ -66,14 +93,29 @@ class WorkerInfo:
 
 
 def active_metadata(workers: Iterable[WorkerInfo], queue: str) -> list[WorkerMetadata]:
-    """What the living workers of a queue serve."""
-    return [one.metadata for one in workers if not one.is_dead and one.metadata and queue in one.metadata.queues]
+    """Return the metadata of the active workers that consume the queue."""
+    return [
+        worker.metadata
+        for worker in workers
+        if not worker.is_dead and worker.metadata and queue in worker.metadata.queues
+    ]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueInfo:
-    """A queue, with the settings of the operators. When `concurrency` is None, the application's setting applies. Of
-    the `waiting` runs `ready` are due, the first of them for `oldest_age` seconds; the others are not due yet."""
+    """A queue with its operator settings and run counts.
+
+    Attributes:
+        name: The name of the queue.
+        is_paused: Whether the queue is paused.
+        concurrency: The concurrency per worker process set with `Queues.scale`, or
+            `None` if the application's value applies.
+        reason: The reason given for the pause, if any.
+        waiting: The number of waiting runs, whether or not they are due.
+        ready: The number of waiting runs that are due.
+        oldest_age: The time for which the oldest ready run has been due, in seconds.
+        running: The number of running runs.
+    """
 
     name: str
     is_paused: bool = False
@@ -87,8 +129,17 @@ class QueueInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueCounts:
-    """The numbers of runs in a queue. `ready` runs are due, the first of them for `oldest_age` seconds; `scheduled` and
-    `retrying` runs are not due yet. `again` of the ready ones have failed before."""
+    """The run counts of one queue.
+
+    Attributes:
+        ready: The number of waiting runs that are due.
+        oldest_age: The time for which the oldest ready run has been due, in seconds.
+        scheduled: The number of scheduled runs that are not due yet.
+        retrying: The number of retrying runs that are not due yet.
+        running: The number of running runs.
+        dead_lettered: The number of dead-lettered runs.
+        again: The number of ready runs that have failed before.
+    """
 
     ready: int = 0
     oldest_age: float = 0.0
@@ -101,15 +152,24 @@ class QueueCounts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backlog:
-    """What waits in a store, by queue."""
+    """The run counts of a store, by queue."""
 
     queues: Mapping[str, QueueCounts] = field(default_factory=dict[str, QueueCounts])
 
 
 @dataclass(slots=True, kw_only=True)
 class AttemptStats:
-    """How many attempts of a job on a queue ended in a minute or hour that began `at`. `dead_lettered` of the `failed`
-    were the last ones of their run. `within` has the numbers by duration: see `DURATION_BUCKETS` of the schema."""
+    """The attempts of one job on one queue that finished in a given minute or hour.
+
+    Attributes:
+        at: The start of the minute or hour.
+        queue: The name of the queue.
+        job: The name of the job.
+        succeeded: The number of successful attempts.
+        failed: The number of failed attempts.
+        dead_lettered: The number of failed attempts that dead-lettered their run.
+        within: The number of attempts per duration bucket. See `DURATION_BUCKETS`.
+    """
 
     at: datetime | None = None
     queue: str = ""
@@ -122,7 +182,7 @@ class AttemptStats:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BacklogSample:
-    """How many runs of a queue were due and waited in the minute that began `at`."""
+    """The number of due runs in a queue during the minute that starts at `at`."""
 
     at: datetime
     queue: str
@@ -131,8 +191,21 @@ class BacklogSample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ErrorGroup:
-    """Runs that failed for one cause: how many are dead letters, and how many are tried again. `error` is the last one
-    of the newest run, the `example`. `first_at` is when the oldest of the runs failed first."""
+    """A group of failing runs whose last errors have the same cause.
+
+    Attributes:
+        id: The ID of the group. Pass it as the `error` criterion to select the runs.
+        job: The name of the job.
+        error: The last error of the example run.
+        dead_lettered: The number of dead-lettered runs in the group.
+        retrying: The number of retrying runs in the group.
+        first_at: The time when the oldest run first failed.
+        last_at: The time when the newest run last failed.
+        example: The ID of the newest run.
+        remedy: The suggested way to recover the dead letters. It is `"retry"` if the
+            example run has durable steps, which a replay would repeat, and `"replay"`
+            otherwise.
+    """
 
     id: str
     job: str
@@ -143,18 +216,28 @@ class ErrorGroup:
     last_at: datetime
     example: str
     remedy: str = "replay"
-    """What to do with the dead letters: "retry" if the example has steps, which a replay would do again."""
 
     @property
     def location(self) -> str | None:
-        """Where the error comes from, as in "shop/mail.py:52"."""
+        """The source location of the error, such as `"shop/mail.py:52"`, if known."""
         return self.error.location
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditEntry:
-    """An entry of the audit trail. `by` did `act` to `target`, `via` the dashboard, api, cli or code. `runs` is the
-    number of runs that it changed, and `tenant` is theirs, where that is known."""
+    """An entry in the audit log.
+
+    Attributes:
+        id: The ID of the entry, which increases over time and serves as a cursor.
+        at: The time when the entry was written.
+        principal: The user or service that performed the action. Defaults to `"code"`.
+        via: The interface that was used: `"dashboard"`, `"api"`, `"cli"` or `"code"`.
+        action: The action, such as `"cancel"` or `"pause"`.
+        target: A description of the object of the action, such as `"queue emails"`.
+        runs: The number of runs affected, if known.
+        reason: The reason given, if any.
+        tenant: The tenant affected, if known.
+    """
 
     id: int
     at: datetime
@@ -169,9 +252,22 @@ class AuditEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """A change of many runs. It has come to `processed` of `total` runs, which is 0 until it is known. At its end it has
-    changed so many `runs`, and `skipped` had changed meanwhile. `failed` has the first few that could not be changed,
-    with the reason. `problem` says why it ended early. `stopped_by` is who has asked for that."""
+    """A bulk operation that was started from the dashboard or the admin API.
+
+    Attributes:
+        id: The ID of the operation.
+        action: The action that is applied to each run.
+        target: A description of the selected runs.
+        scope: The access scope of the user who started the operation.
+        runs: The number of changed runs, or `None` until the operation finishes.
+        processed: The number of runs processed so far.
+        total: The number of runs to process, or 0 until it is known.
+        skipped: The number of runs skipped because they changed concurrently.
+        failed: The error messages of the first few failures, by run ID.
+        error: The reason why the operation stopped early, if it did.
+        stopped_by: The principal who requested a stop, if any.
+        ended_at: The time when the operation finished.
+    """
 
     id: int
     action: str
@@ -188,16 +284,38 @@ class Operation:
 
     @property
     def is_finished(self) -> bool:
-        """False while it goes on."""
+        """Whether the operation has completed or stopped early."""
         return self.ended_at is not None or self.error is not None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleInfo:
-    """A schedule and how it stands. `every` and `jitter` are seconds.
+    """A stored schedule and its current status.
 
-    `next_at` is its next tick; None while it is paused. `last_tick_at` is the nominal time of the last run, `missed`
-    the number of ticks that made no run. `problem` says why the present tick cannot make its run.
+    Attributes:
+        name: The name of the schedule.
+        job: The name of the job to dispatch.
+        queue: The queue of the dispatched runs.
+        tenant: The tenant of the dispatched runs, if any.
+        payload: The payload of the dispatched runs, as JSON data.
+        cron: The cron expression, or `None` for an interval schedule.
+        tz: The time zone in which `cron` is evaluated.
+        every: The interval in seconds, or `None` for a cron schedule.
+        misfire: The policy for missed ticks. See `Schedule`.
+        overlap: The policy for a tick that occurs while the previous run is unfinished.
+            See `Schedule`.
+        jitter: The maximum random delay per run, in seconds.
+        next_at: The time of the next tick, or `None` while the schedule is paused.
+        is_paused: Whether the schedule is paused.
+        reason: The reason given for the pause, if any.
+        is_declared: Whether an application declares the schedule in code. If so, only
+            that application's workers dispatch its runs.
+        has_worker: `False` if the schedule is declared in code but no active worker
+            declares it. Such a schedule dispatches no runs.
+        last_tick_at: The scheduled time of the last run.
+        last_run: The ID of the last run.
+        missed: The number of ticks that did not produce a run.
+        last_error: The reason why the current tick cannot dispatch its run, if any.
     """
 
     name: str
@@ -215,9 +333,7 @@ class ScheduleInfo:
     is_paused: bool = False
     reason: str | None = None
     is_declared: bool = False
-    """True if an application declares it in its code. Then only workers of that application make its runs."""
     has_worker: bool = True
-    """False if it is declared in code, but by no worker that lives: then it makes no runs."""
     last_tick_at: datetime | None = None
     last_run: str | None = None
     missed: int = 0
@@ -226,8 +342,13 @@ class ScheduleInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DueSchedules:
-    """The schedules with a tick that is due, and whether they are declared in code. `next_due` is the number of seconds
-    until the next tick of any other; None without one."""
+    """The schedules that have a due tick.
+
+    Attributes:
+        names: Whether each due schedule is declared in code, by name.
+        next_due: The seconds until the next tick of any other schedule, or `None` if
+            there is none.
+    """
 
     names: Mapping[str, bool]
     next_due: float | None = None
@@ -235,9 +356,14 @@ class DueSchedules:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TickResult:
-    """What the ticks of schedules led to in one transaction: new runs with their answers, and runs canceled for them.
+    """The result of processing schedule ticks in one transaction.
 
-    `missed` has the number of ticks without a run, and `problems` what is newly wrong, by the name of the schedule.
+    Attributes:
+        runs: The envelopes of the new runs.
+        results: The dispatch result for each envelope.
+        canceled: The runs that were canceled in favor of the new runs.
+        missed: The number of ticks that did not produce a run, by schedule name.
+        errors: The new errors, by schedule name.
     """
 
     runs: Sequence[Envelope] = ()
@@ -248,18 +374,29 @@ class TickResult:
 
 
 SOON_SECONDS = 2.0
-"""A run or a tick that is due later than this is found in time by the next look."""
+"""The time within which a run or a tick counts as due soon.
+
+Anything due later than this is found in time by the next poll.
+"""
 
 
 @dataclass(slots=True, kw_only=True)
 class PollResult:
-    """What a worker reads every second, in one statement, so that a lost notification does no harm.
+    """The state that a worker polls every second, in a single statement.
 
-    `due` has the queues in which runs wait, and in how many seconds the first of them is due. Runs in lanes count
-    as due when their limits may let them through, and their queues are in `limited`. `queues` and `limits` are what
-    operators have set. `cancel` has the runs of this worker to cancel, with the reason given. `sweeps` names those that
-    have something to do: "expiry", "dependencies", "schedules", "reconcile", and "rescue" if there are other workers.
-    `is_dead`: others have declared this worker dead.
+    Polling makes lost notifications harmless.
+
+    Attributes:
+        due: The seconds until the first waiting run is due, by queue. Partitioned runs
+            count as due once their limits may allow them to start.
+        limited: The queues that contain partitioned runs.
+        queues: The operator settings, by queue.
+        limits: The operator overrides, by limit key.
+        cancel: The cancellation reason for each of this worker's runs that must be
+            canceled, by run ID.
+        sweeps: The maintenance tasks that have work to do: `expiry`, `dependencies`,
+            `schedules`, `reconcile`, and `rescue` if there are other workers.
+        is_dead: Whether another worker has declared this worker dead.
     """
 
     due: dict[str, float]
@@ -272,9 +409,14 @@ class PollResult:
 
 
 class Notification(NamedTuple):
-    """A notification. `queue` is None if anything may have happened, and "" if settings have changed. It is for the
-    `workers` with these ids, of which the last one is named in case that another does not answer. If none is named, it
-    is for all."""
+    """A notification that workers may have something to do.
+
+    Attributes:
+        queue: The queue that has work, `""` if settings have changed, or `None` if
+            anything may have changed.
+        workers: The IDs of the recipients, or empty for all workers. The last recipient
+            is a fallback in case another recipient does not respond.
+    """
 
     queue: str | None
     workers: Sequence[str]
@@ -282,8 +424,16 @@ class Notification(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunPage:
-    """One page of runs; `cursor` asks for the next one. Only a cursor of None means the end: where few runs match, a
-    page may be short or empty and still have a cursor, so that no page takes long."""
+    """One page of runs, which supports iteration, indexing and `len()`.
+
+    Each search is time-limited, so a page can be short or empty even though more runs
+    match. Only a `cursor` of `None` marks the last page.
+
+    Attributes:
+        runs: The runs on this page.
+        cursor: The cursor to pass to `Runs.list` for the next page, or `None` if this
+            is the last page.
+    """
 
     runs: Sequence[Run]
     cursor: str | None = None
@@ -300,8 +450,15 @@ class RunPage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunCounts:
-    """How many runs match, by state, queue, job and tenant, the largest number first. Runs without a tenant have none.
-    `is_whole` is False if only the newest runs were counted."""
+    """Counts of the matching runs, with each mapping sorted from largest to smallest.
+
+    Attributes:
+        states: The counts by state.
+        queues: The counts by queue.
+        jobs: The counts by job.
+        tenants: The counts by tenant. Runs without a tenant are omitted.
+        is_exact: `False` if only the newest runs were counted.
+    """
 
     states: Mapping[str, int]
     queues: Mapping[str, int]
@@ -312,7 +469,7 @@ class RunCounts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunSummary:
-    """The position of a run in short. When two marks of a run differ, something has happened to it in between."""
+    """A compact snapshot of a run, compared between polls to detect changes."""
 
     run_id: str
     job: str
@@ -343,7 +500,7 @@ def to_observation(run: Run | RunSummary, event: str, at: datetime, detail: dict
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PurgeResult:
-    """What a purge did; `has_more` when another call may find more to delete."""
+    """The number of rows that a purge deleted, and whether more may remain."""
 
     deleted: int
     has_more: bool
@@ -351,26 +508,37 @@ class PurgeResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnblockResult:
-    """What a release of waiting runs did: how many may start now, by queue, which were canceled, and which new runs the
-    callbacks of batches are. The `ended` batches, and those around them, `batches`, have to be looked after next.
-    `has_more`: another call may release more."""
+    """The result of unblocking dependent runs.
+
+    Attributes:
+        queues: The number of runs that can now start, by queue.
+        canceled: The runs that were canceled.
+        failed: The runs that were dead-lettered because their input is missing.
+        callbacks: The batch callbacks that were dispatched.
+        ended: The IDs of the batches that finished, which must be checked next.
+        batches: The IDs of the parents of those batches, which must be checked too.
+        has_more: Whether another call may unblock more runs.
+        deferred: The IDs of runs to check again, because a handler is awaiting their
+            result but the handler's run was locked.
+    """
 
     queues: Mapping[str, int] = field(default_factory=dict[str, int])
     canceled: Sequence[RunSummary] = ()
     failed: Sequence[RunSummary] = ()
-    """The runs that were dead-lettered because their input is missing."""
-    called: Sequence[Envelope] = ()
+    callbacks: Sequence[Envelope] = ()
     ended: Sequence[str] = ()
     batches: Sequence[str] = ()
     has_more: bool = False
     deferred: Sequence[str] = field(default=(), compare=False)
-    """Runs that have to be looked after again: a handler waits for their end, but its run was locked."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dependency:
-    """One thing that a run waits for: a run with its job and state, or a batch with its name and state. Both are None
-    if it is gone."""
+    """A run or a batch that a run depends on.
+
+    `name` is the job name or the batch name. Both `name` and `state` are `None` if the
+    dependency has been deleted.
+    """
 
     run_id: str
     depends_on_id: str
@@ -381,8 +549,13 @@ class Dependency:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchFlow:
-    """The first runs of a batch in their order, each as its job and state, and the jobs of the callbacks that have not
-    come yet, by `then`, `catch` and `finally`."""
+    """An outline of a batch's runs and callbacks.
+
+    Attributes:
+        runs: The first runs in dispatch order, as `(job, state)` pairs.
+        callbacks: The jobs of the callbacks that have not been dispatched yet, under
+            the keys `then`, `catch` and `finally`.
+    """
 
     runs: Sequence[tuple[str, str]]
     callbacks: Mapping[str, Sequence[str]]
@@ -390,7 +563,7 @@ class BatchFlow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitSetting:
-    """What an operator has set for a key, or for all keys of a name."""
+    """An operator's override for one limit key, or for all keys with a given name."""
 
     key: str
     rule: Rule
@@ -399,9 +572,19 @@ class LimitSetting:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitUsage:
-    """How much of a limit is used: `running` runs with its key are at work, `waiting` ones are due. If `is_full`, no
-    run starts before `available_at`, or, where that is None, before another one ends. `is_set`: an operator has changed
-    it."""
+    """A limit and its current usage.
+
+    Attributes:
+        key: The limit key, such as `"crm-api"` or `"customer_id=42"`.
+        rule: The limits in effect, including any overrides.
+        is_full: Whether the limit currently prevents runs from starting.
+        available_at: For a full limit, the earliest time when the next run can start,
+            or `None` if that does not depend on time, as with a concurrency limit.
+        running: The number of running runs with this key.
+        waiting: The number of due runs with this key.
+        is_set: Whether an operator has overridden the limit.
+        reason: The reason given for the override, if any.
+    """
 
     key: str
     rule: Rule

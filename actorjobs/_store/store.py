@@ -1,7 +1,8 @@
-"""The store: runs, workers and queues of one namespace in a SQLite, PostgreSQL, MariaDB or MySQL database.
+"""The store for one namespace in a SQLite, PostgreSQL, MariaDB, or MySQL database.
 
-Each duty is a class in a file of its own. `dispatches.insert`, `attempts.claim_due` and `attempts.settle` have
-statements for each database, because every run pays for them. Everything else is SQLAlchemy Core, written once.
+Each concern has its own class and module. `dispatches.insert`, `attempts.claim_due`,
+and `attempts.settle` use SQL written for each database, because every run passes
+through them. Everything else is written once, in SQLAlchemy Core.
 """
 
 from __future__ import annotations
@@ -53,8 +54,9 @@ if TYPE_CHECKING:
 class Store:
     """The durable record of one namespace.
 
-    Methods that take a sequence commit it in one transaction; their answers come in the same order. All methods raise
-    `StoreUnavailable` when the database does not answer.
+    Methods that take a sequence commit it in one transaction and return their results
+    in the same order. All methods raise `StoreUnavailable` if the database is
+    unavailable.
     """
 
     def __init__(
@@ -66,8 +68,9 @@ class Store:
         max_concurrent_requests: int = MAX_CONCURRENT_REQUESTS,
         cipher: Cipher | None = None,
     ) -> None:
-        self.cipher = cipher = cipher or Cipher()
-        core = StoreContext(
+        cipher = cipher or Cipher()
+        self.cipher = cipher
+        context = StoreContext(
             backend=get_backend(database.url),
             database=database,
             namespace=namespace,
@@ -75,34 +78,34 @@ class Store:
             max_concurrent_requests=max_concurrent_requests,
             cipher=cipher,
         )
-        callers = UserTransactions(core)
-        self.dispatches = Dispatches(core, callers, Admission(core))
-        key_locks = KeyLocks(core)
+        user_transactions = UserTransactions(context)
+        self.dispatches = Dispatches(context, user_transactions, Admission(context))
+        key_locks = KeyLocks(context)
         self.attempts = Attempts(
-            core,
-            callers,
-            claimer=PartitionClaimer(core, key_locks),
-            hooks=[BreakerHook(core, key_locks), EarlyMessages(core)],
+            context,
+            user_transactions,
+            claimer=PartitionClaimer(context, key_locks),
+            hooks=[BreakerHook(context, key_locks), EarlyMessages(context)],
             resolve_conflict=yield_to_newer_run,
         )
-        self.workers = Workers(core)
-        self.queues = QueueStore(core)
-        self.runs = RunStore(core)
-        self.steps = Steps(core, callers)
-        self.retention = Retention(core)
-        self.schedules = ScheduleStore(core, self.dispatches)
-        self.dependencies = DependencyStore(core)
-        self.limits = LimitStore(core)
-        self.batches = BatchStore(core)
-        self.privacy = PrivacyStore(core)
-        self.statistics = Statistics(core)
-        self.errors = ErrorGroups(core)
-        self.audit = AuditStore(core, callers)
-        self.operations = OperationStore(core)
-        self.sessions = SessionStore(core)
-        self.has_notifications = core.dialect.has_notifications
+        self.workers = Workers(context)
+        self.queues = QueueStore(context)
+        self.runs = RunStore(context)
+        self.steps = Steps(context, user_transactions)
+        self.retention = Retention(context)
+        self.schedules = ScheduleStore(context, self.dispatches)
+        self.dependencies = DependencyStore(context)
+        self.limits = LimitStore(context)
+        self.batches = BatchStore(context)
+        self.privacy = PrivacyStore(context)
+        self.statistics = Statistics(context)
+        self.errors = ErrorGroups(context)
+        self.audit = AuditStore(context, user_transactions)
+        self.operations = OperationStore(context)
+        self.sessions = SessionStore(context)
+        self.has_notifications = context.dialect.has_notifications
         """Whether `notify` reaches other processes."""
-        self._context = core
+        self._context = context
         self._database = database
         self._is_open = False
 
@@ -111,54 +114,66 @@ class Store:
 
     @property
     def url(self) -> str:
-        """The store's address without its password."""
+        """The store's URL, with the password redacted."""
         return self._database.redacted_url
 
     @property
     def is_idle(self) -> bool:
-        """Whether no transaction of ours is under way."""
+        """Whether the store has no transaction in flight."""
         return self._database.in_flight == 0
 
     @property
     def engine(self) -> AsyncEngine:
-        """An ordinary SQLAlchemy engine on the same database, for the application's own queries."""
+        """A regular SQLAlchemy engine for the application's own queries."""
         return self._database.engine
 
     @property
     def has_one_writer(self) -> bool:
-        """Whether everybody waits while one transaction writes."""
+        """Whether the database serializes writes, as SQLite does."""
         return self._context.dialect.max_insert_size is not None
 
     @property
     def busy_connections(self) -> int:
-        """How many connections to the database server a busy worker process has. 0 on SQLite."""
+        """The number of server connections that a busy worker holds (0 on SQLite)."""
         return self._context.backend.busy_connections(self._database.url)
 
     @property
     def has_autocommit(self) -> bool:
-        """Whether a heartbeat holds no lock while the event loop that sent it is blocked."""
+        """Whether heartbeats autocommit, so that a blocked event loop holds no lock."""
         return self._database.has_autocommit
 
     def listen(self, on_notification: Callable[[Notification], None]) -> AbstractAsyncContextManager[OnError]:
-        """Call `on_notification` whenever another process may have committed something. The context gives a function that says
-        why this does not work at present."""
+        """Call `on_notification` whenever another process may have committed a change.
 
-        def heard(text: str | None) -> None:
+        Returns:
+            A context manager. It yields a function that returns the listener's current
+            error, or `None` while the listener is healthy.
+        """
+
+        def on_message(text: str | None) -> None:
             topic, *workers = (text or "").split(" ")
             namespace, _, queue = topic.rpartition("/")
             if namespace in ("", self._context.namespace):
                 on_notification(Notification(queue if namespace else None, workers))
 
-        return self._database.listen(heard)
+        return self._database.listen(on_message)
 
     def notify(self, queue: str, count: float = math.inf) -> None:
-        """Tell other processes that listen that `count` runs are due in this queue. For a few runs only a few of its
-        workers are named. The queue "" tells all workers that settings have changed."""
+        """Notify listening processes that `count` runs are due in a queue.
+
+        If `count` is small, the notification addresses only a few of the queue's
+        workers. An empty queue name notifies all workers that settings have changed.
+        """
         self._database.notify(f"{self._context.namespace}/{queue}", count)
 
     async def open(self, *, migrate: bool | None = None) -> None:
-        """Connect and check the schema (`SchemaOutdated`). Does nothing when the store is open. By default, only SQLite
-        is migrated."""
+        """Connect and check the schema, unless the store is already open.
+
+        By default, only SQLite databases are migrated.
+
+        Raises:
+            SchemaOutdated: The schema is incompatible with this package version.
+        """
         if not self._is_open:
             await self.check_schema(migrate=self._context.dialect.auto_migrate if migrate is None else migrate)
             self._context.identity = await self._database.read(read_identity)
@@ -169,43 +184,61 @@ class Store:
         await self._database.close()
 
     async def migrate(self) -> None:
-        """Bring the database's schema to the version that this code needs."""
+        """Upgrade the schema to the version that this package requires."""
         await self.check_schema(migrate=True)
 
     async def downgrade(self) -> None:
-        """Bring the database's schema to the version before the present one. `InvalidOption` if there is none."""
+        """Downgrade the schema by one version.
+
+        Raises:
+            InvalidOption: There is no earlier version.
+        """
         await downgrade_schema(self._database, self._context.dialect)
 
     async def check_schema(self, *, migrate: bool = False) -> None:
-        """`SchemaOutdated` unless this code can work with the database's schema, or can upgrade it and may."""
+        """Check that the schema is compatible, upgrading it first if `migrate` is set.
+
+        Raises:
+            SchemaOutdated: The schema is incompatible with this package version.
+        """
         await check_schema(self._database, self._context.dialect, migrate=migrate)
 
     async def schema_version(self) -> str | None:
-        """The version that the database is at; None when it has no tables of ours."""
+        """Return the schema version, or `None` if the tables have not been created."""
         return await self._database.read(current_version)
 
     async def now(self) -> datetime:
-        """The time that the runs of this store go by."""
+        """Return the current time on the clock that the store uses for runs."""
         return await self._database.read(self._context.now)
 
     def rotator(self, *, decrypt: bool, dry_run: bool) -> Rotator:
-        """See `Runtime.rotate_keys`. `InvalidOption` without keys."""
+        """Create the rotator for `Runtime.rotate_keys`.
+
+        Returns:
+            The rotator.
+
+        Raises:
+            InvalidOption: No encryption keys are configured.
+        """
         if self.cipher.keys is None:
-            raise InvalidOption("there are no keys: set Runtime(encryption=...) or ACTORJOBS_ENCRYPTION_KEYS")
+            raise InvalidOption(
+                "No encryption keys are configured. Set Runtime(encryption=...) or ACTORJOBS_ENCRYPTION_KEYS."
+            )
         return Rotator(self._context, self.cipher.keys, decrypt=decrypt, dry_run=dry_run)
 
     async def file_info(self) -> FileInfo | None:
-        """Facts about a SQLite file; None for any other database."""
+        """Inspect the SQLite file, or return `None` if the database is not a file."""
         return await self._context.backend.read_file_info(self._database)
 
     async def server_info(self) -> ServerInfo | None:
-        """Facts about a database server; None for SQLite."""
+        """Inspect the database server, or return `None` for SQLite."""
         return await self._context.backend.read_server_info(self._database)
 
 
 async def open_store(
     url: str, *, namespace: str, clock: Clock, inline: bool = False, cipher: Cipher | None = None
 ) -> Store:
-    """A store on the database that `url` names; not yet opened. `inline` lets SQLite block the calling thread."""
+    """Create a store for a database URL, without connecting to it."""
+    # With `inline`, SQLite runs its transactions in the calling thread.
     database = await open_database(url, clock, inline=inline)
     return Store(database=database, namespace=namespace, clock=clock, cipher=cipher)

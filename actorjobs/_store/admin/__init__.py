@@ -1,1 +1,1 @@
-"""Administration: runs, the audit log, personal data, keys and sessions."""
+"""Storage for administration: runs, the audit log, personal data, keys and sessions."""

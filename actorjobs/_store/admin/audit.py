@@ -1,6 +1,8 @@
-"""The audit trail: who did what, how, with how many runs, and why.
+"""Store the audit log.
 
-Only an erasure changes rows, if it may. So the application's database user needs only SELECT and INSERT here."""
+Apart from purges and privacy erasures, the log is append-only. The application's
+database user therefore needs only the SELECT and INSERT privileges on its table.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +27,11 @@ PURGE_BATCH_SIZE: Final = 1000
 def new_audit_entry(
     by: str, action: str, target: str, *, tenant: str | None = None, runs: int | None = None, reason: str | None = None
 ) -> dict[str, Any]:
-    """An entry for `AuditStore.add`. The way by which it came is that of the current operator."""
-    operator = current_principal()
+    """Build a row for `AuditStore.add`, taking `via` from the current principal."""
+    principal = current_principal()
     return {
         "principal": truncate_name(by),
-        "via": "code" if operator is None else operator.via,
+        "via": "code" if principal is None else principal.via,
         "action": action,
         "target": sanitize_text(target),
         "tenant": truncate_name(tenant) if tenant else None,
@@ -39,34 +41,34 @@ def new_audit_entry(
 
 
 def truncate_name(name: str) -> str:
-    """A name that fits its column."""
+    """Sanitize a name and truncate it to the width of its column."""
     return (sanitize_text(name) or "")[:128]
 
 
 class AuditStore(Repository):
-    """`store.acts`."""
+    """The audit log repository, available as `store.audit`."""
 
-    def __init__(self, core: StoreContext, callers: UserTransactions) -> None:
-        super().__init__(core)
-        self._callers = callers
+    def __init__(self, context: StoreContext, user_transactions: UserTransactions) -> None:
+        super().__init__(context)
+        self._user_transactions = user_transactions
 
     @writes
     def add(self, connection: Connection, entries: Sequence[Mapping[str, Any]]) -> Sequence[None]:
-        """Put these on record. See `new_audit_entry`."""
+        """Insert entries built by `new_audit_entry`."""
         self._insert(connection, entries)
         return [None] * len(entries)
 
     async def add_in(self, entry: Mapping[str, Any], tx: Transaction) -> None:
-        """The same for one, in the caller's transaction."""
-        await self._callers.run(tx, lambda connection: self._insert(connection, [entry]))
+        """Insert an entry in the caller's transaction."""
+        await self._user_transactions.run(tx, lambda connection: self._insert(connection, [entry]))
 
     def add_sync(self, entry: Mapping[str, Any], tx: Transaction) -> None:
-        """The same in a synchronous transaction, in the caller's thread."""
-        self._callers.run_sync(tx, lambda connection: self._insert(connection, [entry]))
+        """Insert an entry in the caller's synchronous transaction and thread."""
+        self._user_transactions.run_sync(tx, lambda connection: self._insert(connection, [entry]))
 
     def _insert(self, connection: Connection, entries: Sequence[Mapping[str, Any]]) -> None:
-        place = {"namespace": self._context.namespace, "at": self._context.now(connection)}
-        connection.execute(insert(audit_log), [{**entry, **place} for entry in entries])
+        common = {"namespace": self._context.namespace, "at": self._context.now(connection)}
+        connection.execute(insert(audit_log), [{**entry, **common} for entry in entries])
 
     @reads
     def list(
@@ -80,7 +82,7 @@ class AuditStore(Repository):
         actions: Sequence[str] | None = None,
         oldest_first: bool = False,
     ) -> Sequence[AuditEntry]:
-        """The entries that come after the id `cursor`, by default the newest first."""
+        """List entries, newest first by default, continuing from the ID `cursor`."""
         query = select(audit_log).where(audit_log.c.namespace == self._context.namespace)
         if cursor is not None:
             query = query.where(audit_log.c.id > cursor if oldest_first else audit_log.c.id < cursor)
@@ -89,22 +91,28 @@ class AuditStore(Repository):
         if principal is not None:
             query = query.where(audit_log.c.principal == truncate_name(principal))
         if actions is not None:
-            query = query.where(audit_log.c.action.in_([truncate_name(verb) for verb in actions]))
+            query = query.where(audit_log.c.action.in_([truncate_name(action) for action in actions]))
         query = query.order_by(audit_log.c.id if oldest_first else audit_log.c.id.desc()).limit(limit)
         rows = (sanitize_row(audit_log, row)[0] for row in connection.execute(query).mappings().all())
         return [AuditEntry(**{name: value for name, value in row.items() if name != "namespace"}) for row in rows]
 
     @writes
     def purge(self, connection: Connection, before: datetime) -> int:
-        """Delete up to a thousand entries from before this time, and return their number. `StorePermissionDenied` where the
-        trail is append-only."""
+        """Delete up to 1,000 entries older than `before`.
+
+        Returns:
+            The number of deleted entries.
+
+        Raises:
+            StorePermissionDenied: The log is append-only for this database user.
+        """
         return purge_audit_entries(connection, self._context.namespace, before)
 
 
 def find_old_audit_entries(connection: Connection, namespace: str, before: datetime) -> Sequence[int]:
-    """The ids of up to a thousand entries from before this time."""
-    old = select(audit_log.c.id).where(audit_log.c.namespace == namespace, audit_log.c.at < before)
-    return connection.execute(old.order_by(audit_log.c.at).limit(PURGE_BATCH_SIZE)).scalars().all()
+    """Return the IDs of up to 1,000 entries older than `before`."""
+    query = select(audit_log.c.id).where(audit_log.c.namespace == namespace, audit_log.c.at < before)
+    return connection.execute(query.order_by(audit_log.c.at).limit(PURGE_BATCH_SIZE)).scalars().all()
 
 
 def purge_audit_entries(connection: Connection, namespace: str, before: datetime) -> int:

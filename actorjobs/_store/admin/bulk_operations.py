@@ -1,5 +1,7 @@
-"""Changes of many runs that were started in the dashboard or by its API. One process works on each, and all of them can
-show and stop it."""
+"""Track bulk operations that were started from the dashboard or the admin API.
+
+One process executes each operation, but any process can display or stop it.
+"""
 
 from __future__ import annotations
 
@@ -15,31 +17,39 @@ from actorjobs._store.context import Repository, reads, sanitize_text, writes
 from actorjobs._store.records import Operation
 from actorjobs._store.schema.tables import operations
 from actorjobs._store.sql.rows import Row, read_json_column, sanitize_row
+from actorjobs._support.text import plural
 
 OPERATION_RETENTION: Final = timedelta(days=7)
-SILENT: Final = timedelta(seconds=15)
-"""A process that changes many runs writes its progress every second. If it is silent for so long, it has ended."""
-MOST_FAILED: Final = 20
-"""How many runs that could not be changed are kept, each with the beginning of the reason."""
-LONGEST_REASON: Final = 300
+PROGRESS_TIMEOUT: Final = timedelta(seconds=15)
+"""The maximum time between progress reports before a process is presumed dead."""
+MAX_FAILURES: Final = 20
+"""The maximum number of failed runs to store, each with a truncated reason."""
+MAX_REASON_LENGTH: Final = 300
 
 
 class OperationStore(Repository):
-    """`store.operations`."""
+    """The bulk operation repository, available as `store.operations`."""
 
     @writes
     def begin(self, connection: Connection, action: str, target: str, *, scope: str = "") -> int:
-        """Returns its id. Tell how far it is every second, then `finish` it. `scope` says which runs its user sees."""
+        """Create an operation.
+
+        The caller must call `report_progress` every second, and `finish` at the end.
+        `scope` describes which runs the user may see.
+
+        Returns:
+            The ID of the operation.
+        """
         row = {"namespace": self._context.namespace, "action": action, "target": sanitize_text(target), "scope": scope}
-        done = connection.execute(insert(operations).values(**row, seen_at=self._context.now(connection)))
-        return int((done.inserted_primary_key or (0,))[0])
+        result = connection.execute(insert(operations).values(**row, seen_at=self._context.now(connection)))
+        return int((result.inserted_primary_key or (0,))[0])
 
     @writes
     def report_progress(self, connection: Connection, operation_id: int, processed: int, total: int) -> str | None:
-        """Tell how far it is. Returns who has asked to stop it; None if nobody has."""
-        self._change(connection, operation_id, processed=processed, total=total, seen_at=self._context.now(connection))
-        mine = operations.c.namespace == self._context.namespace, operations.c.id == operation_id
-        query = select(operations.c.stopped_by).where(*mine)
+        """Record progress, and return the principal who requested a stop, if any."""
+        self._update(connection, operation_id, processed=processed, total=total, seen_at=self._context.now(connection))
+        conditions = operations.c.namespace == self._context.namespace, operations.c.id == operation_id
+        query = select(operations.c.stopped_by).where(*conditions)
         stopped_by: str | None = connection.execute(query).scalar()
         return stopped_by
 
@@ -56,42 +66,45 @@ class OperationStore(Repository):
         failed: Sequence[tuple[str, str]] = (),
         error: str | None = None,
     ) -> None:
-        """Tell how it ended: see `Operation`. `failed` has the runs with their reasons."""
+        """Record the final result. `failed` contains `(run ID, reason)` pairs."""
         now = self._context.now(connection)
-        reasons = {run_id: (sanitize_text(why) or "")[:LONGEST_REASON] for run_id, why in failed[:MOST_FAILED]}
-        told = {
+        reasons = {
+            run_id: (sanitize_text(reason) or "")[:MAX_REASON_LENGTH] for run_id, reason in failed[:MAX_FAILURES]
+        }
+        values = {
             "runs": runs,
             "processed": processed,
             "total": total,
             "skipped": skipped,
             "error": sanitize_text(error),
         }
-        self._change(connection, operation_id, **told, failed=encode(reasons), seen_at=now, ended_at=now)
+        self._update(connection, operation_id, **values, failed=encode(reasons), seen_at=now, ended_at=now)
 
     @writes
     def stop(self, connection: Connection, operation_id: int, by: str) -> None:
-        """Ask the process that works on it to end it. What it has done stays done."""
-        self._change(connection, operation_id, stopped_by=truncate_name(by))
+        """Request that the operation stop. Changes made so far are kept."""
+        self._update(connection, operation_id, stopped_by=truncate_name(by))
 
-    def _change(self, connection: Connection, operation_id: int, **values: Any) -> None:
-        mine = (operations.c.namespace == self._context.namespace, operations.c.id == operation_id)
-        connection.execute(update(operations).where(*mine).values(**values))
+    def _update(self, connection: Connection, operation_id: int, **values: Any) -> None:
+        conditions = (operations.c.namespace == self._context.namespace, operations.c.id == operation_id)
+        connection.execute(update(operations).where(*conditions).values(**values))
 
     @reads
     def get(self, connection: Connection, operation_id: int) -> Operation | None:
-        """None if there is none with this id."""
-        mine = (operations.c.namespace == self._context.namespace, operations.c.id == operation_id)
-        row = connection.execute(select(operations).where(*mine)).mappings().first()
-        return None if row is None else _operation_of(row, self._context.now(connection))
+        """Fetch an operation, or return `None` if it does not exist."""
+        conditions = (operations.c.namespace == self._context.namespace, operations.c.id == operation_id)
+        row = connection.execute(select(operations).where(*conditions)).mappings().first()
+        return None if row is None else _row_to_operation(row, self._context.now(connection))
 
 
-def _operation_of(row: Row, now: datetime) -> Operation:
+def _row_to_operation(row: Row, now: datetime) -> Operation:
     row, _ = sanitize_row(operations, row)
-    told = {name: value for name, value in row.items() if name not in ("namespace", "seen_at", "failed")}
-    if row["ended_at"] is None and now - row["seen_at"] > SILENT:
-        told["error"] = f"its process ended after {row['processed']:,} of {row['total']:,} runs: start it again"
+    values = {name: value for name, value in row.items() if name not in ("namespace", "seen_at", "failed")}
+    if row["ended_at"] is None and now - row["seen_at"] > PROGRESS_TIMEOUT:
+        total = plural(row["total"], "run", "{:,}".format)
+        values["error"] = f"The process exited after {row['processed']:,} of {total}. Start the operation again."
     failed: Mapping[str, str] = read_json_column(row, "failed", dict, []) or {}
-    return Operation(**told, failed=failed)
+    return Operation(**values, failed=failed)
 
 
 def purge_operations(connection: Connection, namespace: str, now: datetime) -> None:

@@ -1,4 +1,4 @@
-"""Decides whether a text is about one person. It does no I/O."""
+"""Match stored text against a data subject's identifiers, without I/O."""
 
 from __future__ import annotations
 
@@ -13,43 +13,55 @@ from actorjobs._codec.redaction import spellings
 from actorjobs._jobs.partitions import digest_value
 from actorjobs.errors import InvalidOption
 
-SHORTEST_DISTINCT: Final = 8
-SHORTEST_TEXT: Final = 4
+MIN_DISTINCT_LENGTH: Final = 8
+MIN_TEXT_LENGTH: Final = 4
 
 _AFTER_ESCAPE = r"(?<=\\[nrt])|(?<=%[0-9A-Fa-f]{2})"
-_WORD = rf"(?:{_AFTER_ESCAPE}|(?<!\w)(?<!\w[.+'\u2019-]))(?:", r")(?![\w@]|[.+-]\w)"
-"""Around a value. `ada@shop.com` is no word of `mary-ada@shop.com`, `d'ada@shop.com` or `ada@shop.com.au`."""
-_PART = r"(?<![^\W_])(?<!\w[.+'\u2019])(?:", r")(?![^\W_]|@|[.+]\w)"
-"""The same in keys, where - and _ join the parts, too."""
+_WORD_BOUNDARIES = rf"(?:{_AFTER_ESCAPE}|(?<!\w)(?<!\w[.+'\u2019-]))(?:", r")(?![\w@]|[.+-]\w)"
+"""The patterns that surround a value so that it matches only as a whole word.
+
+For example, `ada@shop.com` does not match in `mary-ada@shop.com`, `d'ada@shop.com` or
+`ada@shop.com.au`.
+"""
+_KEY_BOUNDARIES = r"(?<![^\W_])(?<!\w[.+'\u2019])(?:", r")(?![^\W_]|@|[.+]\w)"
+"""The word boundaries for keys, in which `-` and `_` also separate words."""
 
 
 class _Condition:
-    """`payload.PATH=VALUE` or `text=VALUE`."""
+    """A condition of the form `payload.PATH=VALUE` or `text=VALUE`."""
 
-    def __init__(self, given: object) -> None:
-        self.name, _, value = given.partition("=") if isinstance(given, str) else ("", "", "")
-        place, *self.path = self.name.split(".")
-        self.value = value = value.strip()
-        is_field = place == "payload" and bool(self.path) and all(self.path)
+    def __init__(self, condition: object) -> None:
+        self.name, _, value = condition.partition("=") if isinstance(condition, str) else ("", "", "")
+        root, *self.path = self.name.split(".")
+        value = value.strip()
+        self.value = value
+        is_field = root == "payload" and bool(self.path) and all(self.path)
         if not (is_field or self.name == "text") or not value or not value.isprintable():
             raise InvalidOption(
-                "say whose data it is as payload.FIELD=VALUE or text=VALUE: payload.email=a@example.com"
+                "Identify the data subject as payload.FIELD=VALUE or text=VALUE, such as payload.email=a@example.com."
             )
-        if not is_field and len(value) < SHORTEST_TEXT:
+        if not is_field and len(value) < MIN_TEXT_LENGTH:
             raise InvalidOption(
-                f"text= takes at least {SHORTEST_TEXT} characters: use payload.FIELD= for a short value"
+                f"text= requires at least {MIN_TEXT_LENGTH} characters. Use payload.FIELD= for a shorter value."
             )
         self.is_distinct = (
-            not is_field or "@" in value[1:-1] or (len(value) >= SHORTEST_DISTINCT and not value.isdigit())
+            not is_field or "@" in value[1:-1] or (len(value) >= MIN_DISTINCT_LENGTH and not value.isdigit())
         )
-        """Whether the value alone tells the person. 42 may as well be an amount, or the number of an order."""
-        once = {*spellings(value), *spellings(value.lower() if self.is_distinct else value), digest_value(value)}
-        forms = once | {json.dumps(one, ensure_ascii=False)[1:-1] for one in once}  # as a part of stored JSON
-        self.forms = {one.lower() for one in forms}
-        either = "|".join(map(re.escape, sorted(forms)))
+        """Whether the value identifies the subject even outside its field.
+
+        A value such as 42 does not, because it could be an amount or an order number.
+        """
+        plain_forms = {*spellings(value), *spellings(value.lower() if self.is_distinct else value), digest_value(value)}
+        # Also match each form as it is escaped in stored JSON.
+        forms = plain_forms | {json.dumps(form, ensure_ascii=False)[1:-1] for form in plain_forms}
+        self.forms = {form.lower() for form in forms}
+        alternatives = "|".join(map(re.escape, sorted(forms)))
         field = "[._]".join(map(re.escape, self.path))
-        pattern = f"(?i:{either})" if self.is_distinct else rf"(?:payload\.)?{field}(?:[=:] ?|%3D)'?(?:{either})"
-        self.word, self.part = (re.compile(pattern.join(around)) for around in (_WORD, _PART))
+        pattern = (
+            f"(?i:{alternatives})" if self.is_distinct else rf"(?:payload\.)?{field}(?:[=:] ?|%3D)'?(?:{alternatives})"
+        )
+        self.word_pattern = re.compile(pattern.join(_WORD_BOUNDARIES))
+        self.key_pattern = re.compile(pattern.join(_KEY_BOUNDARIES))
 
     def equals(self, value: object) -> bool:
         text = str(value).strip() if isinstance(value, str | int | float) else ""
@@ -57,47 +69,59 @@ class _Condition:
 
     def is_in(self, text: str, *, is_key: bool) -> bool:
         lower = text.lower()
-        if not any(form in lower for form in self.forms):  # much faster than what follows
+        # A substring test is much faster than the regex and the JSON parsing below.
+        if not any(form in lower for form in self.forms):
             return False
-        if (self.part if is_key else self.word).search(text):
+        if (self.key_pattern if is_key else self.word_pattern).search(text):
             return True
         value = try_parse_json(text)
         envelopes = _values_at(value, ["payload"])
-        return any(self.equals(one) for payload in (value, *envelopes) for one in self.values_in(payload))
+        return any(self.equals(candidate) for payload in (value, *envelopes) for candidate in self.values_in(payload))
 
     def values_in(self, payload: Any) -> list[Any]:
-        """What a payload has in this field. Tasks of Django and Celery may have their arguments in `kwargs`."""
+        """Return the payload's values for this field.
+
+        Django and Celery tasks may keep their arguments under `kwargs`.
+        """
         return [*_values_at(payload, self.path), *_values_at(payload, ["kwargs", *self.path])] if self.path else []
 
 
 class DataSubject:
-    """Somebody who is known by one or more values. Each of them is enough. `InvalidOption` for a wrong condition; it
-    does not show the value."""
+    """A person identified by conditions, of which at least one must match.
+
+    An invalid condition raises `InvalidOption`, whose message never includes the value.
+    """
 
     def __init__(self, where: Sequence[str]) -> None:
-        self._conditions = [_Condition(one) for one in where or [""]]
-        self.names = ", ".join(sorted({one.name for one in self._conditions}))
-        """The conditions without their values."""
+        self._conditions = [_Condition(condition) for condition in where or [""]]
+        self.names = ", ".join(sorted({condition.name for condition in self._conditions}))
+        """The condition names, which omit the values and so are safe to record."""
 
-    def is_in(self, text: str, *, is_key: bool = False) -> bool:
-        """Whether a text, which may be JSON, names the person."""
-        return any(one.is_in(text, is_key=is_key) for one in self._conditions)
+    def appears_in(self, text: str, *, is_key: bool = False) -> bool:
+        """Return whether the text, which may be JSON, identifies the subject."""
+        return any(condition.is_in(text, is_key=is_key) for condition in self._conditions)
 
-    def may_be_in(self, text: str, *, only_distinct: bool = False) -> bool:
-        """Whether a text has one of the values, if only as a part of a longer word."""
+    def may_appear_in(self, text: str, *, only_distinct: bool = False) -> bool:
+        """Return whether the text contains any of the values, even as a substring."""
         lower = text.lower()
         return any(
-            form in lower for one in self._conditions if one.is_distinct or not only_distinct for form in one.forms
+            form in lower
+            for condition in self._conditions
+            if condition.is_distinct or not only_distinct
+            for form in condition.forms
         )
 
     def owns(self, payload: Any) -> bool | None:
-        """True if the fields of a payload name only this person, False if they name others, None if it has none."""
-        named = [[*map(one.equals, one.values_in(payload))] for one in self._conditions]
-        return any(all(some) for some in named if some) if any(named) else None
+        """Return whether the payload's fields identify only this subject.
+
+        The result is `None` if the payload has none of the conditions' fields.
+        """
+        matches = [list(map(condition.equals, condition.values_in(payload))) for condition in self._conditions]
+        return any(all(field_matches) for field_matches in matches if field_matches) if any(matches) else None
 
 
 def try_parse_json(text: str | None) -> Any:
-    """The value of JSON text. None for any other text."""
+    """Parse JSON, or return `None` if the text is not valid JSON."""
     try:
         return orjson.loads(text or "null")
     except ValueError:
@@ -105,13 +129,13 @@ def try_parse_json(text: str | None) -> Any:
 
 
 def _values_at(value: Any, path: Sequence[str]) -> Iterator[Any]:
-    """The values at this path. It leads through all items of a list."""
-    left = [(value, 0)]
-    while left:
-        one, depth = left.pop()
-        if isinstance(one, list):
-            left += [(item, depth) for item in one]  # pyright: ignore[reportUnknownVariableType]
+    """Yield the non-null values at the path, descending into every list item."""
+    stack = [(value, 0)]
+    while stack:
+        node, depth = stack.pop()
+        if isinstance(node, list):
+            stack += [(item, depth) for item in node]  # pyright: ignore[reportUnknownVariableType]
         elif depth == len(path):
-            yield from () if one is None else (one,)
-        elif isinstance(one, dict):
-            left.append((cast("dict[str, Any]", one).get(path[depth]), depth + 1))
+            yield from () if node is None else (node,)
+        elif isinstance(node, dict):
+            stack.append((cast("dict[str, Any]", node).get(path[depth]), depth + 1))

@@ -1,6 +1,7 @@
-"""Where the data of one person is, and how it is removed from all but runs, which are deleted as usual.
+"""Locate a data subject's data, and erase it from records other than runs.
 
-No index helps here, and texts may be encrypted. So all rows are read, page by page, and compared in Python.
+Runs are deleted through `RunStore`. No index supports this search and values may be
+encrypted, so all rows are read page by page and matched in Python.
 """
 
 from __future__ import annotations
@@ -35,21 +36,22 @@ from actorjobs._store.sql.rows import Row
 from actorjobs._store.workflows.batches import callback_jobs
 from actorjobs.errors import ActorJobsError
 
-PAGE = 200
+PAGE_SIZE = 200
 ERASED: Final = "[erased]"
 
 Kind: TypeAlias = Literal["run", "batch", "schedule", "limit key", "limit setting", "queue", "operation", "audit entry"]
+"""The kind of record that a `DataLocation` refers to."""
 Texts: TypeAlias = Sequence[tuple[str, str]]
-"""The texts of a row, each after the name of its column, or after `attempts.error` and the like."""
+"""A row's `(column, text)` pairs. Related tables use names like `attempts.error`."""
 
-_CALLS = ("then_calls", "catch_calls", "finally_calls")
-_OF_RUNS = (
+_CALLBACK_COLUMNS = ("then_calls", "catch_calls", "finally_calls")
+_RUN_COLUMNS = (
     *("payload", "constructor_args", "result", "checkpoint", "progress", "tags", "meta", "reason", "script"),
     *("tenant", "partition_key", "idempotency_key", "deduplication_key", "uniqueness_config", "baggage", "tracestate"),
 )
-SEARCHED: Final[Mapping[Kind, tuple[Column[Any], Sequence[str]]]] = {
-    "run": (runs.c.id, _OF_RUNS),
-    "batch": (batches.c.id, ("name", "key", "tenant", *_CALLS)),
+SEARCHED_COLUMNS: Final[Mapping[Kind, tuple[Column[Any], Sequence[str]]]] = {
+    "run": (runs.c.id, _RUN_COLUMNS),
+    "batch": (batches.c.id, ("name", "key", "tenant", *_CALLBACK_COLUMNS)),
     "schedule": (schedules.c.name, ("name", "envelope", "reason", "last_error")),
     "limit key": (limit_keys.c.name, ("name",)),
     "limit setting": (limit_settings.c.name, ("name", "reason")),
@@ -57,26 +59,35 @@ SEARCHED: Final[Mapping[Kind, tuple[Column[Any], Sequence[str]]]] = {
     "operation": (operations.c.id, ("target", "scope", "failed", "error")),
     "audit entry": (audit_log.c.id, ("target", "reason", "tenant")),
 }
-"""For each kind the column that tells its rows apart, and those that can have a person's data."""
-WITH_RUNS: Final[Mapping[Table, Sequence[str]]] = {
+"""Each record kind's identifying column and the columns that can hold personal data."""
+RUN_DETAIL_COLUMNS: Final[Mapping[Table, Sequence[str]]] = {
     attempts: ("error",),
     steps: ("name", "result", "error", "key"),
     events: ("detail",),
 }
-"""The same for what belongs to a run."""
+"""The columns that can hold personal data in the tables that belong to a run."""
 
-_KEYS = {"idempotency_key", "deduplication_key", "tags", "name", "key", "steps.name", "steps.key"}
-_SOURCES = ("replay_of", "input_from", "parent")
+_KEY_COLUMNS = {"idempotency_key", "deduplication_key", "tags", "name", "key", "steps.name", "steps.key"}
+_SOURCE_COLUMNS = ("replay_of", "input_from", "parent")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataLocation:
-    """Something that has data of the person. `id` is the id of a run, a batch, an operation (a change of many runs in
-    the dashboard) or an act (an entry in the audit trail), and the name of anything else.
+    """A stored record that contains a data subject's data.
 
-    `found_in` has columns, such as `payload`, `idempotency_key` or `attempts.error`. `replay_of`, `input_from` and
-    `parent` say that it comes from the person's run `source`: as its replay, its next step in a chain, or its child.
-    `job` and `state` are those of a run."""
+    Attributes:
+        kind: The kind of record. An `"operation"` is a bulk operation that was started
+            from the dashboard or the admin API.
+        id: The ID of a run, batch, operation or audit entry, or the name of any other
+            record.
+        found_in: The matching columns, such as `payload`, `idempotency_key` or
+            `attempts.error`. Three values describe how the run derives from `source`:
+            as its replay (`replay_of`), its next chain link (`input_from`) or its child
+            (`parent`).
+        source: The ID of the subject's run that this run derives from, if any.
+        job: The name of the job, if the record is a run.
+        state: The state, if the record is a run.
+    """
 
     kind: Kind
     id: str
@@ -88,180 +99,237 @@ class DataLocation:
 
 @dataclass(kw_only=True)
 class Search:
-    """A search for a person, and what it has found so far."""
+    """The state of a search for a data subject."""
 
-    person: DataSubject
+    subject: DataSubject
     tenant: str | None
     locations: dict[tuple[Kind, str], DataLocation] = field(default_factory=dict[tuple[Kind, str], DataLocation])
     similar: dict[tuple[Kind, str], DataLocation] = field(default_factory=dict[tuple[Kind, str], DataLocation])
-    """What has a value only as a part of a longer word."""
-    own: set[str] = field(default_factory=set[str])
-    """The runs that are about nobody else. What comes from them is the person's, too."""
-    early: dict[str, str] = field(default_factory=dict[str, str])
-    """For runs that were not read yet, the first run that comes from them. Ids are in the order of time, but the clocks
-    of hosts differ."""
+    """The records that contain a value only as a substring of a longer word."""
+    subject_runs: set[str] = field(default_factory=set[str])
+    """The IDs of the runs that concern only this subject.
+
+    Runs derived from these runs belong to the subject too.
+    """
+    unseen_sources: dict[str, str] = field(default_factory=dict[str, str])
+    """A map from each source run not yet read to the first run derived from it.
+
+    IDs are ordered by time, but clock skew between hosts can put a derived run before
+    its source.
+    """
 
     def columns_in(self, texts: Texts) -> list[str]:
-        """The columns that name the person."""
-        near = [(name, text) for name, text in texts if self.person.may_be_in(text)]
-        found = [name for name, text in near if self.person.is_in(text)]
-        # The key welcome-ada@example.com is Ada's, unless the rest shows that it is about welcome-ada@example.com.
-        if found or all(name in _KEYS for name, _ in near):
-            found += [name for name, text in near if name in _KEYS and self.person.is_in(text, is_key=True)]
-        return [*dict.fromkeys(found)]
+        """Return the columns that identify the subject."""
+        candidates = [(name, text) for name, text in texts if self.subject.may_appear_in(text)]
+        columns = [name for name, text in candidates if self.subject.appears_in(text)]
+        # A key such as `welcome-ada@example.com` matches `ada@example.com`, unless the
+        # other columns show that `welcome-ada@example.com` is itself the address.
+        if columns or all(name in _KEY_COLUMNS for name, _ in candidates):
+            columns += [
+                name for name, text in candidates if name in _KEY_COLUMNS and self.subject.appears_in(text, is_key=True)
+            ]
+        return list(dict.fromkeys(columns))
 
-    def look_at(self, kind: Kind, row: Row, texts: Texts) -> None:
-        key, found = str(row[SEARCHED[kind][0].name]), self.columns_in(texts)
-        about: dict[str, Any] = {}
+    def collect_matches(self, kind: Kind, row: Row, texts: Texts) -> None:
+        """Add the row to `locations` or `similar` if it matches."""
+        key = str(row[SEARCHED_COLUMNS[kind][0].name])
+        columns = self.columns_in(texts)
+        run_fields: dict[str, Any] = {}
         if kind == "run":
-            link = self._follow(row, dict(texts).get("payload"), is_named="payload" in found)
-            about = {"job": row["job"], "state": row["state"], "source": link and row[link]}
-            found += [link] if link else []
+            source_column = self._trace_source(row, dict(texts).get("payload"), in_payload="payload" in columns)
+            run_fields = {"job": row["job"], "state": row["state"], "source": source_column and row[source_column]}
+            columns += [source_column] if source_column else []
         elif kind == "batch":
-            calls = [name for name, text in texts if name in _CALLS and self.others_calls(text) is not None]
-            found = [*dict.fromkeys(found + calls)]
-        if found:
-            self.locations[kind, key] = DataLocation(kind=kind, id=key, found_in=tuple(found), **about)
+            calls = [
+                name for name, text in texts if name in _CALLBACK_COLUMNS and self.remaining_callbacks(text) is not None
+            ]
+            columns = list(dict.fromkeys(columns + calls))
+        if columns:
+            self.locations[kind, key] = DataLocation(kind=kind, id=key, found_in=tuple(columns), **run_fields)
             self.similar.pop((kind, key), None)
-        elif near := [name for name, text in texts if self.person.may_be_in(text, only_distinct=True)]:
-            self.similar[kind, key] = DataLocation(kind=kind, id=key, found_in=tuple(dict.fromkeys(near)), **about)
+        elif candidates := [name for name, text in texts if self.subject.may_appear_in(text, only_distinct=True)]:
+            self.similar[kind, key] = DataLocation(
+                kind=kind, id=key, found_in=tuple(dict.fromkeys(candidates)), **run_fields
+            )
 
-    def _follow(self, row: Row, payload: str | None, *, is_named: bool) -> str | None:
-        """Note whether a run is the person's own. Returns the column that leads to an own run that it comes from."""
-        for name in _SOURCES:
+    def _trace_source(self, row: Row, payload: str | None, *, in_payload: bool) -> str | None:
+        """Record whether the run belongs to the subject.
+
+        Returns:
+            The column that links the run to another run of the subject, if any.
+        """
+        for name in _SOURCE_COLUMNS:
             if row[name] is not None and row[name] > row["id"]:
-                self.early.setdefault(row[name], row["id"])
-        link = next((name for name in _SOURCES if row[name] in self.own), None)
-        owns = self.person.owns(try_parse_json(payload)) if link or is_named else None
-        if owns is False and link != "replay_of":  # a replay may have the corrected address
-            link = None
-        if owns or link:
-            self.own.add(row["id"])
-        return link
+                self.unseen_sources.setdefault(row[name], row["id"])
+        source_column = next((name for name in _SOURCE_COLUMNS if row[name] in self.subject_runs), None)
+        owns = self.subject.owns(try_parse_json(payload)) if source_column or in_payload else None
+        # A replay stays linked even if its payload names a different subject, because
+        # the replay may merely have corrected the email address.
+        if owns is False and source_column != "replay_of":
+            source_column = None
+        if owns or source_column:
+            self.subject_runs.add(row["id"])
+        return source_column
 
-    def others_calls(self, text: str) -> list[Any] | None:
-        """The callbacks of a batch without those of the person. None if it has none of the person."""
+    def remaining_callbacks(self, text: str) -> list[Any] | None:
+        """Return a batch's callbacks, excluding those that concern the subject.
+
+        The result is `None` if no callback concerns the subject.
+        """
         try:
-            envelopes = [{**one} for one in try_parse_json(text)]
-        except TypeError:  # damaged
-            return [] if self.person.is_in(text) else None
-        others = [one for one in envelopes if not self._is_own_call(one)]
-        return others if len(others) < len(envelopes) else None
+            envelopes = [{**envelope} for envelope in try_parse_json(text)]
+        except TypeError:  # The stored value is corrupt.
+            return [] if self.subject.appears_in(text) else None
+        remaining = [envelope for envelope in envelopes if not self._is_subject_callback(envelope)]
+        return remaining if len(remaining) < len(envelopes) else None
 
-    def _is_own_call(self, envelope: Mapping[str, Any]) -> bool:
-        is_child = str(envelope.get("parent")) in self.own and self.person.owns(envelope.get("payload")) is not False
-        return is_child or self.person.is_in(orjson.dumps(envelope).decode())
+    def _is_subject_callback(self, envelope: Mapping[str, Any]) -> bool:
+        is_child = (
+            str(envelope.get("parent")) in self.subject_runs and self.subject.owns(envelope.get("payload")) is not False
+        )
+        return is_child or self.subject.appears_in(orjson.dumps(envelope).decode())
 
 
 class PrivacyStore(Repository):
-    """`store.privacy`."""
+    """The personal data repository, available as `store.privacy`."""
 
     async def search(self, search: Search) -> None:
-        """Look at everything in the namespace, or at what belongs to the tenant of the search."""
-        for kind in SEARCHED:
+        """Scan the whole namespace, or only the records of the search's tenant."""
+        for kind in SEARCHED_COLUMNS:
             await self._scan(search, kind, None)
-            while late := [search.early[run_id] for run_id in search.own & search.early.keys()]:
-                known = len(search.own)
-                await self._scan(search, "run", runs.c.id >= min(late))
-                if len(search.own) == known:
+            while restart_ids := [
+                search.unseen_sources[run_id] for run_id in search.subject_runs & search.unseen_sources.keys()
+            ]:
+                count_before = len(search.subject_runs)
+                await self._scan(search, "run", runs.c.id >= min(restart_ids))
+                if len(search.subject_runs) == count_before:
                     break
-            search.early.clear()
+            search.unseen_sources.clear()
 
     async def _scan(self, search: Search, kind: Kind, start: ColumnElement[bool] | None) -> None:
-        key = SEARCHED[kind][0]
-        while page := await self._page(kind, start):
+        key = SEARCHED_COLUMNS[kind][0]
+        while page := await self._read_page(kind, start):
             for row, texts in page:
-                if search.tenant is None or search.tenant == _tenant_of(row, texts):
-                    search.look_at(kind, row, texts)
+                if search.tenant is None or search.tenant == _get_tenant(row, texts):
+                    search.collect_matches(kind, row, texts)
             start = key > page[-1][0][key.name]
 
     @reads
-    def _page(self, connection: Connection, kind: Kind, start: ColumnElement[bool] | None) -> list[tuple[Row, Texts]]:
+    def _read_page(
+        self, connection: Connection, kind: Kind, start: ColumnElement[bool] | None
+    ) -> list[tuple[Row, Texts]]:
         return self._read(connection, kind, *(() if start is None else (start,)))
 
     def _read(
         self, connection: Connection, kind: Kind, *conditions: ColumnElement[bool], lock: bool = False
     ) -> list[tuple[Row, Texts]]:
-        """The first rows that meet these conditions, each with its texts."""
-        key, names = SEARCHED[kind]
+        """Read the first page of rows that meet the conditions, with their texts."""
+        key, names = SEARCHED_COLUMNS[kind]
         table = key.table
-        more = ("job", "state", *_SOURCES) if kind == "run" else ()
-        columns = [table.c[name] for name in dict.fromkeys((key.name, *names, *more))]
+        extra_names = ("job", "state", *_SOURCE_COLUMNS) if kind == "run" else ()
+        columns = [table.c[name] for name in dict.fromkeys((key.name, *names, *extra_names))]
         query = (
-            select(*columns).where(table.c.namespace == self._context.namespace, *conditions).order_by(key).limit(PAGE)
+            select(*columns)
+            .where(table.c.namespace == self._context.namespace, *conditions)
+            .order_by(key)
+            .limit(PAGE_SIZE)
         )
         rows = self._context.fetch_all(connection, query.with_for_update() if lock else query)
-        theirs = defaultdict[str, list[tuple[str, str]]](list)
-        for other, its in WITH_RUNS.items() if kind == "run" and rows else ():
-            query = select(other.c.run_id, *other.c[*its]).where(among(other.c.run_id, [row["id"] for row in rows]))
+        related_texts = defaultdict[str, list[tuple[str, str]]](list)
+        for related_table, related_names in RUN_DETAIL_COLUMNS.items() if kind == "run" and rows else ():
+            query = select(related_table.c.run_id, *related_table.c[*related_names]).where(
+                among(related_table.c.run_id, [row["id"] for row in rows])
+            )
             for row in self._context.fetch_all(connection, query):
-                theirs[row["run_id"]] += self._texts(row, its, f"{other.name.removeprefix('actorjobs_')}.")
-        return [(row, [*self._texts(row, names), *theirs[row[key.name]]]) for row in rows]
+                related_texts[row["run_id"]] += self._extract_texts(
+                    row, related_names, f"{related_table.name.removeprefix('actorjobs_')}."
+                )
+        return [(row, [*self._extract_texts(row, names), *related_texts[row[key.name]]]) for row in rows]
 
-    def _texts(self, row: Row, names: Sequence[str], prefix: str = "") -> Iterator[tuple[str, str]]:
-        """The texts in these columns. All that is searched is read here."""
+    def _extract_texts(self, row: Row, names: Sequence[str], prefix: str = "") -> Iterator[tuple[str, str]]:
+        """Yield the texts of these columns. All searched text passes through here."""
         for name in names:
             if row[name]:
                 text = str(row[name])
                 if name in ENCRYPTABLE:
-                    check_decrypted(text)  # else the answer would be that nothing is stored
-                yield prefix + name, _without_operator(text) if name == "detail" else text
+                    # Without this check, undecryptable data would be reported as
+                    # absent.
+                    check_decrypted(text)
+                yield prefix + name, _strip_principal(text) if name == "detail" else text
 
     @reads
-    def texts(self, connection: Connection, place: DataLocation) -> Texts:
-        """The texts of a place. Empty if it is gone."""
-        return [one for _, texts in self._read(connection, place.kind, _is_at(place)) for one in texts]
+    def texts(self, connection: Connection, location: DataLocation) -> Texts:
+        """Return the texts of a record, or nothing if it has been deleted."""
+        return [
+            pair for _, texts in self._read(connection, location.kind, _location_condition(location)) for pair in texts
+        ]
 
     @writes
-    def erase(self, connection: Connection, search: Search, places: Sequence[DataLocation]) -> None:
-        """Remove the person from these batches, schedules, limits, queues and operations."""
-        for place in places:
-            table = SEARCHED[place.kind][0].table
-            it = table.c.namespace == self._context.namespace, _is_at(place)
-            for _, texts in self._read(connection, place.kind, _is_at(place), lock=True):
-                found = search.columns_in(texts)
-                if place.kind == "operation" or (place.kind != "batch" and {"name", "envelope"}.intersection(found)):
-                    connection.execute(delete(table).where(*it))
+    def erase(self, connection: Connection, search: Search, locations: Sequence[DataLocation]) -> None:
+        """Remove the subject from batches, schedules, limits, queues and operations."""
+        for location in locations:
+            table = SEARCHED_COLUMNS[location.kind][0].table
+            conditions = table.c.namespace == self._context.namespace, _location_condition(location)
+            for _, texts in self._read(connection, location.kind, _location_condition(location), lock=True):
+                columns = search.columns_in(texts)
+                if location.kind == "operation" or (
+                    location.kind != "batch" and {"name", "envelope"}.intersection(columns)
+                ):
+                    connection.execute(delete(table).where(*conditions))
                     continue
-                # Tenant, name and key of a batch are unique together.
-                instead = f"{ERASED} {place.id}" if place.kind == "batch" else ERASED
-                values = {name: instead for name in found if name not in _CALLS}
+                # Include the ID, because a batch's tenant, name and key must be unique
+                # together.
+                replacement = f"{ERASED} {location.id}" if location.kind == "batch" else ERASED
+                values = {name: replacement for name in columns if name not in _CALLBACK_COLUMNS}
                 for name, text in texts:
-                    if name in _CALLS and (others := search.others_calls(text)) is not None:
-                        calls = orjson.dumps(others).decode()
-                        values[name] = self._context.cipher.encrypt_calls(callback_jobs(calls), place.id, calls)
+                    if name in _CALLBACK_COLUMNS and (remaining := search.remaining_callbacks(text)) is not None:
+                        calls = orjson.dumps(remaining).decode()
+                        values[name] = self._context.cipher.encrypt_calls(callback_jobs(calls), location.id, calls)
                 if values:
-                    connection.execute(update(table).where(*it).values(values))
+                    connection.execute(update(table).where(*conditions).values(values))
 
-    async def erase_in_audit_log(self, places: Collection[DataLocation]) -> str | None:
-        """Remove the person from these entries of the audit trail. Returns why that has failed, if it has: the log
-        may be append-only for this user."""
+    async def erase_in_audit_log(self, locations: Collection[DataLocation]) -> str | None:
+        """Remove the subject from audit entries.
+
+        Returns:
+            An error message if the log is append-only for this database user, or `None`
+            on success.
+        """
 
         def work(connection: Connection) -> None:
-            for place in places:
-                connection.execute(update(audit_log).where(_is_at(place)).values(dict.fromkeys(place.found_in, ERASED)))
+            for location in locations:
+                connection.execute(
+                    update(audit_log)
+                    .where(_location_condition(location))
+                    .values(dict.fromkeys(location.found_in, ERASED))
+                )
 
         try:
             await self._context.database.write(work)
         except ActorJobsError as error:
-            return f"the audit trail still names the person; erase again as a user who may update it: {error}"
+            return (
+                "The audit log still identifies the data subject. "
+                f"Erase again as a database user who can update it. The update failed: {error}"
+            )
         return None
 
     async def wipe(self, *, erased: bool) -> str | None:
-        """See `Database.wipe`."""
+        """Remove deleted data from the database files. See `Database.wipe`."""
         return await self._context.database.wipe(erased=erased)
 
 
-def _is_at(place: DataLocation) -> ColumnElement[bool]:
-    return SEARCHED[place.kind][0] == (int(place.id) if place.kind in ("operation", "audit entry") else place.id)
+def _location_condition(location: DataLocation) -> ColumnElement[bool]:
+    return SEARCHED_COLUMNS[location.kind][0] == (
+        int(location.id) if location.kind in ("operation", "audit entry") else location.id
+    )
 
 
-def _tenant_of(row: Row, texts: Texts) -> object:
+def _get_tenant(row: Row, texts: Texts) -> object:
     envelope: Any = try_parse_json(dict(texts)["envelope"]) if row.get("envelope") else None
     return envelope.get("tenant") if hasattr(envelope, "get") else row.get("tenant")
 
 
-def _without_operator(detail: str) -> str:
-    """Who has canceled a run is not whom the run is about."""
-    told: Any = try_parse_json(detail)
-    return orjson.dumps({**told, "by": None}).decode() if hasattr(told, "get") else detail
+def _strip_principal(detail: str) -> str:
+    """Remove `by` from an event, since the principal is not the run's data subject."""
+    parsed: Any = try_parse_json(detail)
+    return orjson.dumps({**parsed, "by": None}).decode() if hasattr(parsed, "get") else detail

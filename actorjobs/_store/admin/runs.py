@@ -1,4 +1,4 @@
-"""Runs as people and programs look at them and manage them."""
+"""Query and modify runs for the management API."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from actorjobs._store.schema.tables import (
     operations,
     runs,
 )
-from actorjobs._store.search.filters import matching
+from actorjobs._store.search.filters import build_condition
 from actorjobs._store.search.history import build_history
 from actorjobs._store.search.pagination import ID_BATCH_SIZE, Scan, check_cursor
 from actorjobs._store.sql.new_rows import may_be_id
@@ -52,45 +52,56 @@ from actorjobs._store.sql.rows import (
     sanitize_row,
 )
 from actorjobs._store.workflows import transitions as changes
-from actorjobs._store.workflows.batches import count_deleted, leave_batches
+from actorjobs._store.workflows.batches import count_deleted, seal_abandoned_batches
 from actorjobs._store.workflows.steps import BLOCKS_START, end_sleeps, restart_from_step
-from actorjobs._store.workflows.successors import transfer_keys
+from actorjobs._store.workflows.successors import transfer_relations
 from actorjobs.errors import DuplicateRun, RunNotFound, RunStateConflict, ValueRejected
 
-COUNTED_AT_ONCE = 1000
-_MINE = runs.c.namespace == bindparam("namespace"), among(runs.c.id)
-_RUNS, _STATES = select(runs).where(*_MINE), select(runs.c.id, runs.c.state).where(*_MINE)
+COUNT_PAGE_SIZE = 1000
+_BY_IDS = runs.c.namespace == bindparam("namespace"), among(runs.c.id)
+_RUNS = select(runs).where(*_BY_IDS)
+_STATES = select(runs.c.id, runs.c.state).where(*_BY_IDS)
 
 
 class RunStore(Repository):
-    """`store.runs`. Methods that take one run raise `RunNotFound` when the namespace has no such run."""
+    """The run repository, available as `store.runs`.
 
-    def __init__(self, core: StoreContext) -> None:
-        super().__init__(core)
-        self.transactions = core.requests
+    Methods that take a single run ID raise `RunNotFound` if the run does not exist in
+    the namespace.
+    """
+
+    def __init__(self, context: StoreContext) -> None:
+        super().__init__(context)
+        self.transactions = context.requests
 
     @reads
     def get(self, connection: Connection, run_id: str) -> Run:
         return self._get(connection, run_id)
 
     def _get(self, connection: Connection, run_id: str) -> Run:
-        [run] = self._context.load_runs(connection, [self._context.row(connection, run_id)])
+        [run] = self._context.load_runs(connection, [self._context.fetch_run_row(connection, run_id)])
         return run
 
     async def get_each(self, run_ids: Sequence[str], *, for_all: bool = False) -> Sequence[Run | RunNotFound]:
-        """The same for many runs, in the order of `run_ids`. With `for_all` the read does not queue behind other
-        requests. That is for the one task that reads for all callers."""
-        mine = {"namespace": self._context.namespace, "ids": [*filter(may_be_id, run_ids)]}
+        """Fetch runs in the order of `run_ids`.
+
+        With `for_all`, the read bypasses the request limiter. Use it only in the single
+        task that reads on behalf of all callers.
+
+        Returns:
+            Each run, or a `RunNotFound` error if it is missing.
+        """
+        parameters = {"namespace": self._context.namespace, "ids": list(filter(may_be_id, run_ids))}
         read = self._context.database.read if for_all else self._context.requests.read
-        loaded = await read(lambda connection: self._context.fetch_runs(connection, _RUNS, mine))
-        found = {run.id: run for run in loaded}
-        return [found.get(run_id) or self._context.not_found(run_id) for run_id in run_ids]
+        loaded = await read(lambda connection: self._context.fetch_runs(connection, _RUNS, parameters))
+        by_id = {run.id: run for run in loaded}
+        return [by_id.get(run_id) or self._context.not_found(run_id) for run_id in run_ids]
 
     @reads
     def envelope(self, connection: Connection, run_id: str) -> Envelope:
-        """What was asked for when the run was dispatched, without its key: a replay starts from this. If the run waited
-        for others and has not started, the replay waits for them, too."""
-        envelope = row_to_envelope(self._context.row(connection, run_id))
+        """Rebuild the run's envelope for a replay, without the idempotency key."""
+        # If the run has dependencies and has not started, the replay inherits them.
+        envelope = row_to_envelope(self._context.fetch_run_row(connection, run_id))
         query = select(dependencies.c.depends_on_id, dependencies.c.input_fields).where(
             dependencies.c.dependent_id == run_id
         )
@@ -100,117 +111,142 @@ class RunStore(Repository):
         return envelope.model_copy(update={"after": after}) if after else envelope
 
     async def states(self, run_ids: Sequence[str]) -> Mapping[str, RunState]:
-        """The states of these runs; ids that do not exist are left out. For a single caller, who asks for all
-        others."""
-        ids, namespace = [*filter(may_be_id, run_ids)], self._context.namespace
-        parts = [{"namespace": namespace, "ids": ids[start : start + 5000]} for start in range(0, len(ids), 5000)]
+        """Return the states of the runs that exist, by ID.
+
+        Use this only in the single task that reads on behalf of all callers.
+        """
+        ids = list(filter(may_be_id, run_ids))
+        namespace = self._context.namespace
+        chunks = [{"namespace": namespace, "ids": ids[start : start + 5000]} for start in range(0, len(ids), 5000)]
         rows = await self._context.database.read(
-            lambda c: [row for one in parts for row in c.execute(_STATES, one).all()]
+            lambda connection: [row for chunk in chunks for row in connection.execute(_STATES, chunk).all()]
         )
         return {run_id: RunState(state) for run_id, state in rows}
 
     async def count_by_state(self, where: RunFilter) -> Mapping[RunState, int]:
-        """How many runs match, for every state there is."""
-        matches = matching(self._context, where)
+        """Count the matching runs in every state."""
+        matches = build_condition(self._context, where)
 
         def work(connection: Connection) -> dict[RunState, int]:
-            numbers = select(runs.c.state, func.count()).where(matches).group_by(runs.c.state)
-            # In one statement, because a run may go from one part to another between two.
-            query = union_all(*(numbers.where(*part) for part in _countable_parts(where)))
-            counted = {row[0]: row[1] for row in connection.execute(query)}
-            return {state: counted.get(state.value, 0) for state in RunState}
+            count_query = select(runs.c.state, func.count()).where(matches).group_by(runs.c.state)
+            # Use one statement, because a run could change state between two
+            # statements.
+            query = union_all(*(count_query.where(*part) for part in _split_by_index(where)))
+            by_state = {row[0]: row[1] for row in connection.execute(query)}
+            return {state: by_state.get(state.value, 0) for state in RunState}
 
         try:
             return await self._context.requests.read(work)
-        except ValueRejected:  # some payload is not JSON: a list goes past it
-            counts, cursor, is_begun = dict.fromkeys(RunState, 0), None, False
-            while cursor is not None or not is_begun:
-                page = await self.list(where, limit=COUNTED_AT_ONCE, cursor=cursor)
-                cursor, is_begun = page.cursor, True
+        except ValueRejected:
+            # A payload is not valid JSON. Counting page by page skips such rows.
+            counts = dict.fromkeys(RunState, 0)
+            cursor = None
+            has_started = False
+            while cursor is not None or not has_started:
+                page = await self.list(where, limit=COUNT_PAGE_SIZE, cursor=cursor)
+                cursor = page.cursor
+                has_started = True
                 for run in page:
                     counts[run.state] += 1
             return counts
 
     @reads
-    def count_ahead(self, connection: Connection, run: Run, most: int) -> int:
-        """How many due runs of its queue, with the same limits if it has any, go before this waiting one. Counted up to
-        `most`."""
+    def count_ahead(self, connection: Connection, run: Run, limit: int) -> int:
+        """Count up to `limit` due runs that precede this run in its partition."""
         partition_key = select(runs.c.partition_key).where(runs.c.id == run.id).scalar_subquery()
-        mine = (runs.c.namespace == self._context.namespace, as_indexed(WAITING_SQL), runs.c.queue == run.queue)
-        line = (*mine, runs.c.partition_key == partition_key)
+        in_queue = (runs.c.namespace == self._context.namespace, as_indexed(WAITING_SQL), runs.c.queue == run.queue)
+        in_partition = (*in_queue, runs.c.partition_key == partition_key)
         is_due = runs.c.available_at <= self._context.now(connection)
-        urgent = select(runs.c.id).where(*line, runs.c.priority > run.priority, is_due)
+        urgent = select(runs.c.id).where(*in_partition, runs.c.priority > run.priority, is_due)
         is_earlier = runs.c.available_at < run.available_at
-        earlier = select(runs.c.id).where(*line, runs.c.priority == run.priority, is_earlier, is_due)
-        found = [row for query in (urgent, earlier) for row in connection.execute(query.limit(most))]
-        return min(len(found), most)
+        earlier = select(runs.c.id).where(*in_partition, runs.c.priority == run.priority, is_earlier, is_due)
+        rows = [row for query in (urgent, earlier) for row in connection.execute(query.limit(limit))]
+        return min(len(rows), limit)
 
     @reads
-    def waiting(self, connection: Connection, queue: str, most: int) -> Sequence[Run]:
-        """Up to `most` runs that wait in this queue, as its index has them: by lane, priority and when they are due."""
-        line = (runs.c.namespace == self._context.namespace, as_indexed(WAITING_SQL), runs.c.queue == queue)
-        index_hint = self._context.dialect.index_hint(select(runs).where(*line).limit(most), runs, "actorjobs_runs_due")
-        return self._context.fetch_runs(connection, index_hint)
+    def waiting(self, connection: Connection, queue: str, limit: int) -> Sequence[Run]:
+        """Return up to `limit` waiting runs of the queue.
 
-    async def due_with_unknown_jobs(self, queue: str, jobs: Collection[str], most: int) -> Sequence[Run]:
-        """Up to `most` runs whose job is none of `jobs`, among the first thousand that are due in this queue."""
-        line = (runs.c.namespace == self._context.namespace, as_indexed(WAITING_SQL), runs.c.queue == queue)
+        The runs are in index order: by partition, priority and due time.
+        """
+        in_queue = (runs.c.namespace == self._context.namespace, as_indexed(WAITING_SQL), runs.c.queue == queue)
+        query = self._context.dialect.index_hint(select(runs).where(*in_queue).limit(limit), runs, "actorjobs_runs_due")
+        return self._context.fetch_runs(connection, query)
+
+    async def due_with_unknown_jobs(self, queue: str, jobs: Collection[str], limit: int) -> Sequence[Run]:
+        """Return up to `limit` due runs of the queue whose job is not in `jobs`.
+
+        Only the first 1,000 due runs are examined.
+        """
+        in_queue = (runs.c.namespace == self._context.namespace, as_indexed(WAITING_SQL), runs.c.queue == queue)
 
         def work(connection: Connection) -> Sequence[Run]:
             is_due = runs.c.available_at <= self._context.now(connection)
-            first = select(runs).where(*line, is_due).limit(1000).subquery()
-            query = select(first).where(first.c.job.not_in(sorted(jobs))).limit(most)
+            first = select(runs).where(*in_queue, is_due).limit(1000).subquery()
+            query = select(first).where(first.c.job.not_in(sorted(jobs))).limit(limit)
             return self._context.fetch_runs(connection, query)
 
         return await self._context.database.read(work)
 
     @reads
     def summaries(self, connection: Connection, run_ids: Sequence[str], limit: int) -> Sequence[RunSummary]:
-        """The marks of these runs, of the newest `limit` runs, and of up to `limit` runs that wait and that run."""
-        mine = select(*(runs.c[name] for name in SUMMARY_COLUMNS)).where(runs.c.namespace == self._context.namespace)
+        """Summarize these runs, plus the newest, the waiting and the running runs.
+
+        Returns:
+            The summaries, with at most `limit` from each of the three extra groups.
+        """
+        base = select(*(runs.c[name] for name in SUMMARY_COLUMNS)).where(runs.c.namespace == self._context.namespace)
         edge = select(runs.c.id).order_by(runs.c.id.desc()).offset(limit - 1).limit(1)
         oldest = connection.execute(edge).scalar()
-        newest = mine.order_by(runs.c.id.desc()).limit(limit)
-        found = [mine.where(as_indexed(condition)).limit(limit) for condition in (WAITING_SQL, RUNNING_SQL)]
-        found.append(newest if oldest is None else newest.where(runs.c.id >= oldest))
-        marks = {row["id"]: row_to_summary(row) for query in found for row in connection.execute(query).mappings()}
-        others = [run_id for run_id in run_ids if run_id not in marks and may_be_id(run_id)]
-        for start in range(0, len(others), ID_BATCH_SIZE):
-            query = mine.where(runs.c.id.in_(others[start : start + ID_BATCH_SIZE]))
-            marks |= {row["id"]: row_to_summary(row) for row in connection.execute(query).mappings()}
-        return [*marks.values()]
+        newest = base.order_by(runs.c.id.desc()).limit(limit)
+        queries = [base.where(as_indexed(condition)).limit(limit) for condition in (WAITING_SQL, RUNNING_SQL)]
+        queries.append(newest if oldest is None else newest.where(runs.c.id >= oldest))
+        summaries = {
+            row["id"]: row_to_summary(row) for query in queries for row in connection.execute(query).mappings()
+        }
+        remaining = [run_id for run_id in run_ids if run_id not in summaries and may_be_id(run_id)]
+        for start in range(0, len(remaining), ID_BATCH_SIZE):
+            query = base.where(runs.c.id.in_(remaining[start : start + ID_BATCH_SIZE]))
+            summaries |= {row["id"]: row_to_summary(row) for row in connection.execute(query).mappings()}
+        return list(summaries.values())
 
     @reads
     def recent_unencrypted_jobs(self, connection: Connection) -> Sequence[str]:
-        """The jobs of those among the newest thousand runs that should be encrypted, and are not."""
-        begin = func.substr(runs.c.payload, 1, len(ENCRYPTED))
-        newest = select(runs.c.namespace, runs.c.job, begin).order_by(runs.c.id.desc()).limit(1000)
+        """Return the jobs that should be encrypted but have recent plaintext runs.
+
+        Only the newest 1,000 runs are examined.
+        """
+        prefix = func.substr(runs.c.payload, 1, len(ENCRYPTED))
+        newest = select(runs.c.namespace, runs.c.job, prefix).order_by(runs.c.id.desc()).limit(1000)
         plain = {
             job
-            for at, job, text in connection.execute(newest)
-            if at == self._context.namespace and not is_encrypted(text)
+            for namespace, job, text in connection.execute(newest)
+            if namespace == self._context.namespace and not is_encrypted(text)
         }
         return sorted(name for name, job in self._context.cipher.jobs.items() if name in plain and job.encrypt)
 
     @reads
     def change_token(self, connection: Connection) -> str:
-        """A text that changes whenever runs are accepted, start or end, or people change something. It costs a few
-        looks into indexes."""
-        mine = runs.c.namespace == self._context.namespace
-        running = select(func.count(), func.max(runs.c.claimed_at)).where(mine, as_indexed(RUNNING_SQL))
+        """Return a token that changes when runs or operator settings change.
+
+        It reflects dispatches, the start and end of attempts, and audited changes.
+        Computing it takes only a few index lookups.
+        """
+        in_namespace = runs.c.namespace == self._context.namespace
+        running = select(func.count(), func.max(runs.c.claimed_at)).where(in_namespace, as_indexed(RUNNING_SQL))
         newest = (select(func.max(table.c.id)) for table in (runs, events, audit_log))
         seen = select(func.max(operations.c.seen_at)).where(operations.c.namespace == self._context.namespace)
-        found = [connection.execute(query).first() for query in (running, *newest, seen)]
-        return " ".join(str(value) for row in found for value in row or ())
+        rows = [connection.execute(query).first() for query in (running, *newest, seen)]
+        return " ".join(str(value) for row in rows for value in row or ())
 
     async def attempts(self, run_id: str) -> Sequence[Attempt]:
-        """The attempts of a run, the current one at the end."""
+        """Return the run's attempts in order, including the current attempt."""
         return (await self.with_attempts(run_id))[1]
 
     @reads
     def with_attempts(self, connection: Connection, run_id: str) -> tuple[Run, Sequence[Attempt]]:
-        """A run with its attempts."""
-        run = row_to_run(self._context.row(connection, run_id))
+        """Return the run and its attempts."""
+        run = row_to_run(self._context.fetch_run_row(connection, run_id))
         if not run.attempt:
             return run, []
         ended = [row_to_attempt(row, run.trace_id) for row in _attempt_rows(self._context, connection, run_id)]
@@ -218,16 +254,20 @@ class RunStore(Repository):
 
     @reads
     def history(self, connection: Connection, run_id: str) -> Sequence[HistoryEntry]:
-        """Everything that happened to a run, in order."""
-        noted = select(events).where(events.c.run_id == run_id).order_by(events.c.id)
-        run = row_to_run(self._context.row(connection, run_id))
+        """Return the run's history in chronological order."""
+        event_query = select(events).where(events.c.run_id == run_id).order_by(events.c.id)
+        run = row_to_run(self._context.fetch_run_row(connection, run_id))
         ended = _attempt_rows(self._context, connection, run_id)
-        return build_history(run, ended, connection.execute(noted).mappings().all())
+        return build_history(run, ended, connection.execute(event_query).mappings().all())
 
     @writes
     def cancel(self, connection: Connection, run_id: str, reason: str | None, by: str | None) -> Run:
-        """Cancel a waiting run at once, and ask a running one to end. A run that has ended stays as it is."""
-        row = self._context.row(connection, run_id, lock=True)
+        """Cancel a waiting run, or request cancellation of a running run.
+
+        Returns:
+            The run after the change. A finished run is returned unchanged.
+        """
+        row = self._context.fetch_run_row(connection, run_id, lock=True)
         changes.cancel(connection, [row], self._context.now(connection), reason, by)
         return self._get(connection, run_id)
 
@@ -235,8 +275,13 @@ class RunStore(Repository):
     def cancel_many(
         self, connection: Connection, run_ids: Sequence[str], reason: str | None, by: str | None
     ) -> Sequence[Run | None]:
-        """The same for a group, in one transaction; None for a run that is gone, has ended, or is being canceled."""
-        rows = self._locked(connection, run_ids)
+        """Cancel runs in one transaction.
+
+        Returns:
+            For each ID, the updated run, or `None` if the run is missing, finished or
+                already being canceled.
+        """
+        rows = self._lock_rows(connection, run_ids)
         changed = changes.cancel(connection, rows, self._context.now(connection), reason, by)
         return self._reread(connection, run_ids, changed)
 
@@ -244,13 +289,20 @@ class RunStore(Repository):
     def reopen(
         self, connection: Connection, run_id: str, reason: str | None, by: str | None, from_step: str | None = None
     ) -> Run:
-        """Give a run another attempt, which does the steps from this one on again. `RunStateConflict` unless
-        dead-lettered, canceled or expired; `DuplicateRun` when another run has the place of this unique one."""
-        row = self._context.row(connection, run_id, lock=True)
+        """Give a run another attempt, optionally restarting it from a step.
+
+        Returns:
+            The updated run.
+
+        Raises:
+            RunStateConflict: The run is not dead-lettered, canceled or expired.
+            DuplicateRun: Another run holds its unique key.
+        """
+        row = self._context.fetch_run_row(connection, run_id, lock=True)
         advance(RunState(row["state"]), Transition.REOPEN)
-        refused = changes.reopen(connection, [row], self._context.now(connection), reason, by)
-        if refused:
-            raise refused[row["id"]]
+        rejected = changes.reopen(connection, [row], self._context.now(connection), reason, by)
+        if rejected:
+            raise rejected[row["id"]]
         if from_step is not None:
             restart_from_step(self._context, connection, from_step, run_id, run_id)
         return self._get(connection, run_id)
@@ -259,37 +311,51 @@ class RunStore(Repository):
     def reopen_many(
         self, connection: Connection, run_ids: Sequence[str], reason: str | None, by: str | None
     ) -> Sequence[Run | DuplicateRun | None]:
-        """The same for a group, in one transaction; None where the state does not allow it or the run is gone. The
-        batch of a run whose unique place another one has now waits for that one."""
-        rows = [row for row in self._locked(connection, run_ids) if RunState(row["state"]) in REOPENABLE]
-        refused = changes.reopen(connection, rows, self._context.now(connection), reason, by)
-        for row in rows:
-            if row["id"] in refused and row["batch"] is not None and row["replayed_as"] is None:
-                twin = refused[row["id"]].run_id
-                if twin not in ("", row["id"]):
-                    transfer_keys(self._context, connection, row, {"id": twin})
-        found = self._reread(connection, run_ids, [row for row in rows if row["id"] not in refused])
-        return [refused.get(run_id) or run for run_id, run in zip(run_ids, found, strict=True)]
+        """Reopen runs in one transaction.
 
-    def _locked(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Row]:
-        """Those of the runs that exist, locked in the order of their ids, so that two groups never block each other."""
-        ids = [*filter(may_be_id, run_ids)]
-        mine = select(runs).where(runs.c.namespace == self._context.namespace, runs.c.id.in_(ids))
-        return self._context.fetch_all(connection, mine.order_by(runs.c.id).with_for_update())
+        If another run holds a run's unique key, the run's batch waits for that
+        duplicate instead.
+
+        Returns:
+            For each run, the updated run, a `DuplicateRun` error, or `None` if it is
+            missing or in the wrong state.
+        """
+        rows = [row for row in self._lock_rows(connection, run_ids) if RunState(row["state"]) in REOPENABLE]
+        rejected = changes.reopen(connection, rows, self._context.now(connection), reason, by)
+        for row in rows:
+            if row["id"] in rejected and row["batch"] is not None and row["replayed_as"] is None:
+                duplicate_id = rejected[row["id"]].run_id
+                if duplicate_id not in ("", row["id"]):
+                    transfer_relations(self._context, connection, row, {"id": duplicate_id})
+        updated = self._reread(connection, run_ids, [row for row in rows if row["id"] not in rejected])
+        return [rejected.get(run_id) or run for run_id, run in zip(run_ids, updated, strict=True)]
+
+    def _lock_rows(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Row]:
+        """Lock the existing runs in ID order, which prevents deadlocks."""
+        ids = list(filter(may_be_id, run_ids))
+        query = select(runs).where(runs.c.namespace == self._context.namespace, runs.c.id.in_(ids))
+        return self._context.fetch_all(connection, query.order_by(runs.c.id).with_for_update())
 
     def _reread(self, connection: Connection, run_ids: Sequence[str], changed: Sequence[Row]) -> Sequence[Run | None]:
-        """The runs that were changed, in the order of `run_ids`; None in the place of the others."""
+        """Fetch the changed runs in `run_ids` order, with `None` for the rest."""
         if not changed:
             return [None] * len(run_ids)
         query = select(runs).where(runs.c.id.in_([row["id"] for row in changed]))
-        found = {run.id: run for run in self._context.fetch_runs(connection, query)}
-        return [found.get(run_id) for run_id in run_ids]
+        by_id = {run.id: run for run in self._context.fetch_runs(connection, query)}
+        return [by_id.get(run_id) for run_id in run_ids]
 
     @writes
     def reschedule(self, connection: Connection, run_id: str, run_at: datetime, by: str | None) -> Run:
-        """Make a run due at another time, also if it waits for others. `RunStateConflict` unless it waits,
-        `DuplicateRun` when another run has the place of a unique one that has waited for others."""
-        row = self._context.row(connection, run_id, lock=True)
+        """Change when a run is due, even if it is blocked.
+
+        Returns:
+            The updated run.
+
+        Raises:
+            RunStateConflict: The run is not waiting.
+            DuplicateRun: The run was blocked, and another run holds its unique key.
+        """
+        row = self._context.fetch_run_row(connection, run_id, lock=True)
         advance(RunState(row["state"]), Transition.RESCHEDULE)
         for duplicate in self._move(connection, [row], run_at, by).values():
             raise duplicate
@@ -300,49 +366,62 @@ class RunStore(Repository):
     def reschedule_many(
         self, connection: Connection, run_ids: Sequence[str], run_at: datetime | None, by: str | None
     ) -> Sequence[Run | DuplicateRun | None]:
-        """The same for a group, in one transaction, or now without a time. None for runs that do not wait any more, and
-        for those that wait for others."""
-        rows = [row for row in self._locked(connection, run_ids) if RunState(row["state"]) in WAITING]
+        """Reschedule runs in one transaction. If `run_at` is `None`, they are due now.
+
+        Returns:
+            For each run, the updated run, a `DuplicateRun` error, or `None` if it is
+            blocked or no longer waiting.
+        """
+        rows = [row for row in self._lock_rows(connection, run_ids) if RunState(row["state"]) in WAITING]
         rows = [row for row in rows if row["available_at"] < BLOCKED_UNTIL]
-        refused = self._move(connection, rows, run_at, by)
-        found = self._reread(connection, run_ids, [row for row in rows if row["id"] not in refused])
-        return [refused.get(run_id) or run for run_id, run in zip(run_ids, found, strict=True)]
+        rejected = self._move(connection, rows, run_at, by)
+        updated = self._reread(connection, run_ids, [row for row in rows if row["id"] not in rejected])
+        return [rejected.get(run_id) or run for run_id, run in zip(run_ids, updated, strict=True)]
 
     def _move(
         self, connection: Connection, rows: Sequence[Row], run_at: datetime | None, by: str | None
     ) -> dict[str, DuplicateRun]:
-        """Make waiting runs due at another time. Returns, by id, the unique runs whose place another run has."""
+        """Reschedule waiting runs, and return the unique key conflicts by run ID."""
         now = self._context.now(connection)
         due = now if run_at is None else max(run_at.astimezone(UTC), now)
-        refused = changes.reschedule(connection, rows, due, now, by)
-        end_sleeps(connection, [row["id"] for row in rows if row["id"] not in refused], due)
-        return refused
+        rejected = changes.reschedule(connection, rows, due, now, by)
+        end_sleeps(connection, [row["id"] for row in rows if row["id"] not in rejected], due)
+        return rejected
 
     @writes
     def delete(self, connection: Connection, run_id: str) -> None:
-        """`RunStateConflict` while the run is running, unless it is damaged: then its attempt may never end."""
-        row = self._context.row(connection, run_id, lock=True)
+        """Delete a run.
+
+        A corrupt run can be deleted while running, because its attempt may never end.
+
+        Raises:
+            RunStateConflict: The run is running.
+        """
+        row = self._context.fetch_run_row(connection, run_id, lock=True)
         if not _may_be_deleted(row):
-            raise RunStateConflict(f"run {run_id} is running: cancel it first, then delete it")
+            raise RunStateConflict(f"Run {run_id} is running. Cancel it before deleting it.")
         count_deleted(connection, [row])
-        leave_batches(self._context, connection, [run_id])
+        seal_abandoned_batches(self._context, connection, [run_id])
         delete_runs(connection, [run_id])
 
     @writes
     def delete_many(
         self, connection: Connection, run_ids: Sequence[str], *, fail_batches: bool = True
     ) -> Sequence[bool]:
-        """Delete runs in one transaction. The result is `False` for a run that is missing or running.
+        """Delete runs in one transaction.
 
         Without `fail_batches`, a batch continues without its deleted waiting runs.
+
+        Returns:
+            Whether each run was deleted. Missing and running runs are skipped.
         """
-        idle = {row["id"]: row for row in self._locked(connection, run_ids) if _may_be_deleted(row)}
-        if idle:
-            counted = [row for row in idle.values() if fail_batches or row["state"] == RunState.SUCCEEDED]
+        deletable = {row["id"]: row for row in self._lock_rows(connection, run_ids) if _may_be_deleted(row)}
+        if deletable:
+            counted = [row for row in deletable.values() if fail_batches or row["state"] == RunState.SUCCEEDED]
             count_deleted(connection, counted)
-            leave_batches(self._context, connection, sorted(idle))
-            delete_runs(connection, sorted(idle))
-        return [run_id in idle for run_id in run_ids]
+            seal_abandoned_batches(self._context, connection, sorted(deletable))
+            delete_runs(connection, sorted(deletable))
+        return [run_id in deletable for run_id in run_ids]
 
     async def list(
         self,
@@ -353,32 +432,38 @@ class RunStore(Repository):
         oldest_first: bool = False,
         seconds: float | None = None,
     ) -> RunPage:
-        """One page in the order of the ids. It looks for about so many seconds, by default one, and then gives what it
-        has, with a cursor."""
+        """Return one page of runs in ID order.
+
+        After about `seconds` (1 by default), the search returns a partial page with a
+        cursor.
+        """
         scan = Scan(self._context, where, oldest_first=oldest_first)
         return await scan.page(limit=limit, cursor=check_cursor(cursor), seconds=seconds)
 
-    async def counts(self, where: RunFilter, *, most: int, seconds: float | None = None) -> RunCounts:
-        """Count the newest `most` runs that match, or as many as are found in this time."""
-        return await Scan(self._context, where, oldest_first=False).counts(most=most, seconds=seconds)
+    async def counts(self, where: RunFilter, *, limit: int, seconds: float | None = None) -> RunCounts:
+        """Count the newest `limit` matching runs, or as many as time allows."""
+        return await Scan(self._context, where, oldest_first=False).counts(limit=limit, seconds=seconds)
 
-    async def find_by_suffix(self, characters: str, *, most: int, seconds: float) -> tuple[Sequence[str], bool]:
-        """Up to `most` ids that end with these characters, the newest first, and whether all runs were looked at."""
+    async def find_by_suffix(self, suffix: str, *, limit: int, seconds: float) -> tuple[Sequence[str], bool]:
+        """Return up to `limit` IDs with the suffix, and whether the scan finished.
+
+        The newest runs come first.
+        """
         scan = Scan(self._context, RunFilter(), oldest_first=False)
-        return await scan.find_by_suffix(characters, most=most, seconds=seconds)
+        return await scan.find_by_suffix(suffix, limit=limit, seconds=seconds)
 
 
 def _may_be_deleted(row: Row) -> bool:
     return row["state"] != RunState.RUNNING or bool(sanitize_row(runs, row)[1])
 
 
-def _attempt_rows(core: StoreContext, connection: Connection, run_id: str) -> Sequence[Row]:
+def _attempt_rows(context: StoreContext, connection: Connection, run_id: str) -> Sequence[Row]:
     query = select(attempts).where(attempts.c.run_id == run_id).order_by(attempts.c.number)
-    return core.fetch_all(connection, query)
+    return context.fetch_all(connection, query)
 
 
-def _countable_parts(where: RunFilter) -> Sequence[Sequence[ColumnElement[Any]]]:
-    """The runs in parts that have an index of their own, where that helps."""
+def _split_by_index(where: RunFilter) -> Sequence[Sequence[ColumnElement[Any]]]:
+    """Split a count into conditions that can each use an index, where that helps."""
     states = where.state or tuple(RunState)
     is_by_state = where == RunFilter(state=where.state)
     if where.batch is not None or (RunState.SUCCEEDED in states and not is_by_state):

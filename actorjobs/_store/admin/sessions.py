@@ -1,4 +1,4 @@
-"""Who is signed in to the dashboard. Every process that serves it knows the same sessions."""
+"""Store dashboard sessions, so that all dashboard processes share them."""
 
 from __future__ import annotations
 
@@ -10,28 +10,35 @@ from sqlalchemy import Connection, delete, insert, or_, select
 from actorjobs._store.context import Repository, reads, writes
 from actorjobs._store.schema.tables import sessions
 
-MOST_SESSIONS: Final = 100
-"""Of one user. The oldest one ends when there would be more."""
+MAX_SESSIONS: Final = 100
+"""The maximum number of sessions per user. The oldest session is evicted first."""
 
 
 class SessionStore(Repository):
-    """`store.sessions`. A session is known by the digest of its id."""
+    """The session repository (`store.sessions`), keyed by session ID digest."""
 
     @writes
-    def begin(self, connection: Connection, digest: str, name: str, proof: str, lifetime: timedelta) -> None:
-        """Keep a new session of the user with this name, and delete those that are over."""
-        now, mine = self._context.now(connection), sessions.c.namespace == self._context.namespace
-        newest = select(sessions.c.digest).where(mine, sessions.c.name == name).order_by(sessions.c.ends_at.desc())
-        too_many = connection.execute(newest).scalars().all()[MOST_SESSIONS - 1 :]
-        over = select(sessions.c.digest).where(mine, or_(sessions.c.ends_at <= now, sessions.c.digest.in_(too_many)))
-        if digests := connection.execute(over).scalars().all():  # by their keys: MySQL would lock all rows
+    def begin(self, connection: Connection, digest: str, name: str, token_mac: str, lifetime: timedelta) -> None:
+        """Create a session for the user, and delete expired and excess sessions."""
+        now = self._context.now(connection)
+        in_namespace = sessions.c.namespace == self._context.namespace
+        newest = (
+            select(sessions.c.digest).where(in_namespace, sessions.c.name == name).order_by(sessions.c.ends_at.desc())
+        )
+        excess = connection.execute(newest).scalars().all()[MAX_SESSIONS - 1 :]
+        stale = select(sessions.c.digest).where(
+            in_namespace, or_(sessions.c.ends_at <= now, sessions.c.digest.in_(excess))
+        )
+        digests = connection.execute(stale).scalars().all()
+        if digests:
+            # Delete by primary key, because MySQL would otherwise lock all rows.
             connection.execute(delete(sessions).where(sessions.c.digest.in_(digests)))
-        row = {"digest": digest, "name": name, "token_mac": proof, "ends_at": now + lifetime}
+        row = {"digest": digest, "name": name, "token_mac": token_mac, "ends_at": now + lifetime}
         connection.execute(insert(sessions).values(namespace=self._context.namespace, **row))
 
     @reads
     def find(self, connection: Connection, digest: str) -> tuple[str, str] | None:
-        """The name and the proof of the session. None if there is none, or if it is over."""
+        """Return the user name and token MAC, or `None` if missing or expired."""
         query = select(sessions.c.name, sessions.c.token_mac).where(
             sessions.c.digest == digest,
             sessions.c.namespace == self._context.namespace,
@@ -43,5 +50,5 @@ class SessionStore(Repository):
     @writes
     def end(self, connection: Connection, digest: str) -> None:
         """Delete the session."""
-        mine = sessions.c.digest == digest, sessions.c.namespace == self._context.namespace
-        connection.execute(delete(sessions).where(*mine))
+        conditions = sessions.c.digest == digest, sessions.c.namespace == self._context.namespace
+        connection.execute(delete(sessions).where(*conditions))

@@ -1,1 +1,4 @@
-"""One directory per database. To add a database, export a `Backend` and list it in `registry.py`."""
+"""The supported databases, one per directory.
+
+To add a database, export a `Backend` and list it in `registry.py`.
+"""

@@ -1,6 +1,7 @@
-"""A database through the connections of an application that has no event loop, such as Django's.
+"""Database access through a synchronous application's connections, such as Django's.
 
-Nothing here connects, commits or rolls back. Each transaction is a part of the one that the application has open.
+This module never connects, commits, or rolls back by itself. Each store transaction
+joins the transaction that the application has open.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from sqlalchemy.exc import DatabaseError, DataError, DBAPIError, IntegrityError
 from sqlalchemy.pool import NullPool
 
 from actorjobs._store.backends.registry import BACKENDS, BY_SCHEME
-from actorjobs._store.sql.database import OnError, Only, OnNotification, unavailable, value_rejected
+from actorjobs._store.sql.database import OnError, OnNotification, TransactionHint, unavailable_error, value_rejected
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
@@ -29,17 +30,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def _borrowing(dialect: Any) -> Any:
-    """The dialect, but it leaves each connection and its transaction to their owner."""
+def _make_external_dialect(dialect: Any) -> Any:
+    """Subclass a dialect so that the application controls connections and commits."""
 
-    def leave(_dialect: object, _connection: object = None) -> None: ...
+    def do_nothing(_dialect: object, _connection: object = None) -> None: ...
 
-    left = ("on_connect", "do_begin", "do_commit", "do_rollback", "do_close", "do_terminate")
-    return type(dialect.__name__, (dialect,), {"supports_statement_cache": True, **dict.fromkeys(left, leave)})
+    disabled = ("on_connect", "do_begin", "do_commit", "do_rollback", "do_close", "do_terminate")
+    return type(dialect.__name__, (dialect,), {"supports_statement_cache": True, **dict.fromkeys(disabled, do_nothing)})
 
 
 class ExternalDatabase:
-    """A `Database` whose methods never wait: see `answer`."""
+    """A `Database` whose coroutines never suspend, so `resolve_sync` can run them."""
 
     def __init__(
         self,
@@ -51,28 +52,44 @@ class ExternalDatabase:
         renew: Callable[[], bool],
         after_commit: Callable[[Callable[[], object]], object],
     ) -> None:
-        """`backend` is like "postgresql", `driver` the name of the driver's module, `name` that of the database.
-        `connection()` gives the driver's connection of the calling thread, and `atomic()` is a transaction on it, or a
-        savepoint inside of one. `renew()` replaces a connection that is lost; False if a transaction is open on it.
-        `after_commit(call)` calls the function once the transaction of the calling thread is committed, or at once
-        without one."""
+        """Wrap an application's connections.
+
+        Args:
+            backend: The URL scheme, such as "postgresql".
+            driver: The name of the driver's module.
+            name: The name of the database.
+            connection: Returns the driver connection of the calling thread.
+            atomic: Opens a transaction on that connection, or a savepoint if a
+                transaction is already open.
+            renew: Replaces a lost connection. Returns `False` if a transaction is open
+                on it.
+            after_commit: Calls a function after the calling thread's transaction
+                commits, or immediately if there is no transaction.
+
+        Raises:
+            InvalidOption: The backend or driver is not supported.
+        """
         if backend not in BY_SCHEME or driver not in BY_SCHEME[backend].external_drivers:
             by_extra = sorted(BACKENDS, key=attrgetter("extra"))
             drivers = ", ".join(module for supported in by_extra for module in supported.external_drivers)
-            raise InvalidOption(f"no store speaks {backend} through {driver}: use one of {drivers}")
+            raise InvalidOption(f"Unsupported driver {driver!r} for {backend}. Expected one of: {drivers}.")
         self._backend = BY_SCHEME[backend]
         self.errors = self._backend.errors
-        dialect = _borrowing(registry.load(f"{backend}.{self._backend.external_drivers[driver]}"))
-        registry.impls[f"{backend}.borrowed"] = lambda: dialect
-        self.url = URL.create(f"{backend}+borrowed", database=name)
-        self.in_flight = 0  # here nothing goes on while a transaction is open
+        dialect = _make_external_dialect(registry.load(f"{backend}.{self._backend.external_drivers[driver]}"))
+        registry.impls[f"{backend}.external"] = lambda: dialect
+        self.url = URL.create(f"{backend}+external", database=name)
+        # This stays zero, because no other task can run while a transaction is open.
+        self.in_flight = 0
         self.has_autocommit = False
         self._engine = create_engine(self.url, creator=connection, poolclass=NullPool, **self._backend.external_options)
         self._atomic = atomic
         self._renew = renew
         self._after_commit = after_commit
-        self._untold = threading.local()
-        """For each topic, how many runs this thread has not told of yet. After a rollback these are too many."""
+        self._pending = threading.local()
+        """This thread's run counts for notifications not yet sent, by topic.
+
+        A rollback does not reset the counts, so they can be too high.
+        """
 
     @property
     def redacted_url(self) -> str:
@@ -80,63 +97,73 @@ class ExternalDatabase:
 
     @property
     def engine(self) -> AsyncEngine:
-        raise InvalidOption("this store uses the application's own connections")
+        raise InvalidOption("This store has no engine, because it uses the application's own connections.")
 
     @contextmanager
     def begin(self) -> Generator[Connection]:
-        """A transaction, or a savepoint in the one that is open in this thread."""
+        """Open a transaction, or a savepoint if this thread already has one open."""
         with self._atomic(), self._engine.begin() as connection:
             yield connection
 
     def write_sync(self, work: Callable[[Connection], T]) -> T:
-        """`write` for code that is not async."""
-        return self._answered(self.begin, work)
+        """Run `work` in a transaction, from synchronous code."""
+        return self._run_transaction(self.begin, work)
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, throttled: bool = False) -> T:
+    async def write(
+        self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
+    ) -> T:
         return self.write_sync(work)
 
     async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
-        return self._answered(self._engine.connect, work)
+        return self._run_transaction(self._engine.connect, work)
 
-    def _answered(
+    def _run_transaction(
         self, connected: Callable[[], AbstractContextManager[Connection]], work: Callable[[Connection], T]
     ) -> T:
-        for is_last in (False, True):
+        for is_retry in (False, True):
             try:
                 with suppress_instrumentation(), connected() as connection:
                     return work(connection)
             except (IntegrityError, DataError) as error:
                 if not self.is_data_error(error):
-                    raise unavailable(error, self) from error
+                    raise unavailable_error(error, self) from error
                 raise value_rejected(error) from error
             except Exception as error:
                 if isinstance(error, ActorJobsError) and not isinstance(error, StoreUnavailable):
                     raise
-                # If the commit was lost, the same run is dispatched again, which makes no second one.
-                if not is_last and self._renew():
+                # Retrying is safe even if the commit succeeded, because dispatching the
+                # same run ID again creates no duplicate.
+                if not is_retry and self._renew():
                     continue
                 if isinstance(error, DatabaseError):
-                    found = unavailable(error, self)
-                    found.may_have_committed = is_last  # by the first try
-                    raise found from error
+                    translated = unavailable_error(error, self)
+                    # The first try may have committed before the connection was lost.
+                    translated.may_have_committed = is_retry
+                    raise translated from error
                 if isinstance(error, StoreUnavailable):
-                    error.may_have_committed = is_last
+                    error.may_have_committed = is_retry
                 raise
         raise AssertionError("unreachable")
 
     def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:
-        raise InvalidOption("this store belongs to an application without an event loop: nothing can listen here")
+        raise InvalidOption("This store cannot listen for notifications, because its application has no event loop.")
 
     def notify(self, topic: str, count: float) -> None:
-        """After the commit, because PostgreSQL commits transactions with a notification one at a time. If there were
-        several in the transaction, one is sent for all."""
-        if (send := self._backend.external_notify) is not None:
-            self._untold.__dict__[topic] = self._untold.__dict__.get(topic, 0) + count
-            self._after_commit(partial(self._tell, send, topic))
+        """Send one notification per topic after the caller's transaction commits.
 
-    def _tell(self, send: Callable[[Connection, str, float], None], topic: str) -> None:
-        if count := self._untold.__dict__.pop(topic, 0):
-            with suppress(ActorJobsError):  # workers find the run by polling
+        Sending it earlier would be slow, because PostgreSQL serializes the commits of
+        transactions that contain a notification.
+        """
+        send = self._backend.external_notify
+        if send is not None:
+            self._pending.__dict__[topic] = self._pending.__dict__.get(topic, 0) + count
+            self._after_commit(partial(self._send_pending, send, topic))
+
+    def _send_pending(self, send: Callable[[Connection, str, float], None], topic: str) -> None:
+        count = self._pending.__dict__.pop(topic, 0)
+        if count:
+            # If this fails, workers still find the run by polling.
+            with suppress(ActorJobsError):
                 self.write_sync(lambda connection: send(connection, topic, count))
 
     async def wipe(self, *, erased: bool) -> str | None:
@@ -155,10 +182,10 @@ class ExternalDatabase:
 
 
 def resolve_sync(work: Coroutine[Any, Any, T]) -> T:
-    """The result of a coroutine that never waits, such as a method of a store on a `ExternalDatabase`."""
+    """Run a coroutine that never suspends, such as a call to an `ExternalDatabase`."""
     try:
         work.send(None)
-    except StopIteration as done:
-        return done.value  # type: ignore[no-any-return]
+    except StopIteration as stop:
+        return stop.value  # type: ignore[no-any-return]
     work.close()
-    raise RuntimeError("this had to wait for an event loop")
+    raise RuntimeError("The coroutine suspended, so it cannot run without an event loop.")

@@ -36,7 +36,7 @@ def get_backend(url: URL) -> Backend:
     scheme = url.get_backend_name()
     if scheme not in BY_SCHEME:
         prefixes = [re.sub(r"(:/+).*", r"\1", backend.example_url) for backend in BACKENDS]
-        raise InvalidOption(f"no store speaks {scheme!r}: use {_join_choices(prefixes)}")
+        raise InvalidOption(f"Unsupported database URL scheme {scheme!r}. Expected {_join_choices(prefixes)}.")
     return BY_SCHEME[scheme]
 
 
@@ -52,13 +52,16 @@ def parse_url(text: str) -> URL:
         url = make_url(text) if backend is None else backend.parse_url(text)
     except (ArgumentError, ValueError):
         examples = _join_choices([backend.example_url for backend in BACKENDS])
-        raise InvalidOption(f"the store's address is not a URL: write {examples}") from None
+        raise InvalidOption(f"Invalid database URL. Expected a URL such as {examples}.") from None
     if text.partition("?")[0].count("@") > 1:
-        # Otherwise a part of the password could be read as the host, and shown.
-        raise InvalidOption("the store's address has more than one @: write the one in the password as %40, a / as %2F")
+        # Otherwise, part of the password could be parsed as the host and then
+        # displayed.
+        raise InvalidOption(
+            "The database URL contains more than one '@'. In the password, write '@' as %40 and '/' as %2F."
+        )
     if url.port is not None and not 0 < url.port < 65536:
-        raise InvalidOption(f"the store's port lies between 1 and 65535, not {url.port}")
-    get_backend(url)  # rejects an unsupported scheme
+        raise InvalidOption(f"The port in the database URL must be between 1 and 65535, got {url.port}.")
+    get_backend(url)  # Raises if the scheme is unsupported.
     return url
 
 
@@ -67,7 +70,10 @@ def _join_choices(choices: Sequence[str]) -> str:
 
 
 async def open_database(url: str, clock: Clock, *, inline: bool = False) -> Database:
-    """Create the database for a URL. With `inline`, it may block the calling thread."""
+    """Create the `Database` for a URL.
+
+    With `inline`, its transactions may block the calling thread.
+    """
     parsed = parse_url(url)
     backend = get_backend(parsed)
     try:
@@ -75,7 +81,9 @@ async def open_database(url: str, clock: Clock, *, inline: bool = False) -> Data
     except ModuleNotFoundError as error:
         if not backend.extra:
             raise
-        raise InvalidOption(f"{parsed.drivername}:// needs {error.name}: install actorjobs[{backend.extra}]") from None
+        raise InvalidOption(
+            f"{parsed.drivername}:// requires the {error.name} package. Install actorjobs[{backend.extra}]."
+        ) from None
 
 
 def get_dialect(url: URL, clock: Clock) -> Dialect:

@@ -1,4 +1,4 @@
-"""Dispatches: envelopes become rows, in groups or in a transaction of the caller's."""
+"""Inserting runs, in a group commit or in the caller's transaction."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from sqlalchemy import Connection, select
 
-from actorjobs._jobs.dispatch.envelopes import outline
+from actorjobs._jobs.dispatch.envelopes import shared_views
 from actorjobs._model.run import Accepted, Envelope
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import StoreContext, delete_runs
@@ -18,114 +18,121 @@ from actorjobs._store.sql.new_rows import LARGE_INSERT_SIZE, NewRows, envelopes_
 from actorjobs._store.user_transactions import UserTransactions
 from actorjobs.errors import InvalidOption, StoreUnavailable
 
-KEY_WAIT_ALONE_SECONDS = 0.1
+RETRY_LOCK_TIMEOUT = 0.1
 
-GONE = "the run that conflicts with this dispatch kept disappearing: dispatch again"
+CONFLICT_VANISHED = "The run that conflicts with this dispatch kept disappearing. Dispatch again."
 
 
 class Dispatches:
-    """`store.dispatches`: what makes runs."""
+    """The operations that create runs, available as `store.dispatches`."""
 
-    def __init__(self, core: StoreContext, callers: UserTransactions, admission: AdmissionPolicy) -> None:
-        self._context = core
-        self._callers = callers
+    def __init__(self, context: StoreContext, user_transactions: UserTransactions, admission: AdmissionPolicy) -> None:
+        self._context = context
+        self._user_transactions = user_transactions
         self._admission = admission
 
     async def insert(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted | Exception]:
-        """Accept each envelope on its own: a conflict or an error is the answer to that one alone."""
+        """Insert envelopes independently, returning a result or an error for each."""
         database = self._context.database
         if not self._admission.is_needed(envelopes):
-            return await database.write(lambda c: self._accept_plain(c, envelopes), only="one statement")
+            return await database.write(
+                lambda connection: self._accept_plain(connection, envelopes), only="one statement"
+            )
         try:
             return await database.write(lambda connection: self.accept_each(connection, envelopes))
         except LockTimeout:
-            return [await self._accept_alone(envelope) for envelope in envelopes]
+            return [await self._retry_individually(envelope) for envelope in envelopes]
 
     def _accept_plain(self, connection: Connection, envelopes: Sequence[Envelope]) -> list[Accepted | Exception]:
-        """Insert envelopes that can conflict only with an earlier dispatch of themselves."""
+        """Insert envelopes whose only possible conflict is a repeat of their run ID."""
         rows = envelopes_to_rows(envelopes)
-        new = [(one, row) for one, row in zip(envelopes, rows, strict=True) if not isinstance(row, Exception)]
-        went_in = iter(self._context.add_runs(connection, self._context.namespace, new) if new else ())
-        answers: list[Accepted | Exception] = []
+        new = [(envelope, row) for envelope, row in zip(envelopes, rows, strict=True) if not isinstance(row, Exception)]
+        inserted = iter(self._context.add_runs(connection, self._context.namespace, new) if new else ())
+        results: list[Accepted | Exception] = []
         for row in rows:
             if isinstance(row, Exception):
-                answers.append(row)
-            elif next(went_in):
-                answers.append(Accepted(run_id=row["id"], existing=False))
+                results.append(row)
+            elif next(inserted):
+                results.append(Accepted(run_id=row["id"], existing=False))
             else:
-                answers.append(already_inserted(self._context, connection, row["id"]) or StoreUnavailable(GONE))
-        return answers
+                results.append(
+                    already_inserted(self._context, connection, row["id"]) or StoreUnavailable(CONFLICT_VANISHED)
+                )
+        return results
 
-    async def _accept_alone(self, envelope: Envelope) -> Accepted | Exception:
-        """Retry one envelope of a group that timed out waiting for another transaction's lock."""
+    async def _retry_individually(self, envelope: Envelope) -> Accepted | Exception:
+        """Retry one envelope from a group that timed out waiting for a lock."""
 
         def work(connection: Connection) -> Accepted | Exception:
-            return self.accept_each(connection, [envelope], KEY_WAIT_ALONE_SECONDS)[0]
+            return self.accept_each(connection, [envelope], RETRY_LOCK_TIMEOUT)[0]
 
         try:
             return await self._context.database.write(work)
         except LockTimeout:
             return StoreUnavailable(
-                f"another open transaction holds the key or the place of run {envelope.id}: dispatch again later"
+                f"Another open transaction holds the idempotency key or unique key of run {envelope.id}. "
+                "Dispatch again later."
             )
 
     def accept_each(
         self, connection: Connection, envelopes: Sequence[Envelope], key_wait_seconds: float | None = None
     ) -> list[Accepted | Exception]:
-        """`insert` as a part of a transaction of the store's."""
+        """Insert envelopes as `insert` does, within an open store transaction."""
         result = self._admission.admit(connection, envelopes, envelopes_to_rows(envelopes), key_wait_seconds)
         result.apply()
         return result.results
 
     async def insert_all(self, envelopes: Sequence[Envelope], tx: Transaction | None = None) -> Sequence[Accepted]:
-        """Accept all envelopes or none, in the caller's transaction if one is passed.
+        """Insert all envelopes or none, in the caller's transaction if one is passed.
 
-        A database with a single writer commits thousands of plain runs in several parts,
-        so that other writers are not starved.
+        On a database with a single writer, thousands of plain runs are committed in
+        several chunks instead, so that other writers are not starved.
         """
         if tx is not None:
-            return await self._callers.run(tx, lambda connection: self._accept_all(connection, envelopes))
-        most = self._context.dialect.max_insert_size or len(envelopes)
-        if len(envelopes) > most and not self._admission.is_needed(outline(envelopes)):
-            answers: list[Accepted] = []
+            return await self._user_transactions.run(tx, lambda connection: self._accept_all(connection, envelopes))
+        max_size = self._context.dialect.max_insert_size or len(envelopes)
+        if len(envelopes) > max_size and not self._admission.is_needed(shared_views(envelopes)):
+            results: list[Accepted] = []
             try:
-                for start in range(0, len(envelopes), most):
-                    answers += await self.insert_all(envelopes[start : start + most])
+                for start in range(0, len(envelopes), max_size):
+                    results += await self.insert_all(envelopes[start : start + max_size])
             except StoreUnavailable as error:
-                error.may_have_committed |= bool(answers)
+                error.may_have_committed |= bool(results)
                 raise
-            return answers
-        # Much is prepared in a thread of its own, where it holds up neither the loop nor other writers.
+            return results
+        # Build large inserts in a thread, where they block neither the event loop nor
+        # other writers.
         rows = await asyncio.to_thread(envelopes_to_rows, envelopes) if len(envelopes) >= LARGE_INSERT_SIZE else None
         return await self._context.requests.write(lambda connection: self._accept_all(connection, envelopes, rows))
 
     def insert_in(self, envelopes: Sequence[Envelope], tx: Transaction) -> Sequence[Accepted]:
-        """Accept all or none in a synchronous transaction of the caller's, in the caller's thread."""
-        return self._callers.run_sync(tx, lambda connection: self._accept_all(connection, envelopes))
+        """Insert all envelopes or none, in the caller's thread and transaction."""
+        return self._user_transactions.run_sync(tx, lambda connection: self._accept_all(connection, envelopes))
 
     def _accept_all(
         self, connection: Connection, envelopes: Sequence[Envelope], rows: NewRows | None = None
     ) -> list[Accepted]:
-        result = self._admission.admit(connection, envelopes, rows or envelopes_to_rows(envelopes))
-        answers = result.results
-        for index, answer in enumerate(answers):
-            if isinstance(answer, Exception):
-                # The caller's transaction may go on, therefore the others are taken out of it.
-                new = [other.run_id for other in answers if isinstance(other, Accepted) and not other.existing]
-                delete_runs(connection, new)
-                if len(answers) > 1:
-                    answer.args = (f"envelope {index}: {answer}",)
-                raise answer
-        result.apply()
-        return [answer for answer in answers if isinstance(answer, Accepted)]
+        admission = self._admission.admit(connection, envelopes, rows or envelopes_to_rows(envelopes))
+        results = admission.results
+        for index, result in enumerate(results):
+            if isinstance(result, Exception):
+                # The caller may still commit its transaction, so remove the runs that
+                # were inserted.
+                inserted_ids = [other.run_id for other in results if isinstance(other, Accepted) and not other.existing]
+                delete_runs(connection, inserted_ids)
+                if len(results) > 1:
+                    result.args = (f"Envelope {index}: {result}",)
+                raise result
+        admission.apply()
+        return [result for result in results if isinstance(result, Accepted)]
 
 
-def already_inserted(core: StoreContext, connection: Connection, run_id: str) -> Accepted | Exception | None:
-    """The answer when this very run was dispatched before."""
-    of_id = select(runs.c.namespace).where(runs.c.id == run_id)
-    namespace = connection.execute(core.dialect.read_latest(of_id)).scalar()
+def already_inserted(context: StoreContext, connection: Connection, run_id: str) -> Accepted | Exception | None:
+    """Return the dispatch result for an existing run ID, or `None` if it is unused."""
+    query = select(runs.c.namespace).where(runs.c.id == run_id)
+    namespace = connection.execute(context.dialect.read_latest(query)).scalar()
     if namespace is None:
         return None
-    if namespace != core.namespace:
-        return InvalidOption(f"run id {run_id} is taken in another namespace")
+    if namespace != context.namespace:
+        return InvalidOption(f"Run ID {run_id} is already in use in another namespace.")
     return Accepted(run_id=run_id, existing=True)

@@ -1,4 +1,4 @@
-"""The extension points of the store's engine, in the order in which a run meets them.
+"""The store engine's extension points, in the order in which a run reaches them.
 
 | phase    | protocol           | used when                                      |
 |----------|--------------------|------------------------------------------------|
@@ -25,18 +25,18 @@ from actorjobs._store.sql.new_rows import NewRows
 
 
 class AdmissionResult(Protocol):
-    """Runs that are inserted, but have not affected any other run yet."""
+    """Runs that have been inserted but have not yet affected any other run."""
 
     results: list[Accepted | Exception]
     """The result of each envelope, in order."""
 
     def apply(self) -> None:
-        """Change the other runs. Not called if the engine deletes the new runs again."""
+        """Update the affected runs, unless the engine has discarded the new runs."""
         ...
 
 
 class AdmissionPolicy(Protocol):
-    """Inserts runs that may conflict with other runs or refer to them."""
+    """A policy for inserting runs that may conflict with or refer to other runs."""
 
     def is_needed(self, envelopes: Sequence[Envelope]) -> bool:
         """Return `False` if a plain insert is enough for all of the envelopes."""
@@ -47,16 +47,18 @@ class AdmissionPolicy(Protocol):
     ) -> AdmissionResult:
         """Insert each row, or resolve its envelope to an existing run or an error.
 
-        Must also accept envelopes for which `is_needed` returns `False`.
+        Implementations must also accept envelopes for which `is_needed` returns
+        `False`.
 
         Raises:
-            LockTimeout: Waited `lock_timeout` seconds, or a default, for another transaction.
+            LockTimeout: Another transaction held a lock for longer than `lock_timeout`
+                seconds, or the default timeout if that is `None`.
         """
         ...
 
 
 class Claimer(Protocol):
-    """Claims runs by other rules than priority and due time alone."""
+    """A strategy that claims runs by rules beyond priority and due time."""
 
     def handles(self, request: ClaimRequest) -> bool:
         """Return `True` to replace the dialect's claim for this request."""
@@ -68,14 +70,14 @@ class Claimer(Protocol):
 
 
 class SettleHook(Protocol):
-    """Adds work to the transaction that settles attempts."""
+    """A hook that adds work to the transaction that settles attempts."""
 
     def select(self, settlements: Sequence[Settlement]) -> list[Settlement]:
         """Return the settlements that concern this hook."""
         ...
 
     def apply(self, connection: Connection, settled: Sequence[Settlement]) -> Collection[str]:
-        """Process the selected settlements, and return the ids of the runs that this queued.
+        """Process the selected settlements, and return the IDs of any runs it queued.
 
         Raises:
             RestartTransaction: The engine should roll back and settle again.
@@ -84,8 +86,8 @@ class SettleHook(Protocol):
 
 
 class ConflictResolver(Protocol):
-    """Repairs a run whose settlement violates a constraint."""
+    """A function that repairs a run whose settlement violates a constraint."""
 
     def __call__(self, fence: Fence, connection: Connection, /) -> bool:
-        """Return `True` if the conflict is removed, so that the engine should settle again."""
+        """Return `True` if the conflict is resolved and settling should be retried."""
         ...

@@ -1,4 +1,4 @@
-"""Workers: which of them live, by their leases, and what they serve."""
+"""Worker registration, leases, and metadata."""
 
 from __future__ import annotations
 
@@ -15,14 +15,20 @@ from actorjobs._store.schema.tables import FRESH_SECONDS, RESPONSIVE_SQL, SAME_S
 from actorjobs._store.sql.rows import Row, metadata_to_row, parse_worker_metadata, sanitize_row
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 
-_LOCKED = "locked name"
+_LOCK_INFO_KEY = "locked name"
 MAX_LEADERS = 3
-"""So many workers of a fleet look after what needs to be done once for all. If one dies, the others are there."""
-LOCK_COUNTS_FOR = timedelta(minutes=1)
-"""A proxy may keep the connection of a dead host open."""
+"""The number of leaders, which are the workers that do fleet-wide work.
+
+There are several, so that the work continues if a leader dies.
+"""
+LOCK_TRUST_PERIOD = timedelta(minutes=1)
+"""The time since a worker's last heartbeat during which its lock proves it alive.
+
+The period is limited because a proxy may keep a dead host's connection open.
+"""
 
 _ALIVE = "id = :owner AND died_at IS NULL"
-_ELDERS = f"""(SELECT count(*) FROM (
+_RANK_SQL = f"""(SELECT count(*) FROM (
   SELECT 1 AS one FROM actorjobs_workers me JOIN actorjobs_workers w ON w.namespace = me.namespace
     AND w.started_at <= me.started_at AND (w.started_at < me.started_at OR w.id < me.id)
     AND {SAME_SCHEDULES_SQL}
@@ -31,24 +37,26 @@ _ELDERS = f"""(SELECT count(*) FROM (
 
 
 @cache
-def _beat_sql(words: SqlSyntax, *, binds_time: bool) -> Sequence[TextClause]:
-    """The statements of a heartbeat. The last one counts the older workers."""
-    now = last_heartbeat_at = words.now
-    if binds_time:  # this clock may stand still
-        now, last_heartbeat_at = ":now", "CASE WHEN last_heartbeat_at = :now THEN :at ELSE :now END"
-    beat = f"UPDATE actorjobs_workers SET last_heartbeat_at = {last_heartbeat_at}, loop_lag = :loop_lag WHERE {_ALIVE}"
-    rank = _ELDERS.format(now=now, fresh=words.seconds.format(FRESH_SECONDS))
-    if words.returns:
-        return [statement(words, f"{beat} RETURNING {rank}")]
-    return [statement(words, beat), statement(words, f"SELECT {rank} FROM actorjobs_workers WHERE {_ALIVE}")]
+def _build_heartbeat_statements(syntax: SqlSyntax, *, binds_time: bool) -> Sequence[TextClause]:
+    """Build the heartbeat statements, the last of which counts the older workers."""
+    now = last_heartbeat_at = syntax.now
+    # The timestamp must change even if the clock has not advanced.
+    if binds_time:
+        now = ":now"
+        last_heartbeat_at = "CASE WHEN last_heartbeat_at = :now THEN :at ELSE :now END"
+    renew = f"UPDATE actorjobs_workers SET last_heartbeat_at = {last_heartbeat_at}, loop_lag = :loop_lag WHERE {_ALIVE}"
+    rank = _RANK_SQL.format(now=now, fresh=syntax.seconds.format(FRESH_SECONDS))
+    if syntax.has_returning:
+        return [statement(syntax, f"{renew} RETURNING {rank}")]
+    return [statement(syntax, renew), statement(syntax, f"SELECT {rank} FROM actorjobs_workers WHERE {_ALIVE}")]
 
 
 class Workers(Repository):
-    """`store.workers`: the leases of worker processes."""
+    """The leases of worker processes, available as `store.workers`."""
 
     @writes
     def register(self, connection: Connection, worker: WorkerInfo) -> datetime:
-        """Register a lease; the database's time."""
+        """Create a worker's lease, and return the store's current time."""
         now = self._context.now(connection)
         connection.execute(
             insert(workers).values(
@@ -65,39 +73,53 @@ class Workers(Repository):
         return now
 
     async def heartbeat(self, owner: str, *, loop_lag: float = 0.0) -> int | None:
-        """Renew the lease and return the number of older active workers, up to `MAX_LEADERS`.
+        """Renew the lease and count the older active workers, up to `MAX_LEADERS`.
 
-        Returns `None` if this worker has been declared dead. Workers with a stalled event
-        loop do not count, nor do workers of another release of the application, because
-        each release needs its own watchers.
+        Workers with a stalled event loop are not counted. Workers with a different
+        schedules digest are not counted either, because each version of the application
+        needs its own leaders.
 
-        A change of `last_heartbeat_at` is how others see that the worker lives. While it cannot beat, its open connection shows
-        that: see `without_connection`. So spare connections are closed just before a beat."""
+        Other workers treat a change in `last_heartbeat_at` as proof of life. While a
+        worker cannot send heartbeats, its open connection is the proof instead (see
+        `without_connection`). Idle connections are therefore closed before the
+        heartbeat, so that the connection used for the heartbeat stays open.
+
+        Returns:
+            The number of older workers, or `None` if this worker was declared dead.
+        """
         await self._context.database.close_idle()
-        return await self._context.database.write(lambda one: self._beat(one, owner, loop_lag), only="one write")
+        return await self._context.database.write(
+            lambda connection: self._send_heartbeat(connection, owner, loop_lag), only="one write"
+        )
 
-    def _beat(self, connection: Connection, owner: str, loop_lag: float) -> int | None:
+    def _send_heartbeat(self, connection: Connection, owner: str, loop_lag: float) -> int | None:
         self._lock_name(connection, owner)
-        dialect, values = self._context.dialect, dict[str, object](owner=owner, loop_lag=loop_lag)
+        dialect = self._context.dialect
+        values: dict[str, object] = {"owner": owner, "loop_lag": loop_lag}
         if dialect.binds_time:
-            values |= {"now": (at := self._context.clock.now()), "at": at + MICROSECOND}
-        results = [connection.execute(one, values) for one in _beat_sql(dialect.syntax, binds_time=dialect.binds_time)]
+            now = self._context.clock.now()
+            values |= {"now": now, "at": now + MICROSECOND}
+        statements = _build_heartbeat_statements(dialect.syntax, binds_time=dialect.binds_time)
+        results = [connection.execute(sql, values) for sql in statements]
         return results[-1].scalar()
 
     def _lock_name(self, connection: Connection, owner: str) -> None:
-        if connection.info.get(_LOCKED) != owner and self._context.dialect.lock_name(connection, owner):
-            connection.info[_LOCKED] = owner
+        if connection.info.get(_LOCK_INFO_KEY) != owner and self._context.dialect.lock_name(connection, owner):
+            connection.info[_LOCK_INFO_KEY] = owner
 
     @reads
     def without_connection(self, connection: Connection, silent: Sequence[WorkerInfo]) -> Sequence[WorkerInfo]:
-        """Those of the workers whose heartbeat has no open connection any more, or was last heard of a minute ago."""
-        since = self._context.now(connection) - LOCK_COUNTS_FOR
+        """Return the workers that are not proven alive by an open connection.
+
+        A connection counts only within `LOCK_TRUST_PERIOD` of the last heartbeat.
+        """
+        since = self._context.now(connection) - LOCK_TRUST_PERIOD
         return [
-            one
-            for one in silent
-            if one.last_heartbeat_at is None
-            or one.last_heartbeat_at < since
-            or not self._context.dialect.is_locked(connection, one.id)
+            worker
+            for worker in silent
+            if worker.last_heartbeat_at is None
+            or worker.last_heartbeat_at < since
+            or not self._context.dialect.is_locked(connection, worker.id)
         ]
 
     @writes
@@ -107,24 +129,34 @@ class Workers(Repository):
 
     @writes
     def set_blocking_run(self, connection: Connection, owner: str, run_id: str) -> None:
-        """Note which run is bringing this worker down, so that only this run is counted as lost."""
+        """Record the run that is blocking this worker's event loop.
+
+        If the worker is declared dead, only this run's attempt counts as lost.
+        """
         connection.execute(update(workers).where(workers.c.id == owner).values(blocking_run_id=run_id))
 
     @writes
     def update_metadata(self, connection: Connection, owner: str, metadata: WorkerMetadata) -> None:
-        """Note what this worker serves, so that others can tell why a run does not start."""
+        """Save a worker's metadata, which helps explain why a run has not started."""
         connection.execute(update(workers).where(workers.c.id == owner).values(metadata_to_row(metadata)))
 
     @writes
     def declare_dead(self, connection: Connection, seen: Sequence[WorkerInfo]) -> Sequence[str]:
-        """Mark these workers as dead, except those that have renewed their lease since; the ids of those marked."""
+        """Mark workers as dead unless they have renewed their lease since `seen`.
+
+        Returns:
+            The IDs of the workers that were marked.
+        """
         unchanged = or_(
             false(),
-            *(and_(workers.c.id == one.id, workers.c.last_heartbeat_at == one.last_heartbeat_at) for one in seen),
+            *(
+                and_(workers.c.id == worker.id, workers.c.last_heartbeat_at == worker.last_heartbeat_at)
+                for worker in seen
+            ),
         )
-        dying = and_(workers.c.namespace == self._context.namespace, workers.c.died_at.is_(None), unchanged)
-        # A row that is locked is skipped: that worker is just renewing its lease.
-        query = select(workers.c.id).where(dying).order_by(workers.c.id).with_for_update(skip_locked=True)
+        expired = and_(workers.c.namespace == self._context.namespace, workers.c.died_at.is_(None), unchanged)
+        # Skip locked rows, because those workers are renewing their lease right now.
+        query = select(workers.c.id).where(expired).order_by(workers.c.id).with_for_update(skip_locked=True)
         ids = [row.id for row in connection.execute(query)]
         if ids:
             died_at = self._context.now(connection)
@@ -133,36 +165,51 @@ class Workers(Repository):
 
     @reads
     def find_metrics_leader(self, connection: Connection) -> str | None:
-        """The id of the oldest living worker that reports metrics, or has not said yet what it serves."""
-        measures = or_(
+        """Return the ID of the oldest active worker that may report metrics.
+
+        A worker that has not saved its metadata yet is assumed to report metrics.
+        """
+        reports_metrics = or_(
             workers.c.metadata.is_(None), self._context.dialect.contains(workers.c.metadata, '"reports_metrics":true')
         )
-        living = workers.c.namespace == self._context.namespace, workers.c.died_at.is_(None)
-        query = select(workers.c.id).where(*living, measures).order_by(workers.c.started_at, workers.c.id)
+        active = workers.c.namespace == self._context.namespace, workers.c.died_at.is_(None)
+        query = select(workers.c.id).where(*active, reports_metrics).order_by(workers.c.started_at, workers.c.id)
         return connection.execute(query.limit(1)).scalar()
 
     @reads
     def list(
         self, connection: Connection, ids: Sequence[str] | None = None, *, with_metadata: bool = True
     ) -> Sequence[WorkerInfo]:
-        """All workers, dead ones too, in the order of their start. With `ids` only these. What they serve has some
-        kilobytes for each."""
-        mine = workers.c.namespace == self._context.namespace
-        columns = [*(workers.c[name] for name in _SAME), workers.c.died_at]
+        """Return all workers, or those in `ids`, oldest first and including dead ones.
+
+        Pass `with_metadata=False` to avoid reading several kilobytes per worker.
+        """
+        in_namespace = workers.c.namespace == self._context.namespace
+        columns = [*(workers.c[name] for name in _INFO_COLUMNS), workers.c.died_at]
         query = select(*columns, workers.c.metadata if with_metadata else null().label("metadata"))
-        query = query.where(mine).order_by(workers.c.started_at, workers.c.id)
+        query = query.where(in_namespace).order_by(workers.c.started_at, workers.c.id)
         if ids is not None:
             query = query.where(workers.c.id.in_(ids))
-        return [_worker_of(row) for row in connection.execute(query).mappings()]
+        return [_row_to_worker(row) for row in connection.execute(query).mappings()]
 
 
-_SAME = ("id", "host", "boot_id", "pid", "lock_path", "started_at", "last_heartbeat_at", "blocking_run_id", "loop_lag")
+_INFO_COLUMNS = (
+    "id",
+    "host",
+    "boot_id",
+    "pid",
+    "lock_path",
+    "started_at",
+    "last_heartbeat_at",
+    "blocking_run_id",
+    "loop_lag",
+)
 
 
-def _worker_of(row: Row) -> WorkerInfo:
+def _row_to_worker(row: Row) -> WorkerInfo:
     row, _ = sanitize_row(workers, row)
     return WorkerInfo(
-        **{name: row[name] for name in _SAME},
+        **{name: row[name] for name in _INFO_COLUMNS},
         is_dead=row["died_at"] is not None,
         metadata=parse_worker_metadata(row["metadata"]),
     )

@@ -1,1 +1,1 @@
-"""Concurrency limits, rate limits, circuit breakers and fair scheduling."""
+"""Concurrency limits, rate limits, circuit breakers and fair queueing."""

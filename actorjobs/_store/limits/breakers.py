@@ -1,4 +1,4 @@
-"""Count the outcomes of attempts in circuit breakers."""
+"""Record the outcomes of attempts in circuit breakers."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ _COUNTED = (Outcome.SUCCEEDED, Outcome.FAILED, Outcome.TIMED_OUT)
 class BreakerHook:
     """The `SettleHook` of circuit breakers."""
 
-    def __init__(self, core: StoreContext, locks: KeyLocks) -> None:
-        self._context = core
+    def __init__(self, context: StoreContext, locks: KeyLocks) -> None:
+        self._context = context
         self._locks = locks
 
     def select(self, settlements: Sequence[Settlement]) -> list[Settlement]:
@@ -40,11 +40,11 @@ class BreakerHook:
         keys = {key for settlement in counted for key in self._breaker_keys(settlement.claim.partition_key)}
         locked = self._locks.lock(connection, keys)
         if isinstance(locked, MissingKeys):
-            return ()  # deleted after a month without a claim
+            return ()  # The key was purged after a month without a claim.
         for settlement in counted:
             started = to_micros(settlement.claim.claimed_at)
             for key in keys.intersection(parse_limit_keys(settlement.claim.partition_key)):
-                locked.limiters[key].record_outcome(started, has_failed=settlement.outcome is not Outcome.SUCCEEDED)
+                locked.limiters[key].record_outcome(started, failed=settlement.outcome is not Outcome.SUCCEEDED)
         self._locks.save(connection, locked)
         return ()
 

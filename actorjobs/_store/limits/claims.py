@@ -1,4 +1,4 @@
-"""Claim runs from lanes, within the limits of their keys and with fair shares."""
+"""Claim runs from partitions, subject to limits and fair queueing."""
 
 from __future__ import annotations
 
@@ -28,20 +28,32 @@ from actorjobs._store.schema.columns import to_micros
 from actorjobs._store.sql.rows import read_json_column
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
-LINED_UP_AT_ONCE = 2000
-LINE_UP_SECONDS = 0.1
-"""While there is work, claims look this often for runs that have become due. It takes a tenth of the time at most:
-after the first limit of a queue, all its runs have to be lined up."""
-FEW_LANES = 4
-"""A claim takes several runs from the first 4 lanes, and one from each other lane."""
-WARM_UP_SECONDS, COLD_START = 0.5, 100_000
-"""In the first half second of a process, a handler may begin up to 100,000 microseconds after its run was claimed."""
+ASSIGN_BATCH_SIZE = 2000
+ASSIGN_INTERVAL = 0.1
+"""The minimum interval between partition assignments while there are runs to claim.
+
+The interval grows so that assignment takes at most a tenth of the time. This matters
+when a queue gets its first limit and all its runs must be assigned.
+"""
+READ_AHEAD_PARTITIONS = 4
+"""The number of partitions from which a claim takes several runs.
+
+It takes one run from each of the other partitions.
+"""
+WARM_UP_SECONDS = 0.5
+COLD_START_DELAY = 100_000
+"""The delay between a claim and its handler's start in a newly started process.
+
+The value is in microseconds. Rate limits allow for this delay during the
+`WARM_UP_SECONDS` that follow the first claim.
+"""
 
 
 class KeysMissing(Exception):
-    """Rolls back a claim so that another transaction can create the rows of new keys.
+    """A signal to roll back a claim because some limit keys have no row yet.
 
-    Two claims that created rows themselves could deadlock. The retry reuses `candidates`.
+    A separate transaction creates the rows, because two claims that created rows
+    themselves could deadlock. The retry reuses `candidates`.
     """
 
     def __init__(self, keys: Collection[str], candidates: Candidates) -> None:
@@ -51,16 +63,16 @@ class KeysMissing(Exception):
 
 
 class LimitsAdopted(Exception):
-    """Rolls back a claim that took runs without the limits of a newer worker."""
+    """A signal to roll back a claim that ignored the limits of a newer worker."""
 
 
 @dataclass(slots=True)
-class _Queue:
+class _QueueState:
     """The state that this process keeps for a queue between claims."""
 
-    shares: FairQueueState
+    fairness: FairQueueState
     cursor: PartitionCursor = field(default_factory=PartitionCursor)
-    line_up_at: float = 0.0
+    assign_at: float = 0.0
 
 
 @dataclass(slots=True)
@@ -71,24 +83,24 @@ class _Scan:
     request: ClaimRequest
     owner: str
     where: Mapping[str, Any]
-    queue: _Queue
+    queue: _QueueState
     candidates: Candidates
-    has_lined_up: bool = False
-    """Whether this transaction has moved runs into lanes."""
-    line_up_in: float | None = None
-    """The seconds until the next line-up, if this transaction skipped it."""
+    has_assigned: bool = False
+    """Whether this transaction has assigned runs to partitions."""
+    assign_in: float | None = None
+    """The seconds until the next assignment, if this transaction skipped assignment."""
 
 
 class PartitionClaimer:
-    """The `Claimer` of queues that have limits or fair shares."""
+    """The `Claimer` for queues that have limits or fair queueing."""
 
-    def __init__(self, core: StoreContext, locks: KeyLocks) -> None:
-        self._context = core
+    def __init__(self, context: StoreContext, locks: KeyLocks) -> None:
+        self._context = context
         self._locks = locks
-        self._sql = PartitionSql(core.dialect.syntax, core.clock)
-        self._versions = LimitVersions(core)
+        self._sql = PartitionSql(context.dialect.syntax, context.clock)
+        self._versions = LimitVersions(context)
         self._warm_at = math.inf
-        self._queues: dict[str, _Queue] = {}
+        self._queues: dict[str, _QueueState] = {}
 
     def handles(self, request: ClaimRequest) -> bool:
         return request.partitioned
@@ -106,7 +118,9 @@ class PartitionClaimer:
                 candidates = {}
 
     def claim(self, connection: Connection, request: ClaimRequest, owner: str, candidates: Candidates) -> ClaimResult:
-        """Find candidates unless some are passed, lock their keys, and claim those that fit.
+        """Lock the candidates' limit keys, and claim the runs that the limits allow.
+
+        If `candidates` is empty, this method finds the candidates first.
 
         Raises:
             KeysMissing: A limit key is used for the first time.
@@ -114,84 +128,94 @@ class PartitionClaimer:
             LimitsAdopted: A newer worker has limits that this claim did not apply.
         """
         scan = self._scan(connection, request, owner, candidates)
-        if not scan.candidates and not self._context.partitions.governs(request.queue):
-            return ClaimResult(claims=())  # the claim without lanes reports the next due time
+        if not scan.candidates and not self._context.partitions.is_partitioned(request.queue):
+            return ClaimResult(claims=())  # The unpartitioned claim reports the next due time.
         locked = self._lock_keys(scan)
-        capacity = Capacity(request.limit, {key: gate.available for key, gate in locked.limiters.items()})
+        capacity = Capacity(request.limit, {key: limiter.available for key, limiter in locked.limiters.items()})
         claims = self._take(scan, capacity, owner, locked.now)
         return self._finish(scan, claims, locked, capacity)
 
     # --- finding runs ------------------------------------------------------------------------------------------------
 
     def _scan(self, connection: Connection, request: ClaimRequest, owner: str, candidates: Candidates) -> _Scan:
-        """Find candidates, and line up newly due runs if there are none or it is time to."""
+        """Find candidates, and assign newly due runs to partitions if necessary.
+
+        Assignment happens when there are no candidates or its interval has elapsed.
+        """
         queue = self._queues.get(request.queue)
         if queue is None:
-            shares = FairQueueState(lambda share: self._context.partitions.weight(request.queue, share))
-            queue = self._queues[request.queue] = _Queue(shares)
+            fairness = FairQueueState(lambda fairness_key: self._context.partitions.weight(request.queue, fairness_key))
+            queue = self._queues[request.queue] = _QueueState(fairness)
         queue.cursor.expire_hot_partition()
-        scan = _Scan(connection, request, owner, self._sql.where(self._context.namespace, request), queue, candidates)
+        scan = _Scan(
+            connection, request, owner, self._sql.common_parameters(self._context.namespace, request), queue, candidates
+        )
         scan.candidates = candidates or self._find(scan)
         started = time.monotonic()
-        if scan.candidates and started < queue.line_up_at and not self._context.clock.is_virtual:
-            scan.line_up_in = queue.line_up_at - started
+        if scan.candidates and started < queue.assign_at and not self._context.clock.is_virtual:
+            scan.assign_in = queue.assign_at - started
             return scan
-        scan.has_lined_up = self._line_up(scan)
+        scan.has_assigned = self._assign_partitions(scan)
         elapsed = time.monotonic() - started
-        queue.line_up_at = started + elapsed + max(LINE_UP_SECONDS, 9 * elapsed)
-        if scan.has_lined_up:
+        queue.assign_at = started + elapsed + max(ASSIGN_INTERVAL, 9 * elapsed)
+        if scan.has_assigned:
             scan.candidates = self._find(scan)
         return scan
 
     def _find(self, scan: _Scan) -> Candidates:
         if scan.request.poison_candidates:
-            return self._sql.poisoned(scan.connection, scan.where, MAX_PARTITIONS)
+            return self._sql.find_poison_candidates(scan.connection, scan.where, MAX_PARTITIONS)
         return scan.queue.cursor.next(scan.request.limit, partial(self._sql.partitions, scan.connection, scan.where))
 
-    def _line_up(self, scan: _Scan, old: str = "") -> bool:
-        """Move due runs from the lane `old` into the lanes of their limits. Returns whether there were any."""
+    def _assign_partitions(self, scan: _Scan, old: str = "") -> bool:
+        """Move due runs from the partition `old` to the partitions for their limits.
+
+        Returns:
+            `True` if there were any runs to move.
+        """
         partitions = self._context.partitions
         request = scan.request
         jobs = request.jobs
-        if not (old or partitions.governs(request.queue)):
+        if not (old or partitions.is_partitioned(request.queue)):
             jobs = {job: version for job, version in jobs.items() if partitions.is_limited(job)}
-        rows = self._movable(scan, jobs, old)
-        placed: list[tuple[str, str]] = []
-        known: dict[Any, str] = {}
-        """The lanes of runs whose payloads say nothing of their limits."""
+        rows = self._lock_movable(scan, jobs, old)
+        assignments: list[tuple[str, str]] = []
+        # Runs of the same kind share a partition key, unless their limits depend on the payload.
+        keys_by_kind: dict[Any, str] = {}
         for run_id, job, version, tenant, priority, payload, has_steps in rows:
             kind = run_id if partitions.reads_payload(job, request.queue) else (job, tenant, priority, has_steps)
-            if kind not in known:
+            if kind not in keys_by_kind:
                 # Decrypted here rather than on fetch, because most payloads are never read.
                 plaintext = self._context.cipher.decrypt(run_id, payload)
-                run = _run_of(request.queue, run_id, job, version, tenant, priority, plaintext)
-                with suppress_instrumentation(suppress=False):  # `by=` may be the application's function
-                    known[kind] = partitions.compute_key(run, strict=False, resumed=bool(has_steps))
-            placed.append((known[kind], run_id))
-        placed.sort()
-        for partition_key, group in groupby(placed, key=lambda one: one[0]):
+                run = _partial_envelope(request.queue, run_id, job, version, tenant, priority, plaintext)
+                with suppress_instrumentation(suppress=False):  # `by=` may call application code.
+                    keys_by_kind[kind] = partitions.compute_key(run, strict=False, resumed=bool(has_steps))
+            assignments.append((keys_by_kind[kind], run_id))
+        assignments.sort()
+        for partition_key, group in groupby(assignments, key=lambda assignment: assignment[0]):
             self._sql.assign(scan.connection, [run_id for _, run_id in group], partition_key)
         return bool(rows)
 
-    def _movable(self, scan: _Scan, jobs: Mapping[str, int], partition_key: str) -> Sequence[Any]:
-        """Lock the due runs of a lane, except those that a newer worker would move back."""
+    def _lock_movable(self, scan: _Scan, jobs: Mapping[str, int], partition_key: str) -> Sequence[Any]:
+        """Lock a partition's due runs, except those a newer worker would move back."""
         if not jobs:
             return ()
         queue = scan.request.queue
         where = scan.where
         if jobs is not scan.request.jobs:
-            where = self._sql.where(self._context.namespace, replace(scan.request, jobs=jobs))
-        rows = self._sql.within(scan.connection, where, partition_key, LINED_UP_AT_ONCE)
+            where = self._sql.common_parameters(self._context.namespace, replace(scan.request, jobs=jobs))
+        rows = self._sql.lock_due(scan.connection, where, partition_key, ASSIGN_BATCH_SIZE)
         if not rows:
             return ()
         newer = self._versions.superseded(scan.connection, scan.owner, queue, {row[1] for row in rows})
-        # Runs without a lane are in their final place only if the newer definition has no limits.
-        placed = {
+        # Leave these jobs to the newer worker. Unpartitioned runs are still moved if
+        # the newer definition has limits too.
+        excluded = {
             job for job, worker in newer.items() if partition_key or not any(partition_layout(worker, job, queue))
         }
-        if placed:
-            return self._movable(
-                scan, {job: version for job, version in jobs.items() if job not in placed}, partition_key
+        if excluded:
+            return self._lock_movable(
+                scan, {job: version for job, version in jobs.items() if job not in excluded}, partition_key
             )
         return rows
 
@@ -202,12 +226,12 @@ class PartitionClaimer:
             scan.connection, {key for partition_key in scan.candidates for key in parse_limit_keys(partition_key)}
         )
         if isinstance(locked, MissingKeys):
-            # The rollback undoes a line-up, which invalidates the candidates.
-            raise KeysMissing(locked.keys, {} if scan.has_lined_up else scan.candidates)
+            # The rollback undoes any assignment, which invalidates the candidates.
+            raise KeysMissing(locked.keys, {} if scan.has_assigned else scan.candidates)
         return locked
 
     def _take(self, scan: _Scan, capacity: Capacity, owner: str, now: datetime) -> Sequence[Claim]:
-        """Claim runs from the lanes that have capacity, in the order in which they should start."""
+        """Claim runs from partitions with capacity, in the order they should start."""
         free = {
             partition_key: count
             for partition_key in scan.candidates
@@ -217,26 +241,33 @@ class PartitionClaimer:
             [(partition_key, count)] = free.items()
             since = scan.queue.cursor.since(partition_key)
             return self._sql.claim_first(scan.connection, scan.where, partition_key, count, since, owner, now)
-        choice = choose(self._read_ahead(scan, free), capacity, scan.queue.shares)
-        scan.queue.shares.record(choice)
+        choice = choose(self._read_ahead(scan, free), capacity, scan.queue.fairness)
+        scan.queue.fairness.record(choice)
         order = {run_id: index for index, run_id in enumerate(choice.run_ids)}
         claims = self._sql.by_id.claim(scan.connection, choice.run_ids, owner, now)
         return sorted(claims, key=lambda claim: order[claim.run_id])
 
     def _read_ahead(self, scan: _Scan, free: Mapping[str, int]) -> Candidates:
-        """Return the candidates of the free lanes, with more runs for the lanes that go first."""
+        """Return the candidates from the partitions that have capacity.
+
+        Additional runs are read for the partitions that will be served first.
+        """
         candidates = {partition_key: scan.candidates[partition_key] for partition_key in free}
         if scan.request.poison_candidates:
             return candidates
         cursor = scan.queue.cursor
         ranks = [
-            (partition_key[0], scan.queue.shares.time_of(parse_fairness_key(partition_key)), ids[0], partition_key)
+            (
+                partition_key[0],
+                scan.queue.fairness.get_virtual_time(parse_fairness_key(partition_key)),
+                ids[0],
+                partition_key,
+            )
             for partition_key, ids in candidates.items()
         ]
-        candidates = {
-            partition_key: ids if ids[0] else [] for partition_key, ids in candidates.items()
-        }  # the hot lane is not read yet
-        for *_, partition_key in nsmallest(FEW_LANES, ranks):
+        # An empty ID is the placeholder for the hot partition, whose runs have not been read yet.
+        candidates = {partition_key: ids if ids[0] else [] for partition_key, ids in candidates.items()}
+        for *_, partition_key in nsmallest(READ_AHEAD_PARTITIONS, ranks):
             if free[partition_key] > 1 or partition_key == cursor.hot:
                 candidates[partition_key] = self._sql.first(
                     scan.connection, scan.where, partition_key, free[partition_key], cursor.since(partition_key)
@@ -246,7 +277,7 @@ class PartitionClaimer:
     # --- after the claim ---------------------------------------------------------------------------------------------
 
     def _finish(self, scan: _Scan, claims: Sequence[Claim], locked: LockedKeys, capacity: Capacity) -> ClaimResult:
-        """Charge the claims to their limits, advance the cursor, and work out when to claim again."""
+        """Charge the claims to their limits, and decide when to claim again."""
         kept = self._release_misplaced(scan, claims, locked)
         self._count_starts(kept, locked)
         self._locks.save(scan.connection, locked)
@@ -258,7 +289,7 @@ class PartitionClaimer:
         return self._schedule_next(scan, locked, capacity)
 
     def _release_misplaced(self, scan: _Scan, claims: Sequence[Claim], locked: LockedKeys) -> Sequence[Claim]:
-        """Move runs whose limits have changed to their new lanes, and return the other claims."""
+        """Release and reassign runs whose limits changed, and return the rest."""
         kinds = {(claim.partition_key, claim.job, claim.queue, claim.tenant) for claim in claims}
         stale = {kind for kind in kinds if not self._context.partitions.is_current(*kind)}
         if stale:
@@ -271,11 +302,13 @@ class PartitionClaimer:
         }
         self._sql.undo_claim(scan.connection, sorted(moved))
         for partition_key in {partition_key for partition_key, *_ in stale} | {""}:
-            self._line_up(scan, partition_key)
+            self._assign_partitions(scan, partition_key)
         return [claim for claim in claims if claim.run_id not in moved]
 
     def _adopt_newer_limits(self, scan: _Scan, stale: Sequence[tuple[str, str]], locked: LockedKeys) -> Collection[str]:
-        """Apply the limits of newer workers to these lanes and jobs, and return the jobs that have such limits.
+        """Adopt the limits of newer workers, and return the affected jobs.
+
+        `stale` contains `(partition key, job)` pairs.
 
         Raises:
             LimitsAdopted: The claim has not locked a key that now has a limit.
@@ -292,7 +325,7 @@ class PartitionClaimer:
     def _count_starts(self, claims: Sequence[Claim], locked: LockedKeys) -> None:
         if claims and self._warm_at == math.inf:
             self._warm_at = time.monotonic() + WARM_UP_SECONDS
-        delay = COLD_START if time.monotonic() < self._warm_at and not self._context.clock.is_virtual else 0
+        delay = COLD_START_DELAY if time.monotonic() < self._warm_at and not self._context.clock.is_virtual else 0
         for partition_key, count in Counter(claim.partition_key for claim in claims).items():
             for key in parse_limit_keys(partition_key):
                 if key in locked.limiters:
@@ -307,17 +340,19 @@ class PartitionClaimer:
         later = self._context.dialect.next_due(scan.connection, self._context.namespace, scan.request.queue)
         now = to_micros(locked.now)
         delays = [
-            (at - now) / 1e6 for gate in locked.limiters.values() if (at := gate.available_at) and not gate.available
+            (at - now) / 1e6
+            for limiter in locked.limiters.values()
+            if (at := limiter.available_at) and not limiter.available
         ]
-        # Only the next line-up finds the runs that have become due since the last one.
-        delays += [delay for delay in (later.next_due, scan.line_up_in) if delay is not None]
+        # Runs that became due since the last assignment are not found until the next assignment.
+        delays += [delay for delay in (later.next_due, scan.assign_in) if delay is not None]
         return replace(later, next_due=max(min(delays), 0.0) if delays else None)
 
 
-def _run_of(
+def _partial_envelope(
     queue: str, run_id: str, job: str, version: int, tenant: str, priority: int, payload: str | None
 ) -> Envelope:
-    """What the limits of a run depend on."""
+    """Build an envelope with only the fields that a run's limits depend on."""
     return Envelope.model_construct(
         id=run_id,
         job=job,

@@ -1,4 +1,4 @@
-"""Track a worker's position among the partitions (lanes) of a queue."""
+"""Track a worker's position among the partitions of a queue."""
 
 from __future__ import annotations
 
@@ -14,59 +14,70 @@ from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.sql.scan_cursor import FULL_SCAN_INTERVAL, SLACK
 
 MAX_PARTITIONS = 1000
-HOT_LANE_RUNS = 20
-"""A lane becomes hot when one claim takes this many runs from it."""
+HOT_PARTITION_THRESHOLD = 20
+"""The number of runs that one claim must take from a partition to make it hot.
+
+See `PartitionCursor.hot`.
+"""
 
 Candidates: TypeAlias = dict[str, list[str]]
-"""The ids of the first due runs, by lane."""
-ReadLanes: TypeAlias = Callable[[str, str, int], Mapping[str, str]]
-"""Reads up to a number of lanes between two exclusive bounds, with the first run of each."""
+"""The IDs of the first due runs, by partition key."""
+ReadPartitions: TypeAlias = Callable[[str, str, int], Mapping[str, str]]
+"""A function `(after, before, limit)` that lists partitions with their first runs.
+
+Both bounds are exclusive.
+"""
 
 
 class PartitionCursor:
-    """A round-robin scan over more lanes than one claim can read.
+    """A round-robin scan over more partitions than one claim can read.
 
-    Lanes sort by priority, which is their first character. Each scan starts with the
-    higher priorities and then resumes where the previous scan stopped.
+    Partition keys sort by priority, which is their first character. Each scan starts
+    with the higher priorities and then resumes where the previous scan stopped.
     """
 
     def __init__(self) -> None:
         self.hot = ""
-        """The lane that the last claim took most runs from. It is not scanned, and its
-        runs are read from `since` on: see `ScanCursor`."""
+        """The partition from which the last claim took the most runs.
+
+        The scan skips it, and its runs are read starting at `since()`. See `ScanCursor`
+        for the reason.
+        """
         self._hot_since = EPOCH
         self._hot_until = 0.0
         self._position = ""
-        """The last lane of a scan that was cut short. Empty after a complete scan."""
+        """The last partition of a truncated scan, or "" after a complete scan."""
         self._round_start = ""
-        """The position of the last successful claim. If the scan returns to it without
-        a claim, no run can start."""
+        """The position of the last successful claim.
+
+        If the scan returns to this position without a claim, no run can start.
+        """
         self._has_wrapped = False
-        """Whether the scan has restarted at the first lane since `_round_start`."""
+        """Whether the scan has wrapped around since `_round_start`."""
         self._misses = 0
-        """The number of consecutive empty claims. Each doubles the size of the scan."""
+        """The number of consecutive empty claims. Each one doubles the scan size."""
 
     def expire_hot_partition(self) -> None:
         if time.monotonic() >= self._hot_until:
             self.hot = ""
 
     def since(self, partition_key: str) -> datetime:
-        """Return the due time from which to read the runs of a lane."""
+        """Return the due time from which to read the runs of a partition."""
         return self._hot_since if partition_key == self.hot else EPOCH
 
-    def next(self, limit: int, read: ReadLanes) -> Candidates:
-        """Scan the next lanes for a claim of `limit` runs.
+    def next(self, limit: int, read: ReadPartitions) -> Candidates:
+        """Scan the next partitions for a claim of `limit` runs.
 
-        The hot lane is included with an empty id in place of its first run.
+        The hot partition is included with an empty ID instead of its first run.
         """
         size = min((limit + 10) << self._misses, MAX_PARTITIONS)
-        ranges = [("", _end_of("9"))]
+        ranges = [("", _upper_bound("9"))]
         start = ""
         if self._position:
             priority = self._position[0]
-            start = _end_of(chr(ord(priority) - 1))
-            end = _end_of(priority)
-            ranges = [("", start), (self._position, end), (start, self._position + "\x01"), (end, _end_of("9"))]
+            start = _upper_bound(chr(ord(priority) - 1))
+            end = _upper_bound(priority)
+            ranges = [("", start), (self._position, end), (start, self._position + "\x01"), (end, _upper_bound("9"))]
         if self.hot:
             ranges = [part for after, before in ranges for part in _exclude(self.hot, after, before)]
         partitions: dict[str, str] = {}
@@ -86,7 +97,7 @@ class PartitionCursor:
         self._misses = 0
         self._start_round()
         [(partition_key, count)] = Counter(claim.partition_key for claim in claims).most_common(1)
-        if count >= HOT_LANE_RUNS:
+        if count >= HOT_PARTITION_THRESHOLD:
             if self.hot != partition_key:
                 self.hot = partition_key
                 self._hot_until = time.monotonic() + FULL_SCAN_INTERVAL
@@ -95,9 +106,10 @@ class PartitionCursor:
             )
 
     def finish_round(self, capacity: Mapping[str, int], *, tried_hot_partition: bool) -> bool:
-        """Advance after an empty claim, and return `True` if every run has been considered.
+        """Advance after an empty claim, and return `True` if every run was considered.
 
-        The hot lane is read only in part, so a claim that tried it proves nothing.
+        The hot partition is only partly read, so an empty claim that tried it does not
+        prove that no run can start.
         """
         self._position = _skip_exhausted(self._position, capacity)
         is_complete = not self._position or (self._has_wrapped and self._position >= self._round_start)
@@ -112,18 +124,22 @@ class PartitionCursor:
         self._has_wrapped = False
 
 
-def _end_of(priority: str) -> str:
-    """Return a bound that sorts after all lanes of a priority."""
+def _upper_bound(priority: str) -> str:
+    """Return a bound that sorts after all partitions of a priority."""
     return priority + "\U0010ffff"
 
 
 def _exclude(partition_key: str, after: str, before: str) -> list[tuple[str, str]]:
-    """Split a range so that it excludes a lane."""
+    """Split a range so that it excludes a partition."""
     return [(after, partition_key), (partition_key, before)] if after < partition_key < before else [(after, before)]
 
 
 def _skip_exhausted(partition_key: str, capacity: Mapping[str, int]) -> str:
-    """Move past all lanes that share this lane's keys up to its first exhausted key."""
+    """Return a position past the partitions that are blocked by an exhausted key.
+
+    These are the partitions whose keys match `partition_key` up to and including its
+    first exhausted limit key.
+    """
     parts = partition_key.split(SEPARATOR)
     for index, key in enumerate(parts[1:], 2):
         if capacity.get(key, 1) == 0:

@@ -1,4 +1,4 @@
-"""Choose runs by priority and weighted fair queueing, within the capacity of their keys."""
+"""Choose runs by priority and weighted fair queueing, within their limits."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from actorjobs._jobs.partitions import parse_fairness_key, parse_limit_keys
 
-MAX_SHARES = 10_000
+MAX_FAIRNESS_KEYS = 10_000
 
 
 class Capacity(NamedTuple):
@@ -17,7 +17,7 @@ class Capacity(NamedTuple):
 
     total: int
     keys: Mapping[str, int]
-    """A key that is not listed is unlimited."""
+    """The capacity of each limit key. Keys that are not listed are unlimited."""
 
     def for_partition(self, partition_key: str) -> int:
         return min([self.total, *(self.keys[key] for key in parse_limit_keys(partition_key) if key in self.keys)])
@@ -29,38 +29,38 @@ class Choice(NamedTuple):
     run_ids: list[str]
     virtual_time: float
     fairness_times: dict[str, float]
-    """The new virtual time of each share that was served."""
+    """The new virtual time of each fairness key that was served."""
 
 
 @dataclass(slots=True)
 class FairQueueState:
-    """The service that each share of a queue has received from this process.
+    """The share of this process's claims that each fairness key of a queue has had.
 
-    A share's virtual time advances by `1 / weight` per claimed run.
+    A key's virtual time advances by `1 / weight` per claimed run.
     """
 
-    weight: Callable[[str], float] = lambda _share: 1.0
+    weight: Callable[[str], float] = lambda _fairness_key: 1.0
     virtual_time: float = 0.0
     fairness_times: dict[str, float] = field(default_factory=dict[str, float])
 
-    def time_of(self, share: str) -> float:
-        # A new or idle share starts at the present, or it would starve the others.
-        return max(self.fairness_times.get(share, 0.0), self.virtual_time)
+    def get_virtual_time(self, fairness_key: str) -> float:
+        # A new or idle key starts at the current virtual time, or it would starve the others.
+        return max(self.fairness_times.get(fairness_key, 0.0), self.virtual_time)
 
     def record(self, choice: Choice) -> None:
         self.virtual_time = choice.virtual_time
         self.fairness_times |= choice.fairness_times
-        if len(self.fairness_times) > MAX_SHARES:
+        if len(self.fairness_times) > MAX_FAIRNESS_KEYS:
             self.fairness_times = {
-                share: time for share, time in self.fairness_times.items() if time > self.virtual_time
+                fairness_key: time for fairness_key, time in self.fairness_times.items() if time > self.virtual_time
             }
 
 
-def choose(candidates: Mapping[str, Sequence[str]], capacity: Capacity, shares: FairQueueState) -> Choice:
-    """Choose among run ids by lane, without changing any argument.
+def choose(candidates: Mapping[str, Sequence[str]], capacity: Capacity, state: FairQueueState) -> Choice:
+    """Choose runs from each partition's candidates, without modifying the arguments.
 
-    The highest priority goes first, then the least served share, then the oldest run.
-    A queue without `fair_by` has a single share.
+    The highest priority goes first, then the least served fairness key, then the oldest
+    run. A queue without `fair_by` has a single fairness key.
     """
     waiting: dict[str, list[tuple[str, str, str]]] = {}
     for partition_key, run_ids in candidates.items():
@@ -70,24 +70,28 @@ def choose(candidates: Mapping[str, Sequence[str]], capacity: Capacity, shares: 
         )
     for runs in waiting.values():
         runs.sort(reverse=True)
-    heap = [(runs[-1][0], shares.time_of(share), share) for share, runs in waiting.items() if runs]
+    heap = [
+        (runs[-1][0], state.get_virtual_time(fairness_key), fairness_key)
+        for fairness_key, runs in waiting.items()
+        if runs
+    ]
     heapify(heap)
 
     remaining = dict(capacity.keys)
     chosen: list[str] = []
-    virtual_time = shares.virtual_time
+    virtual_time = state.virtual_time
     fairness_times: dict[str, float] = {}
     while heap and len(chosen) < capacity.total:
-        _, time, share = heappop(heap)
-        _, run_id, partition_key = waiting[share].pop()
+        _, time, fairness_key = heappop(heap)
+        _, run_id, partition_key = waiting[fairness_key].pop()
         keys = [key for key in parse_limit_keys(partition_key) if key in remaining]
         if all(remaining[key] > 0 for key in keys):
             chosen.append(run_id)
             for key in keys:
                 remaining[key] -= 1
             virtual_time = time
-            time += 1 / shares.weight(share)
-            fairness_times[share] = time
-        if waiting[share]:
-            heappush(heap, (waiting[share][-1][0], time, share))
+            time += 1 / state.weight(fairness_key)
+            fairness_times[fairness_key] = time
+        if waiting[fairness_key]:
+            heappush(heap, (waiting[fairness_key][-1][0], time, fairness_key))
     return Choice(chosen, virtual_time, fairness_times)

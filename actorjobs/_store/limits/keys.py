@@ -1,12 +1,12 @@
 """Lock, load and save the state of limit keys.
 
-Each key has a row that every claim of a run with that key locks, which serializes the
-claims of one key. Concurrency is counted from the running runs, so nothing has to be
-released when an attempt ends or its worker dies, and no slot can leak.
+Each key has a row. Every claim of a run with that key locks the row, which serializes
+the claims for the key. Concurrency is counted from the running runs, so nothing has to
+be released when an attempt finishes or its worker dies, and no slot can leak.
 
-A frozen process may keep keys locked. Other processes wait one second for it, once, and
-from then on skip those keys while they are locked. Skipping right away would give up
-priorities and fair shares whenever two claims overlap.
+A frozen process may keep keys locked. Every other process waits once, for one second,
+and from then on skips those keys while they are locked. Skipping immediately would
+violate priorities and fair queueing whenever two claims overlap.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _CLOSED = Rule(is_paused=True)
 
 
 class KeysLocked(RestartTransaction):
-    """Another transaction keeps some keys locked. The next transaction will skip them."""
+    """A timeout on the lock of a limit key. The next transaction skips the key."""
 
 
 class LockedKeys(NamedTuple):
@@ -48,51 +48,54 @@ class MissingKeys(NamedTuple):
 class KeyLocks:
     """This process's access to the rows of limit keys."""
 
-    def __init__(self, core: StoreContext) -> None:
-        self._context = core
-        self._sql = PartitionSql(core.dialect.syntax, core.clock)
-        self._held = set[str]()
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+        self._sql = PartitionSql(context.dialect.syntax, context.clock)
+        self._contended: set[str] = set()
         """Keys whose lock timed out, and that this process has not locked since."""
 
     def lock(self, connection: Connection, keys: Iterable[str]) -> LockedKeys | MissingKeys:
-        """Lock the keys that have a limit and load their state. A skipped key has no capacity.
+        """Lock the keys that have a limit and load their state.
+
+        A key that is skipped because it is locked elsewhere has no capacity.
 
         Raises:
-            KeysLocked: Timed out waiting for a lock, which may have aborted the transaction.
+            KeysLocked: Timed out waiting for a lock, which may have aborted the
+                transaction.
         """
         rules = {key: rule for key in keys if (rule := self._context.partitions.rule(key)) is not None}
         if not rules:
             return LockedKeys({}, self._context.now(connection))
         namespace = self._context.namespace
-        held = self._held.intersection(rules)
+        contended = self._contended.intersection(rules)
         try:
-            states = self._sql.keys(connection, namespace, rules.keys() - held, "wait")
+            states = self._sql.keys(connection, namespace, rules.keys() - contended, "wait")
         except DBAPIError as error:
             errors = self._context.backend.errors
             if errors.code(error) not in errors.brief_lock_timeout:
                 raise
-            self._held.update(rules)  # the error does not say which it was
+            self._contended.update(rules)  # The error does not identify the key.
             raise KeysLocked from None
-        if held:
-            states |= self._sql.keys(connection, namespace, held, "skip")
-            skipped = self._sql.keys(connection, namespace, held.difference(states), None)
-            self._held -= held.difference(skipped)
+        if contended:
+            states |= self._sql.keys(connection, namespace, contended, "skip")
+            skipped = self._sql.keys(connection, namespace, contended.difference(states), None)
+            self._contended -= contended.difference(skipped)
             states |= skipped
             rules |= dict.fromkeys(skipped, _CLOSED)
         if len(states) < len(rules):
             return MissingKeys(rules.keys() - states.keys())
-        working, now = self._sql.count_running(connection, namespace)
+        running, now = self._sql.count_running(connection, namespace)
         limiters = {key: Limiter.load(rule, states[key]) for key, rule in rules.items()}
-        for key, gate in limiters.items():
-            gate.running = working[key]
-            gate.now = to_micros(now)
+        for key, limiter in limiters.items():
+            limiter.running = running[key]
+            limiter.now = to_micros(now)
         return LockedKeys(limiters, now)
 
     def save(self, connection: Connection, locked: LockedKeys) -> None:
         """Write the states that have changed."""
-        for key, gate in sorted(locked.limiters.items()):
-            if gate.is_changed:
-                self._sql.save(connection, self._context.namespace, key, gate.dump(), locked.now)
+        for key, limiter in sorted(locked.limiters.items()):
+            if limiter.is_changed:
+                self._sql.save(connection, self._context.namespace, key, limiter.dump(), locked.now)
 
     def add(self, connection: Connection, keys: Collection[str]) -> None:
         """Create the rows of missing keys."""

@@ -1,4 +1,7 @@
-"""The state of one limit key: what it lets through now. Pure; times are microseconds since the epoch."""
+"""Track the remaining capacity of a limit key.
+
+This module does no I/O. All times are in microseconds since the epoch.
+"""
 
 from __future__ import annotations
 
@@ -12,23 +15,29 @@ from typing_extensions import TypedDict
 from actorjobs._jobs.options.limits import MAX_LIMIT, Rule
 
 SECOND = 1_000_000
-PARTS = 200
-"""A period is cut into 200 parts, so that the list of starts stays short. All starts in one part count as if they came
-with the last of them."""
+BUCKETS_PER_PERIOD = 200
+"""The number of buckets per rate period, which caps the size of `Limiter.starts`.
+
+All runs in a bucket count as if they had started together with its latest run.
+"""
 
 
-MARGIN, LONGEST_MARGIN = 0.02, 0.05
-"""A start counts 2% longer than the period, but at most 0.05 seconds: a handler begins a moment after its run was
-claimed, and that moment varies."""
+MARGIN = 0.02
+"""The extra time that a start counts against the rate, as a fraction of the period.
+
+The margin covers the variable delay between a claim and the start of its handler.
+"""
+MAX_MARGIN = 0.05
+"""The upper bound for the margin, in seconds."""
 
 
 class _State(TypedDict, total=False):
-    """What is kept of a gate."""
+    """The stored fields of a limiter. Each key must be an attribute of `Limiter`."""
 
     starts: list[tuple[int, int]]
     attempts: str
     until: int | None
-    trial: int | None
+    probe_started_at: int | None
     since: int
 
 
@@ -37,26 +46,33 @@ _STATE = TypeAdapter(_State)
 
 @dataclass(slots=True, kw_only=True)
 class Limiter:
-    """`running` is the number of runs with this key that are at work."""
+    """The concurrency, rate and circuit breaker state of one limit key.
+
+    `running` (the number of running runs with this key) and `now` are not stored. The
+    caller sets them after loading the state.
+    """
 
     rule: Rule
     running: int = 0
     now: int = 0
     starts: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
-    """The starts of the last period: a time and a number of runs each."""
+    """The starts within the last period, as `(time, number of runs)` pairs."""
     attempts: str = ""
-    """The last attempts, "1" for each that failed."""
+    """The most recent attempts, with "1" for a failure and "0" for a success."""
     until: int | None = None
-    """The end of a breaker's pause. It stays set until the trial after the pause has succeeded."""
+    """The end of the breaker's pause. It stays set until a half-open probe succeeds."""
     probe_started_at: int | None = None
-    """When the trial has started."""
+    """The start time of the current half-open probe."""
     since: int = 0
-    """When the last successful trial has started. How attempts end that began before says nothing of today."""
+    """The start time of the last successful probe.
+
+    Attempts that started earlier are ignored, because their outcomes are outdated.
+    """
     is_changed: bool = False
 
     @classmethod
     def load(cls, rule: Rule, text: str | None) -> Limiter:
-        """The key begins anew if its state is damaged."""
+        """Restore a limiter from its stored state, or reset it if that is corrupt."""
         try:
             state = _STATE.validate_json(text or "{}")
         except ValidationError:
@@ -68,80 +84,97 @@ class Limiter:
 
     @property
     def available(self) -> int:
-        """How many runs may start now."""
-        rooms = [0 if self.rule.is_paused else MAX_LIMIT]
+        """The number of runs that may start now."""
+        capacities = [0 if self.rule.is_paused else MAX_LIMIT]
         if self.rule.concurrency is not None:
-            rooms.append(self.rule.concurrency - self.running)
+            capacities.append(self.rule.concurrency - self.running)
         if self.rule.rate is not None:
-            rooms.append(self.rule.rate[0] - sum(count for _, count in self._counting()))
+            capacities.append(self.rule.rate[0] - sum(count for _, count in self._recent_starts()))
         if self.rule.breaker is not None and self.until is not None:
-            rooms.append(0 if self._reopens_at > self.now else 1)
-        return max(min(rooms), 0)
+            capacities.append(0 if self._next_probe_at > self.now else 1)
+        return max(min(capacities), 0)
 
     @property
-    def _reopens_at(self) -> int:
-        """When a breaker lets the next run try. If the last trial takes longer than a pause, its worker may be gone."""
+    def _next_probe_at(self) -> int:
+        """The time at which the breaker allows the next probe.
+
+        If a probe takes longer than the breaker's pause, another probe is allowed,
+        because the first probe's worker may have died.
+        """
         pause = round(self.rule.breaker[2] * SECOND) if self.rule.breaker is not None else 0
         at = max(self.until or 0, 0 if self.probe_started_at is None else self.probe_started_at + pause)
-        return at if at <= self.now + pause else self.now  # the clock was set back
+        return at if at <= self.now + pause else self.now  # A later time means that the clock was set back.
 
     @property
     def available_at(self) -> int | None:
-        """When the next run may start, None if that depends on the end of another."""
+        """The time at which the next run may start.
+
+        It is `None` if the key is paused or a running run has to finish first.
+        """
         if self.available > 0:
             return self.now
-        at_once = self.rule.concurrency
-        if self.rule.is_paused or (at_once is not None and self.running >= at_once):
+        concurrency = self.rule.concurrency
+        if self.rule.is_paused or (concurrency is not None and self.running >= concurrency):
             return None
-        moments = [self._reopens_at] if self.until is not None and self._reopens_at > self.now else []
-        if self.rule.rate is not None and (counting := self._counting()):
+        moments = [self._next_probe_at] if self.until is not None and self._next_probe_at > self.now else []
+        if self.rule.rate is not None and (recent := self._recent_starts()):
             limit, _ = self.rule.rate
-            left = sum(count for _, count in counting)
-            for at, count in counting:
-                left -= count
-                if left < limit:
+            remaining = sum(count for _, count in recent)
+            for at, count in recent:
+                remaining -= count
+                if remaining < limit:
                     moments.append(at + self._period)
                     break
         return max(moments, default=None)
 
-    def _counting(self) -> list[tuple[int, int]]:
-        """The starts that count for the rate. Those in the future are from before the clock was set back."""
-        return [one for one in self.starts if self.now - self._period < one[0] < self.now + SECOND]
+    def _recent_starts(self) -> list[tuple[int, int]]:
+        """Return the starts that count against the rate.
+
+        Starts in the future are ignored, because they were recorded before the clock
+        was set back.
+        """
+        return [start for start in self.starts if self.now - self._period < start[0] < self.now + SECOND]
 
     @property
     def _period(self) -> int:
-        """How long a start counts."""
+        """The time for which a start counts against the rate, including the margin."""
         per = 0.0 if self.rule.rate is None else self.rule.rate[1]
-        return round((per + min(MARGIN * per, LONGEST_MARGIN)) * SECOND)
+        return round((per + min(MARGIN * per, MAX_MARGIN)) * SECOND)
 
-    def take(self, count: int = 1, later: int = 0) -> None:
-        """Count the start of so many runs, `later` microseconds from now."""
+    def take(self, count: int = 1, delay: int = 0) -> None:
+        """Record that `count` runs start `delay` microseconds from now."""
         self.running += count
         if self.until is not None:
-            self.probe_started_at, self.is_changed = self.now, True
+            self.probe_started_at = self.now
+            self.is_changed = True
         if self.rule.rate is None:
             return
-        part = max(round(self.rule.rate[1] * SECOND / PARTS), 1)
-        self.starts, self.is_changed = self._counting(), True
-        moment = max(self.now + later, self.starts[-1][0] if self.starts else 0)
-        if self.starts and self.starts[-1][0] // part == moment // part:
+        bucket = max(round(self.rule.rate[1] * SECOND / BUCKETS_PER_PERIOD), 1)
+        self.starts = self._recent_starts()
+        self.is_changed = True
+        moment = max(self.now + delay, self.starts[-1][0] if self.starts else 0)
+        if self.starts and self.starts[-1][0] // bucket == moment // bucket:
             self.starts[-1] = (moment, self.starts[-1][1] + count)
         else:
             self.starts.append((moment, count))
 
-    def record_outcome(self, started: int, *, has_failed: bool) -> None:
-        """An attempt has ended that started then."""
+    def record_outcome(self, started: int, *, failed: bool) -> None:
+        """Update the circuit breaker with an attempt that began at `started`."""
         if self.rule.breaker is None or started < self.since:
             return
-        after, of, pause = self.rule.breaker
+        threshold, window, pause = self.rule.breaker
         if self.until is None:
-            self.attempts = (self.attempts + str(int(has_failed)))[-of:]
-            if self.attempts.count("1") >= after:
+            self.attempts = (self.attempts + str(int(failed)))[-window:]
+            if self.attempts.count("1") >= threshold:
                 self.until = self.now + round(pause * SECOND)
         elif self.probe_started_at is None or started < self.probe_started_at:
-            return  # only the trial decides
-        elif has_failed:
-            self.until, self.probe_started_at = self.now + round(pause * SECOND), None
+            return  # Only the probe can close or reopen the breaker.
+        elif failed:
+            self.until = self.now + round(pause * SECOND)
+            self.probe_started_at = None
         else:
-            self.attempts, self.until, self.probe_started_at, self.since = "", None, None, started
+            self.attempts = ""
+            self.until = None
+            self.probe_started_at = None
+            self.since = started
         self.is_changed = True

@@ -1,4 +1,7 @@
-"""Limits as people see and change them. `claims.py` applies them."""
+"""Report the usage of limits, and store the overrides that operators set.
+
+The limits are enforced in `claims.py`.
+"""
 
 from __future__ import annotations
 
@@ -28,15 +31,15 @@ from actorjobs._store.schema.tables import (
 from actorjobs._store.sql.rows import Row, parse_worker_metadata, read_json_column, sanitize_row
 from actorjobs.errors import InvalidOption
 
-KEYS_KEPT = timedelta(seconds=MAX_PERIOD, days=1)
+KEY_RETENTION = timedelta(seconds=MAX_PERIOD, days=1)
 
 
 class LimitStore(Repository):
-    """`store.limits`."""
+    """The repository behind `store.limits`."""
 
     @property
     def partitions(self) -> Partitions:
-        """The limits that claims of this process apply."""
+        """The limits that this process applies when it claims runs."""
         return self._context.partitions
 
     @partitions.setter
@@ -53,14 +56,17 @@ class LimitStore(Repository):
         *,
         resume: bool = False,
     ) -> None:
-        """Change what is set for a key, or for all keys of that name. A rule that says nothing removes the setting.
-        `resume` ends the pause of its breaker, too."""
-        mine = limit_settings.c.namespace == self._context.namespace, limit_settings.c.name == key
-        before = {one.key: one.rule for one in load_settings(connection, self._context.namespace)}
+        """Change the override for one limit key, or for all keys with that name.
+
+        An empty rule removes the override. `resume` also closes the circuit breakers of
+        the keys.
+        """
+        conditions = limit_settings.c.namespace == self._context.namespace, limit_settings.c.name == key
+        before = {setting.key: setting.rule for setting in load_settings(connection, self._context.namespace)}
         rule = change(before.get(key, Rule()))
         if resume:
             _close_breakers(connection, self._context.namespace, key)
-        connection.execute(delete(limit_settings).where(*mine))
+        connection.execute(delete(limit_settings).where(*conditions))
         if rule != Rule():
             text = orjson.dumps(rule.to_json()).decode()
             values = {"namespace": self._context.namespace, "name": key, "rule": text, "reason": sanitize_text(reason)}
@@ -68,40 +74,50 @@ class LimitStore(Repository):
 
     @reads
     def settings(self, connection: Connection) -> Sequence[LimitSetting]:
-        """What operators have set, by key."""
+        """Return the overrides, sorted by key."""
         return load_settings(connection, self._context.namespace)
 
     async def usage(
-        self, keys: Collection[str] | None = None, *, most: int = 100, before: str | None = None
+        self, keys: Collection[str] | None = None, *, limit: int = 100, before: str | None = None
     ) -> Sequence[LimitUsage]:
-        """How much of these limits is used, or of all: those for which most runs wait come first. `before` is the id of
-        a run: only those that were accepted earlier are counted as waiting."""
+        """Return the usage of these limit keys, or of all keys if `keys` is `None`.
+
+        Keys with the most waiting runs come first. If `before` is a run ID, only runs
+        that were accepted before that run count as waiting.
+        """
 
         def work(connection: Connection) -> Sequence[LimitUsage]:
             older = () if before is None else (runs.c.id < before,)
-            return uses_of(connection, self._context, keys, _by_key(connection, self._context, WAITING_SQL, *older))
+            return compute_usage(
+                connection, self._context, keys, _count_by_key(connection, self._context, WAITING_SQL, *older)
+            )
 
-        found = await self._context.database.read(work)
-        return sorted(found, key=lambda one: (-one.waiting, -one.running, one.key))[:most]
+        usages = await self._context.database.read(work)
+        return sorted(usages, key=lambda usage: (-usage.waiting, -usage.running, usage.key))[:limit]
 
     async def exhausted(self, keys: Collection[str]) -> Sequence[LimitUsage]:
-        """Those of these limits that let no run start now. It does not count the runs that wait for them."""
-        found = await self._context.database.read(
-            lambda connection: uses_of(connection, self._context, keys, Counter())
+        """Return the usage of the keys that cannot start a run now.
+
+        Waiting runs are not counted.
+        """
+        usages = await self._context.database.read(
+            lambda connection: compute_usage(connection, self._context, keys, Counter())
         )
-        return [one for one in found if one.is_full]
+        return [usage for usage in usages if usage.is_full]
 
 
 def _close_breakers(connection: Connection, namespace: str, key: str) -> None:
-    """Forget the failures of a key, or of all keys of that name."""
-    its = or_(limit_keys.c.name == key, limit_keys.c.name.startswith(f"{key}=", autoescape=True))
-    mine = limit_keys.c.namespace == namespace, limit_keys.c.state.is_not(None), its
-    query = select(limit_keys.c.name, limit_keys.c.state).where(*mine).order_by(limit_keys.c.name)
+    """Reset the circuit breaker of one key, or of all keys with that name."""
+    matches_key = or_(limit_keys.c.name == key, limit_keys.c.name.startswith(f"{key}=", autoescape=True))
+    conditions = limit_keys.c.namespace == namespace, limit_keys.c.state.is_not(None), matches_key
+    query = select(limit_keys.c.name, limit_keys.c.state).where(*conditions).order_by(limit_keys.c.name)
     for name, state in connection.execute(query.with_for_update()).all():
-        gate = Limiter.load(Rule(), state)
-        gate.attempts, gate.until, gate.probe_started_at = "", None, None
-        it = limit_keys.c.namespace == namespace, limit_keys.c.name == name
-        connection.execute(update(limit_keys).where(*it).values(state=gate.dump()))
+        limiter = Limiter.load(Rule(), state)
+        limiter.attempts = ""
+        limiter.until = None
+        limiter.probe_started_at = None
+        is_key = limit_keys.c.namespace == namespace, limit_keys.c.name == name
+        connection.execute(update(limit_keys).where(*is_key).values(state=limiter.dump()))
 
 
 def load_settings(connection: Connection, namespace: str) -> list[LimitSetting]:
@@ -110,80 +126,97 @@ def load_settings(connection: Connection, namespace: str) -> list[LimitSetting]:
 
 
 def row_to_setting(row: Row) -> LimitSetting:
-    """A damaged setting limits nothing, and its reason says so."""
+    """Convert a row to an override.
+
+    A corrupt override limits nothing, and its reason describes the corruption.
+    """
     row, corruption = sanitize_row(limit_settings, row)
     try:
         rule = Rule.from_json(read_json_column(row, "rule", dict, corruption))
     except InvalidOption as error:
-        rule, corruption = Rule(), corruption or [str(error)]
+        rule = Rule()
+        corruption = corruption or [str(error)]
     return LimitSetting(key=row["name"], rule=rule, reason="; ".join(corruption) or row["reason"])
 
 
-def uses_of(
-    connection: Connection, core: StoreContext, keys: Collection[str] | None, waiting: Counter[str]
+def compute_usage(
+    connection: Connection, context: StoreContext, keys: Collection[str] | None, waiting: Counter[str]
 ) -> list[LimitUsage]:
-    """How much of these limits is used now. None stands for all that are declared, set or in use. `waiting` has the
-    numbers of runs that wait."""
-    settings = {one.key: one for one in load_settings(connection, core.namespace)}
-    partitions = _known_lanes(connection, core, list(settings.values()))
-    running = _by_key(connection, core, RUNNING_SQL)
+    """Compute the current usage of these limit keys.
+
+    If `keys` is `None`, include every key that is declared, overridden or in use.
+    `waiting` contains the number of waiting runs per key.
+    """
+    settings = {override.key: override for override in load_settings(connection, context.namespace)}
+    partitions = _merge_limits(connection, context, list(settings.values()))
+    running = _count_by_key(connection, context, RUNNING_SQL)
     if keys is None:
         used = {*waiting, *running}
         keys = used | {*partitions.declared, *settings}.difference(map(limit_name, used))
     rules = {key: partitions.rule(key) or Rule() for key in keys if partitions.rule(key) is not None or key in settings}
     if not rules:
         return []
-    mine = limit_keys.c.namespace == core.namespace, limit_keys.c.name.in_(rules)
-    states = {row.name: row.state for row in connection.execute(select(limit_keys).where(*mine))}
-    now, found = core.now(connection), list[LimitUsage]()
+    conditions = limit_keys.c.namespace == context.namespace, limit_keys.c.name.in_(rules)
+    states = {row.name: row.state for row in connection.execute(select(limit_keys).where(*conditions))}
+    now = context.now(connection)
+    usages: list[LimitUsage] = []
     for key, rule in rules.items():
-        gate = Limiter.load(rule, states.get(key))
-        gate.running, gate.now = running[key], to_micros(now)
+        limiter = Limiter.load(rule, states.get(key))
+        limiter.running = running[key]
+        limiter.now = to_micros(now)
         setting = settings.get(key) or settings.get(limit_name(key))
-        found.append(
+        usages.append(
             LimitUsage(
                 key=key,
                 rule=rule,
-                is_full=gate.available == 0,
-                available_at=None if gate.available_at is None else from_micros(gate.available_at),
+                is_full=limiter.available == 0,
+                available_at=None if limiter.available_at is None else from_micros(limiter.available_at),
                 running=running[key],
                 waiting=waiting[key],
                 is_set=setting is not None,
                 reason=None if setting is None else setting.reason,
             )
         )
-    return found
+    return usages
 
 
 def purge_keys(connection: Connection, namespace: str, now: datetime) -> None:
-    """Delete keys that had no use for so long that their state says nothing. Claims add them again."""
-    unused = limit_keys.c.namespace == namespace, limit_keys.c.used_at < now - KEYS_KEPT
+    """Delete keys that have been unused for so long that their state is obsolete.
+
+    A claim recreates a key when it is needed again.
+    """
+    unused = limit_keys.c.namespace == namespace, limit_keys.c.used_at < now - KEY_RETENTION
     delete_named(connection, limit_keys, *unused)
 
 
-def _known_lanes(connection: Connection, core: StoreContext, settings: Sequence[LimitSetting]) -> Partitions:
-    """The limits as this process and the living workers know them."""
-    living = workers.c.namespace == core.namespace, workers.c.died_at.is_(None), workers.c.metadata.is_not(None)
-    known = Partitions({}, {})
-    known.declared |= core.partitions.declared
-    for row in connection.execute(select(workers.c.metadata).where(*living).order_by(workers.c.started_at)):
+def _merge_limits(connection: Connection, context: StoreContext, settings: Sequence[LimitSetting]) -> Partitions:
+    """Merge this process's limits, the active workers' limits and the overrides."""
+    is_active = workers.c.namespace == context.namespace, workers.c.died_at.is_(None), workers.c.metadata.is_not(None)
+    merged = Partitions({}, {})
+    merged.declared |= context.partitions.declared
+    for row in connection.execute(select(workers.c.metadata).where(*is_active).order_by(workers.c.started_at)):
         metadata = parse_worker_metadata(row.metadata)
         for key, rule in metadata.limits.items() if metadata is not None else ():
-            with suppress(InvalidOption):  # of a newer version, or damaged
-                known.declared[key] = Rule.from_json(rule)
-    known.settings = {one.key: one.rule for one in settings}
-    return known
+            with suppress(InvalidOption):  # The rule is corrupt or comes from a newer version.
+                merged.declared[key] = Rule.from_json(rule)
+    merged.settings = {setting.key: setting.rule for setting in settings}
+    return merged
 
 
-def _by_key(connection: Connection, core: StoreContext, condition: str, *more: ColumnElement[bool]) -> Counter[str]:
-    """The numbers of such runs by the keys of their limits, and by the names of keys with values."""
-    mine = runs.c.namespace == core.namespace, as_indexed(condition), runs.c.partition_key != "", *more
-    found = Counter[str]()
+def _count_by_key(
+    connection: Connection, context: StoreContext, condition: str, *extra: ColumnElement[bool]
+) -> Counter[str]:
+    """Count the matching runs per limit key.
+
+    A key of the form `name=value` also counts toward `name`.
+    """
+    conditions = runs.c.namespace == context.namespace, as_indexed(condition), runs.c.partition_key != "", *extra
+    counts: Counter[str] = Counter()
     for partition_key, count in connection.execute(
-        select(runs.c.partition_key, func.count()).where(*mine).group_by(runs.c.partition_key)
+        select(runs.c.partition_key, func.count()).where(*conditions).group_by(runs.c.partition_key)
     ):
         for key in parse_limit_keys(partition_key):
-            found[key] += count
+            counts[key] += count
             if "=" in key:
-                found[limit_name(key)] += count
-    return found
+                counts[limit_name(key)] += count
+    return counts

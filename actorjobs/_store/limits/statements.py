@@ -1,4 +1,7 @@
-"""The statements that claim from lanes. They are the same on all databases, but for a few words."""
+"""SQL statements for claiming runs from partitions.
+
+The statements are identical on all databases except for the fragments in `SqlSyntax`.
+"""
 
 from __future__ import annotations
 
@@ -19,19 +22,21 @@ from actorjobs._store.sql.rows import CLAIMED_SQL, row_to_claim
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 from actorjobs._support.clock import Clock
 
-ENTRIES_AT_ONCE: Final = 500
-MOST_READS: Final = 10
+SCAN_BATCH_SIZE: Final = 500
+MAX_SCAN_BATCHES: Final = 10
 
 
-_NEXT_LANES: Final = {
+_NEXT_PARTITIONS: Final = {
     "by row": """
 WITH RECURSIVE found (id, partition_key, number) AS (
   SELECT id, partition_key, 1 FROM (
-    SELECT id, partition_key FROM {due} WHERE {where} AND partition_key > :after AND partition_key < :before AND {claimable}
+    SELECT id, partition_key FROM {due} WHERE {where} AND partition_key > :after
+      AND partition_key < :before AND {claimable}
     ORDER BY partition_key, priority, available_at LIMIT 1) first
   UNION ALL
   SELECT following.id, following.partition_key, number + 1 FROM found CROSS JOIN LATERAL (
-    SELECT id, partition_key FROM {due} WHERE {where} AND partition_key > found.partition_key AND partition_key < :before AND {claimable}
+    SELECT id, partition_key FROM {due} WHERE {where} AND partition_key > found.partition_key
+      AND partition_key < :before AND {claimable}
     ORDER BY partition_key, priority, available_at LIMIT 1) following
   WHERE number < :most)
 SELECT partition_key, id FROM found ORDER BY number""",
@@ -40,7 +45,8 @@ WITH RECURSIVE found (run_id, number) AS (
   SELECT (SELECT id FROM {due} WHERE {where} AND partition_key > :after AND partition_key < :before AND {claimable}
     ORDER BY partition_key, priority, available_at LIMIT 1), 1
   UNION ALL
-  SELECT (SELECT id FROM {due} WHERE {where} AND partition_key > (SELECT partition_key FROM actorjobs_runs WHERE id = run_id)
+  SELECT (SELECT id FROM {due} WHERE {where}
+    AND partition_key > (SELECT partition_key FROM actorjobs_runs WHERE id = run_id)
     AND partition_key < :before AND {claimable} ORDER BY partition_key, priority, available_at LIMIT 1), number + 1
   FROM found WHERE run_id IS NOT NULL AND number < :most)
 SELECT partition_key, id FROM found JOIN actorjobs_runs ON id = run_id ORDER BY number""",
@@ -48,195 +54,216 @@ SELECT partition_key, id FROM found JOIN actorjobs_runs ON id = run_id ORDER BY 
 SELECT partition_key, id FROM {due} WHERE {where} AND partition_key > :after AND partition_key < :before AND {claimable}
 ORDER BY partition_key, priority, available_at LIMIT :most""",
 }
-"""Lanes with the first run of each that can be claimed. The first two read one entry of the index for each lane, the
-last one reads the runs in order."""
+"""Queries for partitions and their first claimable runs, by `SqlSyntax.seeks`.
+
+The `"by row"` and `"by value"` queries are loose index scans that read one entry per
+partition. The `"never"` query reads all runs in index order.
+"""
 
 
 RUNNING_LIMITED_SQL: Final = """FROM actorjobs_runs
-WHERE claimed_by IN (SELECT id FROM actorjobs_workers WHERE namespace = :ns) AND state = 'running' AND partition_key <> ''
+WHERE claimed_by IN (SELECT id FROM actorjobs_workers WHERE namespace = :ns) AND state = 'running'
+  AND partition_key <> ''
 GROUP BY partition_key"""
-"""The runs with limits that are at work, by lane."""
+"""The clauses that group running runs with limits by partition."""
 
 
 class PartitionSql:
-    """The statements for one database. Times are its own, except under a virtual clock."""
+    """The partition statements for one database.
 
-    def __init__(self, words: SqlSyntax, clock: Clock) -> None:
-        self._words = words
+    The statements use the database's time unless the clock is virtual.
+    """
+
+    def __init__(self, syntax: SqlSyntax, clock: Clock) -> None:
+        self._syntax = syntax
         self._clock = clock
-        self.by_id = ClaimById(words)
-        now = ":now" if clock.is_virtual else words.now
+        self.by_id = ClaimById(syntax)
+        now = ":now" if clock.is_virtual else syntax.now
         self._binds_time = now == ":now"
-        due = f"actorjobs_runs {words.index_hint.format('actorjobs_runs_due')}"
-        skipping = words.skip_locked
-        # By an expression: PostgreSQL would read all keys to have them in the order of the index.
-        in_order = "ORDER BY concat(name, '')" if words.locks else ""
-        mine = "namespace = :ns AND queue = :queue"
+        due = f"actorjobs_runs {syntax.index_hint.format('actorjobs_runs_due')}"
+        skipping = syntax.skip_locked
+        # Sort by an expression, or PostgreSQL would read all keys to get them in index order.
+        in_order = "ORDER BY concat(name, '')" if syntax.locks else ""
+        in_queue = "namespace = :ns AND queue = :queue"
         is_free = f"""available_at <= {now} AND (expires_at IS NULL OR expires_at > {now})
-  AND cancel_requested_at IS NULL AND {self._in_list("job", "jobs")} AND (version = 1 OR version <= {words.version})
+  AND cancel_requested_at IS NULL AND {self._in_list("job", "jobs")} AND (version = 1 OR version <= {syntax.version})
   AND NOT EXISTS (SELECT 1 FROM actorjobs_queues q WHERE q.namespace = :ns AND q.name = :queue AND q.is_paused)"""
         claimable = f"lost_attempts < 2 AND {is_free}"
-        self._lanes = [
-            self._text(_NEXT_LANES[words.seeks].format(due=due, where=f"{mine} AND {waiting}", claimable=claimable))
-            for waiting in words.is_waiting
+        self._partitions = [
+            self._text(
+                _NEXT_PARTITIONS[syntax.seeks].format(due=due, where=f"{in_queue} AND {waiting}", claimable=claimable)
+            )
+            for waiting in syntax.is_waiting
         ]
         self._first = [
             self._text(f"""
-SELECT available_at, id FROM {due} WHERE {mine} AND {waiting} AND partition_key = :partition_key AND available_at >= :since
+SELECT available_at, id FROM {due} WHERE {in_queue} AND {waiting} AND partition_key = :partition_key
+  AND available_at >= :since
   AND {claimable}
 ORDER BY priority, available_at LIMIT :most""")
-            for waiting in words.is_waiting
+            for waiting in syntax.is_waiting
         ]
         self._claim_first = self._text(f"""
 {START_SQL} WHERE id = ANY (ARRAY(
-  SELECT id FROM {due} WHERE {mine} AND {words.is_waiting[0]} AND partition_key = :partition_key AND available_at >= :since
+  SELECT id FROM {due} WHERE {in_queue} AND {syntax.is_waiting[0]} AND partition_key = :partition_key
+    AND available_at >= :since
     AND {claimable}
   ORDER BY priority, available_at LIMIT :most {skipping}))
 RETURNING {CLAIMED_SQL}""")
         self._poisoned = self._text(f"""
-SELECT partition_key, id FROM actorjobs_runs {words.index_hint.format("actorjobs_runs_poison")}
-WHERE {mine} AND lost_attempts >= 2 AND {WAITING_SQL} AND partition_key <> '' AND {is_free}
+SELECT partition_key, id FROM actorjobs_runs {syntax.index_hint.format("actorjobs_runs_poison")}
+WHERE {in_queue} AND lost_attempts >= 2 AND {WAITING_SQL} AND partition_key <> '' AND {is_free}
 ORDER BY partition_key, available_at LIMIT :most""")
         self._within = [
             self._text(f"""
 SELECT id, job, version, tenant, priority, payload, {HAS_STEPS_SQL} AS has_steps FROM {due}
-WHERE {mine} AND {waiting} AND partition_key = :partition_key AND priority IN (0, 1, 2, 3, 4, 5, 6, 7, 8, 9) AND available_at <= {now}
+WHERE {in_queue} AND {waiting} AND partition_key = :partition_key
+  AND priority IN (0, 1, 2, 3, 4, 5, 6, 7, 8, 9) AND available_at <= {now}
   AND {self._in_list("job", "jobs")}
 LIMIT :most {skipping}""")
-            for waiting in words.is_waiting
+            for waiting in syntax.is_waiting
         ]
-        self._place = self._text(
+        self._assign = self._text(
             f"UPDATE actorjobs_runs SET partition_key = :partition_key WHERE {self._in_list('id', 'ids')}"
         )
         keys = f"name, state FROM actorjobs_limit_keys WHERE namespace = :ns AND {self._in_list('name', 'keys')}"
         self._keys = {
-            "wait": self._text(words.locks_briefly.format(rows=keys, order=in_order)),
+            "wait": self._text(syntax.locks_briefly.format(rows=keys, order=in_order)),
             "skip": self._text(f"SELECT {keys} {skipping}"),
             None: self._text(f"SELECT {keys}"),
         }
-        self._add_keys = self._text(words.add_keys)
+        self._add_keys = self._text(syntax.add_keys)
         self._save = self._text(
             "UPDATE actorjobs_limit_keys SET state = :state, used_at = :at WHERE namespace = :ns AND name = :key"
         )
-        self._working = self._text(f"""
+        self._count_running = self._text(f"""
 SELECT '' AS partition_key, 0 AS runs, {now} AS now
 UNION ALL SELECT partition_key, count(*), NULL {RUNNING_LIMITED_SQL}""")
-        self._give_back = self._text(f"""
+        self._undo_claim = self._text(f"""
 UPDATE actorjobs_runs SET state = CASE WHEN attempt > 1 THEN 'retrying' ELSE 'queued' END, attempt = attempt - 1,
   partition_key = '', unique_digest = {WAITING_DIGEST} WHERE {self._in_list("id", "ids")}""")
 
     def _in_list(self, column: str, name: str) -> str:
-        return self._words.in_list.format(column=column, name=name)
+        return self._syntax.in_list.format(column=column, name=name)
 
     def _text(self, sql: str) -> TextClause:
-        return statement(self._words, sql)
+        return statement(self._syntax, sql)
 
     @property
     def _time(self) -> dict[str, Any]:
         return {"now": self._clock.now()} if self._binds_time else {}
 
-    def where(self, namespace: str, request: ClaimRequest) -> dict[str, Any]:
-        """The parameters that most statements have."""
+    def common_parameters(self, namespace: str, request: ClaimRequest) -> dict[str, Any]:
+        """Return the parameters that most statements share."""
         return {
             "ns": namespace,
             "queue": request.queue,
-            "jobs": self._words.pack(sorted(request.jobs)),
+            "jobs": self._syntax.pack(sorted(request.jobs)),
             "versions": orjson.dumps(dict(request.jobs)).decode(),
         } | self._time
 
     def partitions(
-        self, connection: Connection, where: Mapping[str, Any], after: str, before: str, most: int
+        self, connection: Connection, where: Mapping[str, Any], after: str, before: str, limit: int
     ) -> dict[str, str]:
-        """The lanes between `after` and `before` in which runs can be claimed, in order, with the first run of each: at
-        most `most`. On MySQL there may be fewer if a lane has thousands of runs, because it has to read them all."""
-        if self._words.seeks != "never":
-            rows = connection.execute(self._lanes[0], {**where, "after": after, "before": before, "most": most})
+        """Return up to `limit` claimable partitions in order, each with its first run.
+
+        The bounds `after` and `before` are exclusive. MySQL has to read every run of a
+        partition, so it may return fewer partitions if one contains thousands of runs.
+        """
+        if self._syntax.seeks != "never":
+            rows = connection.execute(self._partitions[0], {**where, "after": after, "before": before, "most": limit})
             return {row[0]: row[1] for row in rows}
-        found: dict[str, str] = {}
-        for query in self._lanes:
-            reached, partitions = after, dict[str, str]()
-            for _ in range(MOST_READS):
-                values = {**where, "after": reached, "before": before, "most": ENTRIES_AT_ONCE}
-                entries = [*connection.execute(query, values)]
+        first_runs: dict[str, str] = {}
+        for query in self._partitions:
+            reached = after
+            partitions: dict[str, str] = {}
+            for _ in range(MAX_SCAN_BATCHES):
+                values = {**where, "after": reached, "before": before, "most": SCAN_BATCH_SIZE}
+                entries = list(connection.execute(query, values))
                 for partition_key, run_id in entries:
                     partitions.setdefault(partition_key, run_id)
-                if len(entries) < ENTRIES_AT_ONCE or len(partitions) >= most:
+                if len(entries) < SCAN_BATCH_SIZE or len(partitions) >= limit:
                     break
                 reached = entries[-1][0]
-            found |= {
-                partition_key: min(run_id, found.get(partition_key, run_id))
+            first_runs |= {
+                partition_key: min(run_id, first_runs.get(partition_key, run_id))
                 for partition_key, run_id in partitions.items()
             }
-        return dict(sorted(found.items())[:most])
+        return dict(sorted(first_runs.items())[:limit])
 
     def first(
-        self, connection: Connection, where: Mapping[str, Any], partition_key: str, most: int, since: datetime = EPOCH
+        self, connection: Connection, where: Mapping[str, Any], partition_key: str, limit: int, since: datetime = EPOCH
     ) -> list[str]:
-        """The first runs of a lane that are due since then."""
-        values = {**where, "partition_key": partition_key, "most": most, "since": since}
-        found = [row for statement in self._first for row in connection.execute(statement, values)]
-        return [run_id for _, run_id in (sorted(found)[:most] if len(self._first) > 1 else found)]
+        """Return the IDs of the first runs in a partition, due at or after `since`."""
+        values = {**where, "partition_key": partition_key, "most": limit, "since": since}
+        rows = [row for statement in self._first for row in connection.execute(statement, values)]
+        return [run_id for _, run_id in (sorted(rows)[:limit] if len(self._first) > 1 else rows)]
 
     def claim_first(
         self,
         connection: Connection,
         where: Mapping[str, Any],
         partition_key: str,
-        most: int,
+        limit: int,
         since: datetime,
         owner: str,
         now: datetime,
     ) -> list[Claim]:
-        """Claim the first runs of a lane."""
-        if not self._words.returns:
-            return self.by_id.claim(connection, self.first(connection, where, partition_key, most, since), owner, now)
-        values = {**where, "partition_key": partition_key, "most": most, "since": since, "owner": owner, "at": now}
+        """Claim the first runs of a partition."""
+        if not self._syntax.has_returning:
+            return self.by_id.claim(connection, self.first(connection, where, partition_key, limit, since), owner, now)
+        values = {**where, "partition_key": partition_key, "most": limit, "since": since, "owner": owner, "at": now}
         claims = [row_to_claim(row) for row in connection.execute(self._claim_first, values)]
         return sorted(claims, key=lambda claim: (claim.available_at, claim.run_id))
 
-    def poisoned(self, connection: Connection, where: Mapping[str, Any], most: int) -> dict[str, list[str]]:
-        """The runs that were lost twice, by lane."""
-        found: dict[str, list[str]] = {}
-        for partition_key, run_id in connection.execute(self._poisoned, {**where, "most": most}):
-            found.setdefault(partition_key, []).append(run_id)
-        return found
+    def find_poison_candidates(
+        self, connection: Connection, where: Mapping[str, Any], limit: int
+    ) -> dict[str, list[str]]:
+        """Return the IDs of runs with at least two lost attempts, by partition."""
+        run_ids: dict[str, list[str]] = {}
+        for partition_key, run_id in connection.execute(self._poisoned, {**where, "most": limit}):
+            run_ids.setdefault(partition_key, []).append(run_id)
+        return run_ids
 
-    def within(self, connection: Connection, where: Mapping[str, Any], partition_key: str, most: int) -> list[Any]:
-        """Due runs that are in this lane, locked."""
-        values = {**where, "partition_key": partition_key, "most": most}
+    def lock_due(self, connection: Connection, where: Mapping[str, Any], partition_key: str, limit: int) -> list[Any]:
+        """Lock and return the due runs in a partition."""
+        values = {**where, "partition_key": partition_key, "most": limit}
         return [row for statement in self._within for row in connection.execute(statement, values)]
 
     def assign(self, connection: Connection, run_ids: Sequence[str], partition_key: str) -> None:
-        """Put runs into a lane."""
-        connection.execute(self._place, {"ids": self._pack(run_ids), "partition_key": partition_key})
+        """Move runs into a partition."""
+        connection.execute(self._assign, {"ids": self._pack(run_ids), "partition_key": partition_key})
 
     def keys(
         self, connection: Connection, namespace: str, keys: Collection[str], lock: Literal["wait", "skip"] | None
     ) -> dict[str, str | None]:
-        """The states of the keys that have a row. With `lock` they are locked: it says what to do about those that
-        others have locked."""
+        """Return the states of the limit keys that have a row.
+
+        If `lock` is set, the rows are locked. The value of `lock` selects whether rows
+        that another transaction has locked are waited for or skipped.
+        """
         rows = connection.execute(self._keys[lock], {"ns": namespace, "keys": self._pack(sorted(keys))}) if keys else ()
         return {row[0]: row[1] for row in rows}
 
     def add_keys(self, connection: Connection, namespace: str, keys: Sequence[str], now: datetime) -> None:
-        connection.execute(self._add_keys, {"ns": namespace, "new": orjson.dumps([*keys]).decode(), "at": now})
+        connection.execute(self._add_keys, {"ns": namespace, "new": orjson.dumps(list(keys)).decode(), "at": now})
 
     def save(self, connection: Connection, namespace: str, key: str, state: str, now: datetime) -> None:
         connection.execute(self._save, {"ns": namespace, "key": key, "state": state, "at": now})
 
     def count_running(self, connection: Connection, namespace: str) -> tuple[Counter[str], datetime]:
-        """How many runs with each key of a limit are at work, and the time."""
+        """Return the number of running runs per limit key, and the current time."""
         values = {"ns": namespace} | self._time
-        (_, _, moment), *rows = connection.execute(self._working, values)
-        found = Counter[str]()
+        (_, _, moment), *rows = connection.execute(self._count_running, values)
+        running: Counter[str] = Counter()
         for partition_key, count, _ in rows:
             for key in parse_limit_keys(partition_key):
-                found[key] += count
-        return found, self._clock.now() if self._binds_time else self._words.to_datetime(moment)
+                running[key] += count
+        return running, self._clock.now() if self._binds_time else self._syntax.to_datetime(moment)
 
     def undo_claim(self, connection: Connection, run_ids: Sequence[str]) -> None:
-        """Undo a claim in the same transaction. The runs are in no lane then."""
-        connection.execute(self._give_back, {"ids": self._pack(run_ids)})
+        """Undo a claim made in this transaction, leaving the runs unpartitioned."""
+        connection.execute(self._undo_claim, {"ids": self._pack(run_ids)})
 
     def _pack(self, values: Sequence[str]) -> Any:
-        return self._words.pack(values)
+        return self._syntax.pack(values)

@@ -1,4 +1,4 @@
-"""Decide whose limits apply while workers with different definitions run side by side."""
+"""Decide whose limits apply when active workers define them differently."""
 
 from __future__ import annotations
 
@@ -20,27 +20,33 @@ def partition_layout(worker: WorkerMetadata, job: str, queue: str) -> tuple[str,
 class LimitVersions:
     """The definitions of limits among the active workers.
 
-    A definition is as old as its oldest active worker. So restarting one of several
-    old workers does not bring the old definition back, but a rollback does.
+    A definition is as old as its oldest active worker. Restarting one of several old
+    workers therefore does not restore the old definition, but a rollback does.
     """
 
-    def __init__(self, core: StoreContext) -> None:
-        self._context = core
-        self._living = statement(
-            core.dialect.syntax,
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+        self._select_active = statement(
+            context.dialect.syntax,
             "SELECT id FROM actorjobs_workers WHERE namespace = :ns AND died_at IS NULL AND metadata IS NOT NULL "
             "ORDER BY started_at, id",
         )
-        self._serves = statement(
-            core.dialect.syntax, "SELECT metadata FROM actorjobs_workers WHERE namespace = :ns AND id = :id"
+        self._select_metadata = statement(
+            context.dialect.syntax, "SELECT metadata FROM actorjobs_workers WHERE namespace = :ns AND id = :id"
         )
         self._workers: dict[str, WorkerMetadata] = {}
-        """Metadata by worker ID. It is large, and the fields that matter here never change."""
+        """A cache of metadata by worker ID.
+
+        Metadata is large, and the fields used here never change.
+        """
 
     def superseded(
         self, connection: Connection, owner: str, queue: str, jobs: Collection[str]
     ) -> dict[str, WorkerMetadata]:
-        """Return the jobs whose limits have a newer definition than the owner's, each with a worker that has it."""
+        """Return the jobs whose limits have a newer definition than worker `owner` has.
+
+        Each job maps to the oldest worker that has the newer definition.
+        """
         workers = self._read_workers(connection)
         newer: dict[str, WorkerMetadata] = {}
         for job in jobs if owner in workers else ():
@@ -57,10 +63,10 @@ class LimitVersions:
         """Return the active workers, oldest first."""
         where = {"ns": self._context.namespace}
         workers: dict[str, WorkerMetadata] = {}
-        for (worker_id,) in [*connection.execute(self._living, where)]:
+        for (worker_id,) in list(connection.execute(self._select_active, where)):
             worker = self._workers.get(worker_id)
             if worker is None:
-                rows = [*connection.execute(self._serves, {**where, "id": worker_id})]
+                rows = list(connection.execute(self._select_metadata, {**where, "id": worker_id}))
                 worker = parse_worker_metadata(rows[0][0]) if rows else None
             workers[worker_id] = worker or WorkerMetadata()
         self._workers = workers

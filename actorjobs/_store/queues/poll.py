@@ -1,4 +1,8 @@
-"""What a worker asks for again and again, in one statement that is the same on all databases, but for a few words."""
+"""Build the query that a worker polls with.
+
+The poll is a single statement, identical on all databases except for the fragments in
+`SqlSyntax`.
+"""
 
 from __future__ import annotations
 
@@ -15,58 +19,77 @@ from actorjobs._store.schema.tables import RUNNING_SQL, WAITING_SQL
 from actorjobs._store.sql.syntax import SqlSyntax, statement
 
 MAX_POLLED_PARTITIONS = 20
-"""A look follows so many lanes of a queue. If there are more, only claims find out whether a run may start."""
-FEW_RUNS = 200
-"""MariaDB and MySQL read all runs on the way to the next lane. So they follow several lanes only with so few runs."""
+"""The maximum number of partitions per queue that a poll tracks.
+
+Beyond this number, only a claim can determine whether a run may start.
+"""
+MAX_SCANNED_RUNS = 200
+"""The backlog above which MariaDB and MySQL polls stop listing partitions.
+
+These databases read every run on the way to the next partition.
+"""
 RECENT_CLAIM_SECONDS = 2.0
-"""Runs at work do not close a lane for so long after one of them has started. Where runs follow each other quickly, a
-slot is free only for moments: workers of other queues have to try for it."""
+"""The time after a claim during which a partition's running runs are not counted.
+
+When runs start in quick succession, a slot is free only briefly. Workers of other
+queues must keep trying to claim it, so the poll must not report the partition as full.
+"""
 _IN_ORDER = "/*!80000 queue {0}, state {0}, */ partition_key {0}"
-"""The comment speaks to MySQL. Without it, MySQL would sort all runs of the queue; with it, MariaDB would."""
+"""The `ORDER BY` columns for reading partitions in index order.
+
+Only MySQL executes the versioned comment. To avoid sorting all runs of the queue, MySQL
+needs the columns in that comment, whereas MariaDB needs them left out.
+"""
 _MORE = "?"
-"""Stands for the lanes that were not read. It has no keys, so it counts as open."""
+"""A placeholder for unread partitions. It has no limit keys, so it is never full."""
 
 
 @cache
-def build_poll_query(words: SqlSyntax, *, binds_time: bool, with_partitions: bool) -> TextClause:
-    """One row for each fact: its kind, a name, a text, a number and a time. That of "now" has the time of the database.
+def build_poll_query(syntax: SqlSyntax, *, binds_time: bool, with_partitions: bool) -> TextClause:
+    """Build a query that returns `(kind, name, text, number, at)` rows.
 
-    It takes one seek in the index of due runs for each queue and priority, from `since` on. Only with `is_whole` it
-    tells which queues have runs in lanes. With `has_all` it looks at all queues, not only at `queues`.
-    `with_partitions` adds what `PartitionSnapshot` needs: the lanes of the queues in `limited`, and the states of `keys`.
+    The row of kind "now" carries the database time. Finding due runs takes one index
+    seek per queue and priority, starting at `:since`. Queues with partitioned runs are
+    reported only if `:is_full_scan` is 1. If `:has_all` is 1, the query covers all queues
+    instead of only `:queues`.
+
+    `with_partitions` adds the rows that `PartitionSnapshot` needs: the partitions of
+    the queues in `:limited`, and the states of the limit keys in `:keys`.
     """
-    now = ":now" if binds_time else words.now
-    bands = " UNION ALL ".join(f"SELECT {priority} AS priority" for priority in range(10))
+    now = ":now" if binds_time else syntax.now
+    priorities = " UNION ALL ".join(f"SELECT {priority} AS priority" for priority in range(10))
     runs = (
-        f"FROM actorjobs_runs {words.index_hint.format('actorjobs_runs_due')} WHERE namespace = :ns AND queue = q.name"
+        f"FROM actorjobs_runs {syntax.index_hint.format('actorjobs_runs_due')} WHERE namespace = :ns AND queue = q.name"
     )
-    mine = f"q.namespace = :ns AND (:has_all = 1 OR {words.in_list.format(column='q.name', name='queues')})"
-    in_order = "/*!80000 queue, state, partition_key, */ priority, available_at"  # see `_IN_ORDER`
+    is_polled = f"q.namespace = :ns AND (:has_all = 1 OR {syntax.in_list.format(column='q.name', name='queues')})"
+    in_order = "/*!80000 queue, state, partition_key, */ priority, available_at"  # See `_IN_ORDER`.
     due = " UNION ALL ".join(
         f"""
   SELECT q.name, (SELECT available_at {runs} AND {waiting} AND partition_key = '' AND priority = band.priority
     AND available_at >= :since ORDER BY {in_order} LIMIT 1) AS at
-  FROM actorjobs_queues q CROSS JOIN ({bands}) band WHERE {mine}"""
-        for waiting in words.is_waiting
+  FROM actorjobs_queues q CROSS JOIN ({priorities}) band WHERE {is_polled}"""
+        for waiting in syntax.is_waiting
     )
-    parts = {f"partitions{index}": f"{runs} AND {waiting}" for index, waiting in enumerate(words.is_waiting)}
-    has_lanes = " OR ".join(f"{_last_lane(words, part)} > ''" for part in parts.values())
-    begin = ""
+    sources = {f"partitions{index}": f"{runs} AND {waiting}" for index, waiting in enumerate(syntax.is_waiting)}
+    has_partitions = " OR ".join(f"{_last_partition_sql(syntax, source)} > ''" for source in sources.values())
+    with_clause = ""
     limited = f"""SELECT 'partition_key', q.name, '{_MORE}', 0, NULL FROM actorjobs_queues q
-  WHERE {mine} AND :is_whole = 1 AND ({has_lanes})"""
+  WHERE {is_polled} AND :is_full_scan = 1 AND ({has_partitions})"""
     if with_partitions:
-        known = words.in_list.format(column="q.name", name="limited")
-        begin = "WITH RECURSIVE " + ", ".join(_lanes_sql(words, *one, f"{mine} AND {known}") for one in parts.items())
-        found = words.as_text.format("found")
-        partitions = (
-            f"SELECT 'partition_key', name, {found}, 0, NULL FROM {table} WHERE found <> ''" for table in parts
+        is_limited = syntax.in_list.format(column="q.name", name="limited")
+        with_clause = "WITH RECURSIVE " + ", ".join(
+            _partitions_cte(syntax, *item, f"{is_polled} AND {is_limited}") for item in sources.items()
         )
-        limited += f""" AND NOT ({known})
+        key_text = syntax.as_text.format("found")
+        partitions = (
+            f"SELECT 'partition_key', name, {key_text}, 0, NULL FROM {table} WHERE found <> ''" for table in sources
+        )
+        limited += f""" AND NOT ({is_limited})
 UNION ALL {" UNION ALL ".join(partitions)}
 UNION ALL SELECT 'working', partition_key, '', count(*), max(claimed_at) {RUNNING_LIMITED_SQL}
 UNION ALL SELECT 'key', name, state, 0, NULL FROM actorjobs_limit_keys
-  WHERE namespace = :ns AND {words.in_list.format(column="name", name="keys")}"""
-    sql = f"""{begin}
+  WHERE namespace = :ns AND {syntax.in_list.format(column="name", name="keys")}"""
+    sql = f"""{with_clause}
 SELECT 'now' AS kind, '' AS name, '' AS text, 0 AS number, {"NULL" if binds_time else now} AS at
 UNION ALL SELECT 'due', d.name, NULL, 0, min(d.at) FROM ({due}) d WHERE d.at IS NOT NULL GROUP BY d.name
 UNION ALL {limited}
@@ -83,41 +106,51 @@ UNION ALL SELECT 'rescue', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXIS
 UNION ALL SELECT 'schedules', '', '', 0, min(due_at) FROM actorjobs_schedules WHERE namespace = :ns
 UNION ALL SELECT 'expiry', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXISTS (SELECT 1 FROM actorjobs_runs
   WHERE namespace = :ns AND {WAITING_SQL} AND expires_at IS NOT NULL AND expires_at <= {now})
-UNION ALL SELECT 'dependencies', '', '', 0, NULL FROM (SELECT 1 AS one) one WHERE EXISTS (SELECT 1 FROM actorjobs_dependencies)
+UNION ALL SELECT 'dependencies', '', '', 0, NULL FROM (SELECT 1 AS one) one
+  WHERE EXISTS (SELECT 1 FROM actorjobs_dependencies)
   OR EXISTS (SELECT 1 FROM actorjobs_batches WHERE namespace = :ns AND state IN ('open', 'running'))"""
-    return statement(words, sql)
+    return statement(syntax, sql)
 
 
-def _last_lane(words: SqlSyntax, runs: str, offset: int = 0) -> str:
-    """The last lane of these runs, as a value: an EXISTS may become a join that reads all runs. "" or NULL if they are
-    in none."""
-    only_lanes = (
-        "" if words.seeks == "never" else "AND partition_key > ''"
-    )  # these would read all runs that are in none
-    return f"(SELECT partition_key {runs} {only_lanes} ORDER BY {_IN_ORDER.format('DESC')} LIMIT 1 OFFSET {offset})"
+def _last_partition_sql(syntax: SqlSyntax, runs: str, offset: int = 0) -> str:
+    """Build a scalar subquery for the last partition key of these runs.
+
+    The value is "" or NULL if no run is in a partition. An EXISTS is avoided because
+    the planner may turn it into a join that reads all runs.
+    """
+    # A database that cannot seek would read all unpartitioned runs to apply this filter.
+    only_partitioned = "" if syntax.seeks == "never" else "AND partition_key > ''"
+    return (
+        f"(SELECT partition_key {runs} {only_partitioned} ORDER BY {_IN_ORDER.format('DESC')} LIMIT 1 OFFSET {offset})"
+    )
 
 
-def _lanes_sql(words: SqlSyntax, table: str, runs: str, queues: str) -> str:
-    """A recursive table with the lanes of these `runs` in each queue `q`, from the last to the first."""
-    ends = f"WHEN q.number = {MAX_POLLED_PARTITIONS} THEN '{_MORE}'"
-    if words.seeks == "never":
+def _partitions_cte(syntax: SqlSyntax, table: str, runs: str, queues: str) -> str:
+    """Build a recursive CTE that lists each queue's partitions in descending order."""
+    stop_cases = f"WHEN q.number = {MAX_POLLED_PARTITIONS} THEN '{_MORE}'"
+    if syntax.seeks == "never":
         first = f"(SELECT partition_key {runs} AND partition_key > '' ORDER BY {_IN_ORDER.format('')} LIMIT 1)"
-        ends += f""" WHEN q.number = 1 AND {_last_lane(words, runs, FEW_RUNS)} > ''
+        stop_cases += f""" WHEN q.number = 1 AND {_last_partition_sql(syntax, runs, MAX_SCANNED_RUNS)} > ''
     THEN CASE WHEN q.found = {first} THEN '' ELSE '{_MORE}' END"""
     return f"""{table} (name, found, number) AS (
-  SELECT q.name, coalesce({_last_lane(words, runs)}, ''), 1 FROM actorjobs_queues q WHERE {queues}
-  UNION ALL SELECT q.name, CASE {ends} ELSE {_last_lane(words, f"{runs} AND partition_key < q.found")} END, q.number + 1
+  SELECT q.name, coalesce({_last_partition_sql(syntax, runs)}, ''), 1 FROM actorjobs_queues q WHERE {queues}
+  UNION ALL SELECT q.name, CASE {stop_cases}
+    ELSE {_last_partition_sql(syntax, f"{runs} AND partition_key < q.found")} END, q.number + 1
   FROM {table} q WHERE q.found NOT IN ('', '{_MORE}'))"""
 
 
 class PartitionSnapshot:
-    """What a look has read of lanes, without locks. It tells when a claim is worth trying. The claim decides."""
+    """The partitions and limiter states that a poll read without locks.
+
+    The snapshot only indicates when a claim is worth trying. The claim itself enforces
+    the limits.
+    """
 
     def __init__(self) -> None:
-        self.partitions = defaultdict[str, list[str]](list)
-        """The lanes in which runs wait, by queue."""
-        self.working = Counter[str]()
-        """The runs at work, by key."""
+        self.partitions: defaultdict[str, list[str]] = defaultdict(list)
+        """The partitions that contain waiting runs, by queue."""
+        self.running: Counter[str] = Counter()
+        """The number of running runs, by limit key."""
         self.states: dict[str, str | None] = {}
 
     @property
@@ -130,19 +163,24 @@ class PartitionSnapshot:
         }
 
     def available_in(self, limits: Partitions, now: int) -> dict[str, float]:
-        """For each queue, in how many seconds its first lane lets a run through. A queue is left out if all its lanes
-        are paused, or wait for the end of a run. `now` is in microseconds."""
+        """Return the seconds until any partition can start a run, by queue.
+
+        A queue is omitted if each of its partitions is paused or must wait for a
+        running run to finish. `now` is in microseconds since the epoch.
+        """
         seconds = dict.fromkeys(self.keys, 0.0)
         for key in seconds:
             if (rule := limits.rule(key)) is not None:
-                gate = Limiter.load(rule, self.states.get(key))
-                gate.running, gate.now = self.working[key], now
-                seconds[key] = math.inf if (at := gate.available_at) is None else (at - now) / SECOND
-        first = {
+                limiter = Limiter.load(rule, self.states.get(key))
+                limiter.running = self.running[key]
+                limiter.now = now
+                at = limiter.available_at
+                seconds[key] = math.inf if at is None else (at - now) / SECOND
+        delays = {
             queue: min(
                 max((seconds[key] for key in parse_limit_keys(partition_key)), default=0.0)
                 for partition_key in partitions
             )
             for queue, partitions in self.partitions.items()
         }
-        return {queue: at for queue, at in first.items() if at < math.inf}
+        return {queue: at for queue, at in delays.items() if at < math.inf}

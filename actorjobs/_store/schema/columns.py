@@ -1,6 +1,7 @@
-"""The types of columns, the same on all databases: times, identifiers and long texts. And `among`.
+"""Portable column types, and the `among` condition.
 
-Only the dialect in use is imported: all of them together take several megabytes.
+Only the dialect in use is imported, because importing all of them takes several
+megabytes.
 """
 
 from __future__ import annotations
@@ -17,12 +18,14 @@ from sqlalchemy.types import TypeDecorator, TypeEngine
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MICROSECOND = timedelta(microseconds=1)
-EARLIEST, LATEST = datetime(1000, 1, 1, tzinfo=UTC), datetime.max.replace(tzinfo=UTC)
-"""They stand for times that Python cannot read, such as the year 20260. Somebody has written these past the store."""
+# Placeholders for timestamps that Python cannot represent, such as the year 20260. Such
+# values can only come from writes that bypass the store.
+EARLIEST = datetime(1000, 1, 1, tzinfo=UTC)
+LATEST = datetime.max.replace(tzinfo=UTC)
 
 
 def to_micros(at: datetime, epoch: datetime = EPOCH) -> int:
-    """Microseconds since the epoch: how SQLite keeps an instant."""
+    """Convert to microseconds since the epoch, the format of timestamps on SQLite."""
     return (at - epoch) // MICROSECOND
 
 
@@ -36,7 +39,7 @@ def from_micros(micros: int, epoch: datetime = EPOCH) -> datetime:
 
 
 class SchemaAdapter:
-    """The column types and DDL options of one database. The defaults are portable.
+    """The column types and DDL options of one database, with portable defaults.
 
     Subclasses import SQLAlchemy's dialects inside their methods, because every adapter
     is loaded in every process.
@@ -52,13 +55,18 @@ class SchemaAdapter:
     aware_drivers: tuple[str, ...] = ()
     """Drivers that return aware timestamps, which need no `read_timestamp`."""
     columns_query = ""
-    """The catalog query for the columns of all `actorjobs_` tables. Each row has the
-    table, the column, its SQL type, whether it is nullable and whether it has a default."""
+    """The catalog query for the columns of all `actorjobs_` tables.
+
+    Each row has the table name, column name, SQL type, whether the column is nullable,
+    and whether it has a default.
+    """
     indexes_query = ""
-    """The catalog query for the names of the valid unique indexes on those tables."""
+    """The catalog query for the valid unique indexes on all `actorjobs_` tables."""
     type_families: Mapping[str, tuple[str, float | None]] = MappingProxyType({})
-    """The family and capacity of each SQL type that has synonyms or wider variants. A
-    capacity of `None` stands for the size in the type's parentheses."""
+    """The family and capacity of each SQL type that has synonyms or wider variants.
+
+    A capacity of `None` means the size in the type's parentheses.
+    """
     write_timestamp: Callable[[datetime], Any] = staticmethod(to_micros)
     read_timestamp: Callable[[Any], datetime] = staticmethod(from_micros)
 
@@ -76,12 +84,15 @@ class SchemaAdapter:
 
 
 ADAPTERS = defaultdict[str, SchemaAdapter](SchemaAdapter)
-"""Adapters by the name of SQLAlchemy's dialect. The backend registry fills this table,
-because SQLAlchemy passes nothing but its own dialect to a column type."""
+"""The adapters, keyed by the name of SQLAlchemy's dialect.
+
+The backend registry fills this mapping, because SQLAlchemy passes only its own dialect
+to a column type.
+"""
 
 
 class UtcDateTime(TypeDecorator[datetime]):
-    """An aware instant with microsecond precision."""
+    """A timezone-aware timestamp with microsecond precision."""
 
     impl = BigInteger
     cache_ok = True
@@ -90,7 +101,8 @@ class UtcDateTime(TypeDecorator[datetime]):
         return dialect.type_descriptor(ADAPTERS[dialect.name].timestamp_type())
 
     def result_processor(self, dialect: Dialect, coltype: object) -> Any:
-        # A call per timestamp would cost more than reading the rest of the row.
+        # Calling a conversion function for each timestamp would cost more than reading
+        # the rest of the row.
         if dialect.driver in ADAPTERS[dialect.name].aware_drivers:
             return None
         return super().result_processor(dialect, coltype)
@@ -103,7 +115,7 @@ class UtcDateTime(TypeDecorator[datetime]):
 
 
 class ShortText(TypeDecorator[str]):
-    """A short identifier, compared byte by byte on every database, with spaces at its end."""
+    """A short identifier that is compared byte by byte, including trailing spaces."""
 
     impl = String
     cache_ok = True
@@ -133,18 +145,21 @@ class LongText(TypeDecorator[str]):
     cache_ok = True
 
     def load_dialect_impl(self, dialect: Dialect) -> TypeEngine[Any]:
-        # Not through `type_descriptor`, which turns TEXT into VARCHAR for some drivers.
+        # Avoid `type_descriptor`, which turns TEXT into VARCHAR for some drivers.
         return ADAPTERS[dialect.name].long_text_type()
 
 
 class JsonText(LongText):
-    """The same with JSON."""
+    """JSON text of unlimited length."""
 
     cache_ok = True
 
 
 class Flag(Boolean):
-    """A truth value. SQLAlchemy would read any text that somebody has written there as True."""
+    """A boolean that leaves corrupt values detectable.
+
+    SQLAlchemy's `Boolean` would read arbitrary text in the column as `True`.
+    """
 
     def result_processor(self, dialect: Dialect, coltype: object) -> Any:
         def read(value: Any) -> Any:
@@ -154,8 +169,12 @@ class Flag(Boolean):
 
 
 def among(column: ColumnElement[Any], ids: Collection[str] | None = None) -> ColumnElement[bool]:
-    """Whether the column has one of many ids. Without `ids`, they are the list in the statement's parameter `ids`."""
-    name, values = "ids" if ids is None else None, [*(ids or ())]
+    """Build a condition that the column is in `ids`.
+
+    If `ids` is omitted, the values come from the statement's `ids` parameter.
+    """
+    name = "ids" if ids is None else None
+    values = list(ids or ())
     array: ColumnElement[Any] = bindparam(name, values)
     return _Among(column.in_(bindparam(name, values, expanding=True)), column == any_(array))
 
@@ -165,6 +184,6 @@ class _Among(FunctionElement[bool]):
 
 
 @compiles(_Among)
-def _among_in_sql(element: _Among, compiler: Any, **options: Any) -> Any:
+def _compile_among(element: _Among, compiler: Any, **options: Any) -> Any:
     as_list, as_array = element.clauses
     return compiler.process(as_array if ADAPTERS[compiler.dialect.name].binds_arrays else as_list, **options)

@@ -1,7 +1,7 @@
-"""Compares the tables in a database with the tables that this release declares.
+"""Comparison of a database's tables with the tables that this release declares.
 
-A version number is not enough: builds between releases share one, and tables can be
-altered or restored by hand.
+A version number is not enough: builds between releases share the same number, and
+tables can be altered or restored by hand.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from actorjobs._store.schema.tables import metadata
 _TYPE = re.compile(r"(?P<name>[^(]*?)(?:\((?P<size>\d+)\).*| character set .*| collate .*|\(.*)?")
 
 
-class _Actual(NamedTuple):
+class _ActualColumn(NamedTuple):
     type: str
     is_nullable: bool
     has_default: bool
@@ -31,42 +31,44 @@ def find_incompatibilities(connection: Connection) -> list[str]:
     Additional tables, additional optional columns and wider types are compatible,
     because old workers keep running during an upgrade.
     """
-    tables: dict[str, dict[str, _Actual]] = {}
+    tables: dict[str, dict[str, _ActualColumn]] = {}
     query = text(ADAPTERS[connection.dialect.name].columns_query)
     for table, column, type_, is_nullable, has_default in connection.execute(query):
-        tables.setdefault(table, {})[column] = _Actual(type_.lower(), bool(is_nullable), bool(has_default))
-    problems = [
-        problem
+        tables.setdefault(table, {})[column] = _ActualColumn(type_.lower(), bool(is_nullable), bool(has_default))
+    differences = [
+        difference
         for name, expected in metadata.tables.items()
-        for problem in _compare_table(expected, tables.get(name, {}), connection.dialect)
+        for difference in _compare_table(expected, tables.get(name, {}), connection.dialect)
     ]
-    return problems or _find_missing_indexes(connection)
+    return differences or _find_missing_indexes(connection)
 
 
 def _find_missing_indexes(connection: Connection) -> list[str]:
-    """Check only unique indexes: without one, duplicates are accepted silently."""
+    """Report missing unique indexes, without which duplicates are silently accepted."""
     present = set(connection.execute(text(ADAPTERS[connection.dialect.name].indexes_query)).scalars())
     required = {str(index.name) for table in metadata.tables.values() for index in table.indexes if index.unique}
     return [f"unique index {name} is missing" for name in sorted(required - present)]
 
 
-def _compare_table(table: Table, columns: Mapping[str, _Actual], dialect: Dialect) -> Iterator[str]:
+def _compare_table(table: Table, columns: Mapping[str, _ActualColumn], dialect: Dialect) -> Iterator[str]:
     if not columns:
         yield f"table {table.name} is missing"
         return
     for expected in table.columns:
-        if problem := _compare_column(expected, columns.get(expected.name), dialect):
-            yield f"column {table.name}.{expected.name} {problem}"
+        difference = _compare_column(expected, columns.get(expected.name), dialect)
+        if difference:
+            yield f"column {table.name}.{expected.name} {difference}"
     for name, actual in columns.items():
         if name not in table.columns and not (actual.is_nullable or actual.has_default):
             yield f"column {table.name}.{name} is unknown and requires a value"
 
 
-def _compare_column(expected: Column[Any], actual: _Actual | None, dialect: Dialect) -> str | None:
+def _compare_column(expected: Column[Any], actual: _ActualColumn | None, dialect: Dialect) -> str | None:
     if actual is None:
         return "is missing"
     declared = expected.type.compile(dialect).lower()
-    (family, size), (actual_family, actual_size) = _parse_type(declared, dialect), _parse_type(actual.type, dialect)
+    family, size = _parse_type(declared, dialect)
+    actual_family, actual_size = _parse_type(actual.type, dialect)
     if actual_family != family or actual_size < size:
         return f"should be {declared} but is {actual.type}"
     if expected.nullable and not actual.is_nullable:
@@ -79,6 +81,9 @@ def _compare_column(expected: Column[Any], actual: _Actual | None, dialect: Dial
 def _parse_type(sql: str, dialect: Dialect) -> tuple[str, float]:
     """Return the family of a SQL type and its capacity within that family."""
     match = _TYPE.fullmatch(sql)
-    name, size = (match["name"], match["size"]) if match else (sql, None)
+    name = match["name"] if match else sql
+    size = match["size"] if match else None
     family, fixed_size = ADAPTERS[dialect.name].type_families.get(name, (name, None))
-    return family, fixed_size if fixed_size is not None else int(size) if size else math.inf
+    if fixed_size is not None:
+        return family, fixed_size
+    return family, int(size) if size else math.inf

@@ -1,8 +1,11 @@
-"""The tables. Until the first release, the only migration creates them from this file.
+"""The store's tables and the SQL fragments that depend on them.
 
-A run's row carries what it asked for, where it stands and its last result; an attempt's row is written once, when the
-attempt ends. Ordinary transitions have no rows of their own: `actorjobs_events` keeps only what the others cannot
-tell (who canceled, reopened, rescheduled).
+Until the first release, the only migration creates the tables from this module.
+
+A run's row holds its dispatch options, current state, and latest result. An attempt's
+row is written once, when the attempt finishes. Ordinary state transitions have no rows
+of their own. `actorjobs_events` records only what the other tables cannot show, such as
+who canceled, reopened, or rescheduled a run.
 """
 
 from __future__ import annotations
@@ -15,58 +18,90 @@ from sqlalchemy import BigInteger, Column, ColumnElement, Double, Index, Integer
 from actorjobs._store.schema.columns import Flag, JsonText, LongText, Serial, ShortText, UtcDateTime
 
 HEAD = "0001"
-"""The migration this version of the code needs."""
+"""The schema version that this release requires."""
 OLDEST_COMPATIBLE = "0001"
-"""Releases that need at least this version work on the schema at `HEAD`. So the schema is upgraded first, then the
-processes, one after the other. A migration may only add; what it replaces goes one release later."""
+"""The oldest schema version that `HEAD` is backward compatible with.
+
+Releases that require this version or a later one still work with the schema at `HEAD`.
+This allows rolling deploys, in which the schema is upgraded before the processes. A
+migration may only add to the schema. Anything it replaces is removed one release later.
+"""
 
 VERSION_TABLE = "actorjobs_schema"
 
 metadata = MetaData()
 
 STARTED_DIGEST = "replace(unique_digest, 'q', id)"
-"""The digest of a run that is unique only while it waits ends with q. When the run starts, its id replaces the q: then
-another run can have the old digest, and the claim cannot fail, because no other run has this id. (A digest and an id
-have no other q.)"""
+"""The unique digest of a run that has started.
 
-# As a single row: PostgreSQL may read all steps for an EXISTS.
+If a run is unique only while it is waiting, its digest ends in `q`. Starting the run
+replaces the `q` with the run's ID, which frees the original digest for another run. The
+claim cannot violate the unique index, because IDs are unique. Digests and IDs contain
+no other `q`.
+"""
+
+# This is a scalar subquery because PostgreSQL may read all steps to evaluate EXISTS.
 HAS_STEPS_SQL = "(SELECT 1 FROM actorjobs_steps WHERE run_id = id LIMIT 1) IS NOT NULL"
-"""A run with steps is half done, also while it sleeps. So no newer run takes its place."""
+"""The condition that a run has recorded steps.
+
+Such a run is partly done, even while it is suspended, so a newer duplicate never
+replaces it.
+"""
 
 WAITING_DIGEST = f"""CASE WHEN unique_digest IS NULL THEN NULL WHEN {HAS_STEPS_SQL} THEN unique_digest
   ELSE replace(unique_digest, id, 'q') END"""
-"""The digest of a run that is queued again: it takes its unique place again."""
+"""The unique digest of a requeued run, which reacquires its unique key."""
 
-ENDED_DIGEST = f"CASE WHEN substr(unique_digest, 41, 1) IN ('w', 'p') THEN NULL ELSE {STARTED_DIGEST} END"
-"""A run that is over frees its place."""
+FINISHED_DIGEST = f"CASE WHEN substr(unique_digest, 41, 1) IN ('w', 'p') THEN NULL ELSE {STARTED_DIGEST} END"
+"""The unique digest of a finished run, which frees its unique key."""
 
 SUCCEEDED_DIGEST = f"CASE WHEN substr(unique_digest, 41, 1) = 'w' THEN NULL ELSE {STARTED_DIGEST} END"
-"""A run that has succeeded keeps its place if it is unique in a period."""
+"""The unique digest of a successful run.
+
+The run keeps its unique key only if it is unique per period.
+"""
 
 DURATION_BUCKETS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0)
-"""The seconds up to which the durations of attempts are counted together."""
+"""The upper bounds of the histogram buckets for attempt durations, in seconds."""
 
 TO_CANCEL_SQL = f"""(cancel_requested_at IS NOT NULL OR
   (unique_digest IS NULL AND uniqueness_config IS NOT NULL AND NOT {HAS_STEPS_SQL}))"""
-"""Running runs that end as canceled unless they succeed: on request, or because a newer run has taken their place."""
+"""The condition that a running run will be canceled unless it succeeds.
 
+Either cancellation was requested, or a newer run has taken its unique key.
+"""
+
+# The conditions of the partial indexes. SQLite uses a partial index only if the query
+# repeats its condition verbatim.
 WAITING_SQL = "state IN ('scheduled', 'queued', 'retrying')"
 RUNNING_SQL = "state = 'running'"
 LISTED_SQL = "state NOT IN ('queued', 'running')"
-"""Conditions of partial indexes. SQLite uses such an index only for a query that has these very words."""
 
-RESPONSIVE_SQL, FRESH_SECONDS = "w.died_at IS NULL AND w.loop_lag < 2", 10
-"""Others rely on a worker `w` whose event loop answers, and whose heartbeat is so fresh. It beats every 5 seconds."""
+RESPONSIVE_SQL = "w.died_at IS NULL AND w.loop_lag < 2"
+"""The condition that worker `w` is alive and its event loop is responsive."""
+
+FRESH_SECONDS = 10
+"""The maximum heartbeat age of a worker that other workers rely on.
+
+Workers send a heartbeat every 5 seconds.
+"""
 
 SAME_SCHEDULES_SQL = "(me.schedules IS NULL OR w.schedules = me.schedules)"
-"""Worker `w` can act for worker `me`. Only a worker that declares a schedule creates its runs."""
+"""The condition that worker `w` can substitute for worker `me`.
+
+Only a worker that declares a schedule creates the runs of that schedule.
+"""
 
 
 Conditions: TypeAlias = Sequence[ColumnElement[bool]]
 
 
 def as_indexed(condition: str) -> Any:
-    """One of these conditions for a query. (A typed expression would reach SQLite as `(...) = 1`.)"""
+    """Wrap the condition of a partial index for use in a query.
+
+    A typed expression would reach SQLite as `(...) = 1`, which does not match the
+    index.
+    """
     return text(f"({condition})")
 
 
@@ -96,7 +131,7 @@ runs = Table(
     Column("batch", ShortText(44)),
     Column("replay_of", ShortText(36)),
     Column("replayed_as", ShortText(36)),
-    Column("input_from", ShortText(36)),  # the run whose result went into the payload, as in a chain
+    Column("input_from", ShortText(36)),  # The run whose result was merged into the payload, as in a chain.
     Column("deduplication_key", ShortText(255)),
     Column("idempotency_key", ShortText(255)),
     Column("fingerprint", ShortText(200)),
@@ -104,7 +139,8 @@ runs = Table(
     Column("uniqueness_config", JsonText),
     Column("first_inserted_at", UtcDateTime),
     Column("inserted_at", UtcDateTime, nullable=False),
-    # What changes comes last: PostgreSQL leaves the unchanged beginning of a row out of its write-ahead log.
+    # Mutable columns come last, because PostgreSQL omits the unchanged prefix of a row
+    # from its write-ahead log.
     Column("checkpoint", JsonText),
     Column("seq", Integer, nullable=False, server_default="1"),
     Column("failures", Integer, nullable=False, server_default="0"),
@@ -128,7 +164,9 @@ runs = Table(
 )
 
 
-def _partial(name: str, *columns: str, where: str, unique: bool = False, fallback: Sequence[str] = ()) -> None:
+def _add_partial_index(
+    name: str, *columns: str, where: str, unique: bool = False, fallback: Sequence[str] = ()
+) -> None:
     """Add a partial index on runs.
 
     A database without partial indexes uses the `fallback` columns, which include the
@@ -138,55 +176,57 @@ def _partial(name: str, *columns: str, where: str, unique: bool = False, fallbac
     Index(name, *(runs.c[column] for column in columns), unique=unique, info=info)
 
 
-# Every run is written to four of these indexes: due, owned, ended and listed. The others hold only unusual runs.
-_partial(
+# Every run passes through four of these indexes: due, owned, ended, and listed. The
+# other indexes cover only runs that use a feature or need special handling.
+_add_partial_index(
     "actorjobs_runs_due",
     *("namespace", "queue", "partition_key", "priority", "available_at"),
     where=WAITING_SQL,
     fallback=("namespace", "queue", "state", "partition_key", "priority", "available_at"),
 )
-_partial("actorjobs_runs_owned", "claimed_by", where=RUNNING_SQL, fallback=("claimed_by", "state"))
-_partial(
+_add_partial_index("actorjobs_runs_owned", "claimed_by", where=RUNNING_SQL, fallback=("claimed_by", "state"))
+_add_partial_index(
     "actorjobs_runs_poison",
     *("namespace", "queue"),
     where=f"lost_attempts >= 2 AND {WAITING_SQL}",
     fallback=("namespace", "queue", "lost_attempts"),
 )
-_partial(
+_add_partial_index(
     "actorjobs_runs_expiring",
     *("namespace", "expires_at"),
     where=f"expires_at IS NOT NULL AND {WAITING_SQL}",
     fallback=("namespace", "state", "expires_at"),
 )
-# Without the members of batches, which are deleted with their batch.
-_partial(
+# Batch members are excluded, because they are deleted with their batch.
+_add_partial_index(
     "actorjobs_runs_ended",
     *("namespace", "retention", "state", "finished_at"),
     where="finished_at IS NOT NULL AND batch IS NULL",
     fallback=("namespace", "batch", "retention", "state", "finished_at"),
 )
-_partial("actorjobs_runs_listed", "namespace", "state", "id", "error_group", where=LISTED_SQL)
-_partial("actorjobs_runs_parent", "parent", "id", where="parent IS NOT NULL")
-# The newest first: on PostgreSQL, dead entries pile up at the side of the oldest.
+_add_partial_index("actorjobs_runs_listed", "namespace", "state", "id", "error_group", where=LISTED_SQL)
+_add_partial_index("actorjobs_runs_parent", "parent", "id", where="parent IS NOT NULL")
+# Newest first, because on PostgreSQL dead entries pile up at the oldest end.
 Index(
     "actorjobs_runs_batch",
     *(runs.c.batch, runs.c.state, runs.c.id.desc()),
     info={"where": "batch IS NOT NULL", "fallback": ("batch", "state", "id")},
 )
-_partial(
+_add_partial_index(
     "actorjobs_runs_key",
     *("namespace", "idempotency_key", "tenant", "job"),
     where="idempotency_key IS NOT NULL",
     unique=True,
 )
-_partial(
+_add_partial_index(
     "actorjobs_runs_unique",
     *("namespace", "tenant", "job", "unique_digest"),
     where="unique_digest IS NOT NULL",
     unique=True,
 )
 
-# No foreign keys: a check per settled run would cost as much as the row. `delete_runs` deletes attempts with their run.
+# There are no foreign keys, because checking one would cost as much as writing the row.
+# Instead, `delete_runs` deletes attempts with their run.
 attempts = Table(
     "actorjobs_attempts",
     metadata,
@@ -215,11 +255,15 @@ steps = Table(
     Column("due_at", UtcDateTime),
     Column("at", UtcDateTime, nullable=False),
 )
-"""What a run has done, and what it waits for: that has neither result nor error. A message is the result of a wait. Its
-`attempt` is `SENT`, and its `key` is the sender's."""
+"""The durable steps of runs.
+
+If a step has neither a result nor an error, the run is waiting for it. A message is
+stored as the result of a `ctx.wait_for` step, with `SENT` as its `attempt` and the
+sender's key as its `key`.
+"""
 
 SENT = 2**31 - 1
-"""No attempt is later, so none replaces a message."""
+"""The attempt number of a message, which is so high that no attempt overwrites it."""
 
 events = Table(
     "actorjobs_events",
@@ -242,8 +286,11 @@ dependencies = Table(
     Column("input_fields", LongText),
     Index("actorjobs_dependencies_dependent", "dependent_id"),
 )
-"""Who waits for whom. A run waits for a run or a batch: these rows stay until it may start. A batch waits for its own
-runs, which need no rows here, and for runs that were there before they were added to it."""
+"""The dependencies of runs and batches.
+
+A run can depend on runs and batches, and its rows remain until the run is unblocked. A
+batch needs no rows for its own members, only for existing runs that were added to it.
+"""
 
 batches = Table(
     "actorjobs_batches",
@@ -270,10 +317,17 @@ batches = Table(
     Index("actorjobs_batches_ended", "namespace", "state", "ended_at"),
     Index("actorjobs_batches_parent", "parent", "state"),
 )
-"""The `..._calls` are envelopes, from which the callbacks are made when they are due. Those of `then` and `catch` are
-an empty list after that: they come once. `finally_` comes after each end: at `finally_at` after the last one. Until
-`held_until` a batch takes no step, because many of its runs are being retried. `deleted_done` and `deleted_failed`
-count the deleted runs that still belong to its progress."""
+"""Batches and their callbacks.
+
+The `*_calls` columns hold the envelopes from which callback runs are created. `then`
+and `catch` callbacks fire only once, after which their column is an empty list.
+`finally_` callbacks fire every time the batch finishes, and `finally_at` records when
+they fired after the batch last finished.
+
+A batch does not change state before `held_until`, which is set while many of its runs
+are being retried. `deleted_done` and `deleted_failed` count deleted runs that still
+contribute to the batch's progress.
+"""
 
 workers = Table(
     "actorjobs_workers",
@@ -294,8 +348,11 @@ workers = Table(
     Column("metadata", LongText),
     Index("actorjobs_workers_namespace", "namespace", "started_at"),
 )
-"""Two columns repeat parts of `metadata` for searches: `schedules` is the digest of its release, and `queues` has their
-names with a space before and after each."""
+"""Workers and their leases.
+
+Two columns duplicate parts of `metadata` for queries. `schedules` is the schedules
+digest, and `queues` has the queue names, each surrounded by spaces.
+"""
 
 queues = Table(
     "actorjobs_queues",
@@ -326,11 +383,18 @@ schedules = Table(
     Column("last_error", LongText),
     Index("actorjobs_schedules_due", "namespace", "due_at"),
 )
-"""A `release` is a digest of all schedules that an application declares. The row has that of the one that it follows,
-and of those before. `next_at` is the nominal time of the next tick. `due_at` is when a worker has to look at it: later
-if the tick must wait, and NULL while the schedule is paused."""
+"""Schedules and their next ticks.
 
-_COUNTED = (
+A schedules digest covers all schedules that an application declares. `schedules_digest`
+identifies the declaration that last defined the row, and `previous_digests` lists the
+earlier declarations.
+
+`next_at` is the scheduled time of the next tick. `due_at` is when a worker must process
+the row. It is later than `next_at` if the tick is deferred, and NULL while the schedule
+is paused.
+"""
+
+_COUNTER_COLUMNS = (
     "succeeded",
     "failed",
     "dead_lettered",
@@ -345,10 +409,13 @@ statistics = Table(
     Column("at", UtcDateTime, primary_key=True),
     Column("queue", ShortText(100), primary_key=True),
     Column("job", ShortText(128), primary_key=True),
-    *(Column(name, BigInteger, nullable=False, server_default="0") for name in _COUNTED),
+    *(Column(name, BigInteger, nullable=False, server_default="0") for name in _COUNTER_COLUMNS),
 )
-"""How many attempts ended in a minute or an hour, whose seconds are `span`. `within_3` counts the attempts that took at
-most `DURATION_BUCKETS[3]` seconds, but longer than the step before."""
+"""Counts of finished attempts per minute or hour.
+
+`span` is the length of the period in seconds. `within_3` counts the attempts that took
+longer than `DURATION_BUCKETS[2]` and at most `DURATION_BUCKETS[3]` seconds.
+"""
 
 backlog = Table(
     "actorjobs_backlog",
@@ -358,7 +425,7 @@ backlog = Table(
     Column("queue", ShortText(100), primary_key=True),
     Column("waiting", BigInteger, nullable=False),
 )
-"""How many runs were due in a queue, once a minute. Queues where none was due have no row."""
+"""The number of due runs per queue, sampled every minute and omitted if zero."""
 
 limit_settings = Table(
     "actorjobs_limit_settings",
@@ -368,18 +435,22 @@ limit_settings = Table(
     Column("rule", LongText, nullable=False),
     Column("reason", LongText),
 )
-"""What operators have set for the keys of limits. `name` is a key, or the name that many keys share."""
+"""Operators' overrides of limits, where `name` is a limit key or a limit's name."""
 
 limit_keys = Table(
     "actorjobs_limit_keys",
     metadata,
-    Column("name", ShortText(128), primary_key=True),  # first, because many names are looked up at once
+    # `name` leads the primary key, because queries look up many names in one statement.
+    Column("name", ShortText(128), primary_key=True),
     Column("namespace", ShortText(64), primary_key=True),
     Column("state", LongText),
     Column("used_at", UtcDateTime, nullable=False),
 )
-"""One row for each key of a limit. Who claims runs with this key locks it. `state` has the last starts for a rate, and
-the last attempts for a breaker. How many runs of a key work at once is counted in the runs themselves."""
+"""One row per limit key, which a worker locks while it claims runs for that key.
+
+`state` holds the recent starts for a rate limit and the recent attempts for a circuit
+breaker. Concurrency is counted from the runs table instead.
+"""
 
 audit_log = Table(
     "actorjobs_audit_log",
@@ -398,7 +469,7 @@ audit_log = Table(
     Index("actorjobs_audit_log_at", "namespace", "at"),
     Index("actorjobs_audit_log_action", "namespace", "action", "id"),
 )
-"""The audit trail. No row is updated, except to erase a person from it."""
+"""The audit log, whose rows are updated only to erase a data subject."""
 
 operations = Table(
     "actorjobs_operations",
@@ -419,8 +490,11 @@ operations = Table(
     Column("ended_at", UtcDateTime),
     Index("actorjobs_operations_seen", "namespace", "seen_at"),
 )
-"""Changes of many runs in the dashboard. The process that works on one writes how far it is, at `seen_at`, and reads
-whether somebody wants to stop it."""
+"""Bulk operations started from the dashboard.
+
+The process that runs an operation periodically saves its progress, updates `seen_at`,
+and checks for a stop request.
+"""
 
 sessions = Table(
     "actorjobs_sessions",
@@ -431,8 +505,11 @@ sessions = Table(
     Column("token_mac", ShortText(64), nullable=False),
     Column("ends_at", UtcDateTime, nullable=False),
 )
-"""Who is signed in to the dashboard. `digest` is that of the cookie, and `proof` is made of the cookie and the token.
-So who reads or writes this table can neither use a session nor make one."""
+"""Dashboard sessions.
+
+`digest` is a hash of the cookie, and `token_mac` is derived from the cookie and the
+token. Access to this table is therefore not enough to hijack or forge a session.
+"""
 
 identity = Table(
     "actorjobs_identity",
@@ -440,4 +517,8 @@ identity = Table(
     Column("id", ShortText(36), primary_key=True),
     Column("oldest_compatible", ShortText(16)),
 )
-"""One row, by which a store recognizes its database in a transaction of the application, with `OLDEST_COMPATIBLE`."""
+"""A single row with the database's ID and `OLDEST_COMPATIBLE`.
+
+The store uses the ID to verify that an application's transaction is on the same
+database.
+"""

@@ -1,4 +1,4 @@
-"""Runs that have failed, by the cause of their last error."""
+"""Group failing runs by the cause of their last error."""
 
 from __future__ import annotations
 
@@ -12,89 +12,104 @@ from actorjobs._model.run import Run, RunFilter, RunState
 from actorjobs._store.context import Repository, StoreContext, reads
 from actorjobs._store.records import ErrorGroup
 from actorjobs._store.schema.tables import LISTED_SQL, as_indexed, runs, steps
-from actorjobs._store.search.filters import matching
+from actorjobs._store.search.filters import build_condition
 from actorjobs._store.search.statistics import floor
 
 ALL = RunFilter()
-MOST_GROUPS = 200
+MAX_GROUPS = 200
 FAILING = (RunState.DEAD_LETTERED, RunState.RETRYING)
-_DIGITS = 8
-"""So many digits of an id tell its time to 66 seconds."""
+_TIME_DIGITS = 8
+"""The length of the ID prefix that gives a run's creation time to within 66 seconds."""
 HALF_AN_HOUR = 1800
 
 
 class ErrorGroups(Repository):
-    """`store.errors`."""
+    """The error group repository, available as `store.errors`."""
 
-    def __init__(self, core: StoreContext) -> None:
-        super().__init__(core)
-        self.transactions = core.requests
+    def __init__(self, context: StoreContext) -> None:
+        super().__init__(context)
+        self.transactions = context.requests
 
     @reads
     def list(self, connection: Connection, group_id: str | None = None, among: RunFilter = ALL) -> Sequence[ErrorGroup]:
-        """Dead letters and runs that are being retried, the largest group first. For all runs it reads an index only,
-        and two runs of each group."""
-        mine = [matching(self._context, among), as_indexed(LISTED_SQL), runs.c.error_group.is_not(None)]
-        mine += [] if group_id is None else [runs.c.error_group == group_id]
-        name, count = runs.c.error_group, func.count()
-        found: dict[str, dict[RunState, tuple[int, str, str]]] = {}
+        """List the groups of dead-lettered and retrying runs, largest first.
+
+        Without a filter, this reads only an index and two runs per group.
+        """
+        conditions = [build_condition(self._context, among), as_indexed(LISTED_SQL), runs.c.error_group.is_not(None)]
+        conditions += [] if group_id is None else [runs.c.error_group == group_id]
+        name = runs.c.error_group
+        count = func.count()
+        stats: dict[str, dict[RunState, tuple[int, str, str]]] = {}
         for state in FAILING:
             query = select(name, count, func.min(runs.c.id), func.max(runs.c.id))
-            query = query.where(*mine, runs.c.state == state.value).group_by(name)
-            rows: Any = connection.execute(self._by_index(query))
+            query = query.where(*conditions, runs.c.state == state.value).group_by(name)
+            rows: Any = connection.execute(self._with_index_hint(query))
             for group, number, first, last in rows:
-                found.setdefault(group, {})[state] = (number, first, last)
-        largest = sorted(found, key=lambda one: -sum(part[0] for part in found[one].values()))[:MOST_GROUPS]
-        oldest = {one: min(part[1] for part in found[one].values()) for one in largest}
-        newest = {one: max(part[2] for part in found[one].values()) for one in largest}
+                stats.setdefault(group, {})[state] = (number, first, last)
+        largest = sorted(stats, key=lambda group: -sum(entry[0] for entry in stats[group].values()))[:MAX_GROUPS]
+        oldest = {group: min(entry[1] for entry in stats[group].values()) for group in largest}
+        newest = {group: max(entry[2] for entry in stats[group].values()) for group in largest}
         query = select(runs).where(runs.c.id.in_({*oldest.values(), *newest.values()}))
         loaded = self._context.fetch_runs(connection, query)
         failed = {run.id: run for run in loaded if run.errors}
         has_steps = select(steps.c.run_id).where(steps.c.run_id.in_(newest.values())).distinct()
-        begun = {*connection.execute(has_steps).scalars()}
+        with_steps = set(connection.execute(has_steps).scalars())
         return [
-            _group(one, {state: part[0] for state, part in found[one].items()}, failed[first], failed[last], begun)
-            for one in largest
-            if (first := oldest[one]) in failed and (last := newest[one]) in failed
+            _build_group(
+                group,
+                {state: entry[0] for state, entry in stats[group].items()},
+                failed[first],
+                failed[last],
+                with_steps,
+            )
+            for group in largest
+            if (first := oldest[group]) in failed and (last := newest[group]) in failed
         ]
 
     @reads
     def recent_counts(self, connection: Connection, among: RunFilter = ALL) -> Mapping[str, Mapping[datetime, int]]:
-        """For each group, how many of the failing runs were accepted in each half hour of the last day."""
-        begin = _id_at(self._context.now(connection) - timedelta(days=1))
-        moment = func.substr(runs.c.id, 1, _DIGITS)
-        found: dict[str, dict[datetime, int]] = {}
+        """Count each group's runs dispatched in the last day, in half-hour buckets."""
+        min_id = _min_id_at(self._context.now(connection) - timedelta(days=1))
+        time_prefix = func.substr(runs.c.id, 1, _TIME_DIGITS)
+        counts: dict[str, dict[datetime, int]] = {}
         for state in FAILING:
-            mine = (matching(self._context, among), as_indexed(LISTED_SQL), runs.c.id >= begin)
-            query = select(runs.c.error_group, moment, func.count()).where(*mine, runs.c.state == state.value)
-            query = query.where(runs.c.error_group.is_not(None)).group_by(runs.c.error_group, moment)
-            rows: Any = connection.execute(self._by_index(query))
+            conditions = (build_condition(self._context, among), as_indexed(LISTED_SQL), runs.c.id >= min_id)
+            query = select(runs.c.error_group, time_prefix, func.count()).where(
+                *conditions, runs.c.state == state.value
+            )
+            query = query.where(runs.c.error_group.is_not(None)).group_by(runs.c.error_group, time_prefix)
+            rows: Any = connection.execute(self._with_index_hint(query))
             for group, digits, number in rows:
                 at = floor(datetime.fromtimestamp((int(digits, 16) << 16) / 1000, UTC), HALF_AN_HOUR)
-                by_time = found.setdefault(group, {})
+                by_time = counts.setdefault(group, {})
                 by_time[at] = by_time.get(at, 0) + number
-        return found
+        return counts
 
-    def _by_index(self, query: Any) -> Any:
+    def _with_index_hint(self, query: Any) -> Any:
         return self._context.dialect.index_hint(query, runs, "actorjobs_runs_listed")
 
 
-def _id_at(at: datetime) -> str:
-    """Not later than any id that was made from then on."""
+def _min_id_at(at: datetime) -> str:
+    """Return a lower bound for the IDs that were generated at or after this time."""
     digits = f"{int(at.timestamp() * 1000):012x}"
     return f"{digits[:8]}-{digits[8:]}"
 
 
-def _group(group_id: str, counts: Mapping[RunState, int], oldest: Run, newest: Run, with_steps: set[str]) -> ErrorGroup:
+def _build_group(
+    group_id: str, counts: Mapping[RunState, int], oldest: Run, newest: Run, with_steps: set[str]
+) -> ErrorGroup:
     last = newest.errors[-1]
-    moments = [error.attempted_at for run in (oldest, newest) for error in run.errors if error.attempted_at is not None]
+    failure_times = [
+        error.attempted_at for run in (oldest, newest) for error in run.errors if error.attempted_at is not None
+    ]
     return ErrorGroup(
         id=group_id,
         job=newest.job,
         error=last,
         dead_lettered=counts.get(RunState.DEAD_LETTERED, 0),
         retrying=counts.get(RunState.RETRYING, 0),
-        first_at=min(moments, default=oldest.inserted_at),
+        first_at=min(failure_times, default=oldest.inserted_at),
         last_at=last.attempted_at or newest.inserted_at,
         example=newest.id,
         remedy="retry" if newest.id in with_steps else "replay",

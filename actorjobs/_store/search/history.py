@@ -1,4 +1,4 @@
-"""The history of a run, put together from its row, its attempts and the recorded events."""
+"""Build a run's history from its row, its attempts and its recorded events."""
 
 from __future__ import annotations
 
@@ -12,60 +12,65 @@ from actorjobs._model.run import HistoryEntry, Run, RunState
 from actorjobs._store.schema.tables import attempts, events
 from actorjobs._store.sql.rows import Row, read_error, read_json_column, sanitize_row
 
-MOVING = ("rescheduled", "reopened", "replaced")
-"""Recorded events that give a run another time to be due."""
+RESCHEDULING_EVENTS = ("rescheduled", "reopened", "replaced")
+"""The events that change when a run is due."""
 
 
-def build_history(run: Run, ended: Sequence[Row], noted: Sequence[Row]) -> list[HistoryEntry]:
-    """Everything that happened to a run, in order: its acceptance, each attempt's start and end, operators' acts.
+def build_history(run: Run, attempt_rows: Sequence[Row], event_rows: Sequence[Row]) -> list[HistoryEntry]:
+    """Merge the dispatch, each attempt's start and end, and the events in time order.
 
-    If two steps have the same time, the number of the attempt decides their order, then the kind of the step.
+    Entries with the same time are ordered by attempt number, then by kind.
     """
-    ended = [sanitize_row(attempts, row)[0] for row in ended]
-    noted = [sanitize_row(events, row)[0] for row in noted]
-    first = _first_state(run, ended, noted)
-    steps = [(0, HistoryEntry(at=_first_accepted_at(run, noted), event="accepted", state=first, attempt=0))]
-    for row in ended:
+    attempt_rows = [sanitize_row(attempts, row)[0] for row in attempt_rows]
+    event_rows = [sanitize_row(events, row)[0] for row in event_rows]
+    initial_state = _initial_state(run, attempt_rows, event_rows)
+    ranked = [
+        (0, HistoryEntry(at=_first_accepted_at(run, event_rows), event="accepted", state=initial_state, attempt=0))
+    ]
+    for row in attempt_rows:
         if row["started_at"] is not None:
-            steps.append((1, _started(row["started_at"], row["number"])))
-        steps.append((3, _ended(row)))
-    steps += [(2 if row["event"] == "cancel_requested" else 4, _noted(row)) for row in noted]
+            ranked.append((1, _start_entry(row["started_at"], row["number"])))
+        ranked.append((3, _end_entry(row)))
+    ranked += [(2 if row["event"] == "cancel_requested" else 4, _event_entry(row)) for row in event_rows]
     if run.state is RunState.RUNNING and run.claimed_at is not None:
-        steps.append((1, _started(run.claimed_at, run.attempt, {"worker": run.claimed_by})))
-    steps.sort(key=lambda step: (step[1].at, step[1].attempt, step[0]))
-    return [entry for _, entry in steps]
+        ranked.append((1, _start_entry(run.claimed_at, run.attempt, {"worker": run.claimed_by})))
+    ranked.sort(key=lambda item: (item[1].at, item[1].attempt, item[0]))
+    return [entry for _, entry in ranked]
 
 
-def _first_accepted_at(run: Run, noted: Sequence[Row]) -> datetime:
-    """When the run was accepted for the first time: each dispatch that replaces it is accepted anew."""
-    moments = [run.inserted_at]
-    for row in noted:
+def _first_accepted_at(run: Run, event_rows: Sequence[Row]) -> datetime:
+    """Return the original dispatch time, even if a later dispatch replaced the run."""
+    times = [run.inserted_at]
+    for row in event_rows:
         if row["event"] == "replaced":
-            with suppress(KeyError, TypeError, ValueError):  # a damaged row
-                moments.append(datetime.fromisoformat(_detail(row)["accepted_at"]))
-    return min(moments)
+            with suppress(KeyError, TypeError, ValueError):  # The row may be corrupt.
+                times.append(datetime.fromisoformat(_detail(row)["accepted_at"]))
+    return min(times)
 
 
-def _first_state(run: Run, ended: Sequence[Row], noted: Sequence[Row]) -> RunState:
-    """Whether a run was accepted for later: `available_at` tells as long as nothing has moved it."""
-    is_moved = any(row["next_state"] in WAITING for row in ended) or any(row["event"] in MOVING for row in noted)
-    waits_for_later = run.available_at > run.inserted_at and not is_moved
-    return RunState.SCHEDULED if waits_for_later else RunState.QUEUED
+def _initial_state(run: Run, attempt_rows: Sequence[Row], event_rows: Sequence[Row]) -> RunState:
+    """Infer the initial state from `available_at`, unless it has since changed."""
+    was_rescheduled = any(row["next_state"] in WAITING for row in attempt_rows) or any(
+        row["event"] in RESCHEDULING_EVENTS for row in event_rows
+    )
+    is_delayed = run.available_at > run.inserted_at and not was_rescheduled
+    return RunState.SCHEDULED if is_delayed else RunState.QUEUED
 
 
-def _started(at: datetime, number: int, detail: Mapping[str, Any] | None = None) -> HistoryEntry:
+def _start_entry(at: datetime, number: int, detail: Mapping[str, Any] | None = None) -> HistoryEntry:
     return HistoryEntry(at=at, event="started", state=RunState.RUNNING, attempt=number, detail=detail or {})
 
 
-def _ended(row: Row) -> HistoryEntry:
+def _end_entry(row: Row) -> HistoryEntry:
     detail: dict[str, Any] = {"worker": row["worker"]}
-    if told := read_error(row):
-        detail |= {"error": told["name"], "message": told["message"]}
+    error = read_error(row)
+    if error:
+        detail |= {"error": error["name"], "message": error["message"]}
     state = RunState(row["next_state"])
     return HistoryEntry(at=row["ended_at"], event=row["outcome"], state=state, attempt=row["number"], detail=detail)
 
 
-def _noted(row: Row) -> HistoryEntry:
+def _event_entry(row: Row) -> HistoryEntry:
     state = RunState(row["state"])
     return HistoryEntry(at=row["at"], event=row["event"], state=state, attempt=row["attempt"], detail=_detail(row))
 

@@ -1,1 +1,1 @@
-"""The interface that each database implements, and the row mapping that all of them share."""
+"""The interface that each database implements, and the shared row mapping."""

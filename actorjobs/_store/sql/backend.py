@@ -19,11 +19,14 @@ from actorjobs._support.clock import Clock
 
 class OpenDatabase(Protocol):
     def __call__(self, url: URL, clock: Clock, /, *, inline: bool) -> Database:
-        """Create the database. With `inline`, it may block the calling thread."""
+        """Create the `Database`.
+
+        With `inline`, its transactions may block the calling thread.
+        """
         ...
 
 
-async def _no_facts(_database: Database) -> None:
+async def _no_info(_database: Database) -> None:
     return None
 
 
@@ -31,16 +34,16 @@ async def _no_facts(_database: Database) -> None:
 class Backend:
     """Everything that is specific to one database.
 
-    Each directory of `backends/` exports one as `BACKEND`. All backends are loaded in
-    every process, so they import their driver and dialect only inside functions.
+    Each directory in `backends/` exports an instance as `BACKEND`. Every process loads
+    all backends, so they import their driver and dialect only inside functions.
     """
 
     schemes: tuple[str, ...]
     """URL schemes, including every name that SQLAlchemy has for the dialect."""
     example_url: str
-    """Shown when a URL is invalid."""
+    """The example that error messages show when a URL is invalid."""
     extra: str = ""
-    """The extra of this package that installs the driver, if it needs one."""
+    """The package extra that installs the driver, if one is needed."""
 
     open_database: OpenDatabase
     create_dialect: Callable[[Clock], Dialect]
@@ -49,21 +52,26 @@ class Backend:
 
     parse_url: Callable[[str], URL] = make_url
     database_path: Callable[[URL], str | None] = lambda _url: None
-    """Returns the path of the database file, if there is one."""
+    """A function that returns the path of the database file, if there is one."""
     is_in_memory: Callable[[URL], bool] = lambda _url: False
 
     external_drivers: Mapping[str, str]
-    """The synchronous drivers that an application's own connections may use, as a
-    mapping from the module name to SQLAlchemy's driver name."""
+    """The synchronous drivers that an application's own connections may use.
+
+    Each key is a module name, and its value is SQLAlchemy's name for the driver.
+    """
     external_options: Mapping[str, object] = field(default_factory=dict[str, object])
     """Arguments of `create_engine` for an application's own connections."""
     external_notify: Callable[[Connection, str, float], None] | None = None
-    """Announces a number of new runs in a topic on an application's own connection."""
+    """A function that sends a notification on an application's connection.
+
+    It receives the connection, the topic and the number of due runs.
+    """
 
     busy_connections: Callable[[URL], int] = lambda _url: 0
-    """Returns the number of server connections that a busy worker holds."""
-    read_file_info: Callable[[Database], Awaitable[FileInfo | None]] = _no_facts
-    read_server_info: Callable[[Database], Awaitable[ServerInfo | None]] = _no_facts
+    """A function that returns the number of connections that a busy worker holds."""
+    read_file_info: Callable[[Database], Awaitable[FileInfo | None]] = _no_info
+    read_server_info: Callable[[Database], Awaitable[ServerInfo | None]] = _no_info
 
     def redact_url(self, url: URL) -> str:
         """Render a URL of this database for display."""

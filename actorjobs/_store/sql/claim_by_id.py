@@ -19,27 +19,28 @@ START_SQL: Final = f"""UPDATE actorjobs_runs SET state = 'running', attempt = at
 
 
 class ClaimById:
-    """The statements for one database."""
+    """The statements that claim runs by ID, prepared for one database."""
 
-    def __init__(self, words: SqlSyntax) -> None:
-        self._words = words
-        has_id = words.in_list.format(column="id", name="ids")
-        # With more conditions than the ids, PostgreSQL may pick another index.
-        chosen = f"FROM actorjobs_runs WHERE {has_id} {words.skip_locked}"
-        self._select = statement(words, f"SELECT {CLAIMED_SQL}, state {chosen}")
-        self._start = statement(words, f"{START_SQL} WHERE {has_id}")
+    def __init__(self, syntax: SqlSyntax) -> None:
+        self._syntax = syntax
+        has_id = syntax.in_list.format(column="id", name="ids")
+        # Filter by ID alone, or PostgreSQL may pick another index.
+        locked_runs = f"FROM actorjobs_runs WHERE {has_id} {syntax.skip_locked}"
+        self._select = statement(syntax, f"SELECT {CLAIMED_SQL}, state {locked_runs}")
+        self._start = statement(syntax, f"{START_SQL} WHERE {has_id}")
         self._select_and_start = statement(
-            words, f"\n{START_SQL} WHERE id = ANY (ARRAY(SELECT id {chosen})) AND {WAITING_SQL} RETURNING {CLAIMED_SQL}"
+            syntax,
+            f"\n{START_SQL} WHERE id = ANY (ARRAY(SELECT id {locked_runs})) AND {WAITING_SQL} RETURNING {CLAIMED_SQL}",
         )
 
     def claim(self, connection: Connection, run_ids: Sequence[str], owner: str, now: datetime) -> list[Claim]:
-        """Claim the runs that are still waiting and are not locked by another transaction."""
+        """Claim the runs that are still waiting and are not locked elsewhere."""
         if not run_ids:
             return []
-        values = {"ids": self._words.pack(run_ids), "owner": owner, "at": now}
-        if self._words.returns:
+        values = {"ids": self._syntax.pack(run_ids), "owner": owner, "at": now}
+        if self._syntax.has_returning:
             return [row_to_claim(row) for row in connection.execute(self._select_and_start, values)]
         rows = [row for row in connection.execute(self._select, {"ids": values["ids"]}) if row[-1] in WAITING]
         if rows:
-            connection.execute(self._start, values | {"ids": self._words.pack([row.id for row in rows])})
-        return [waiting_row_to_claim(row, owner, now, self._words.to_datetime) for row in rows]
+            connection.execute(self._start, values | {"ids": self._syntax.pack([row.id for row in rows])})
+        return [waiting_row_to_claim(row, owner, now, self._syntax.to_datetime) for row in rows]

@@ -1,7 +1,8 @@
-"""A database as the store needs it: transactions as functions, run where they do not block the loop.
+"""The interface for running transactions without blocking the event loop.
 
-Every transaction is a plain function over a synchronous SQLAlchemy `Connection`, so that it is written once: a server's
-database runs it on a pooled connection, SQLite in the one thread that owns the writing connection of the file.
+A transaction is a plain function of a synchronous SQLAlchemy `Connection`, so the same
+code works on every database. Database servers run it on a pooled connection. SQLite
+runs it in the thread that owns the file's write connection.
 """
 
 from __future__ import annotations
@@ -27,67 +28,80 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 OnError = Callable[[], str | None]
-"""Says what is wrong, in a line; None when nothing is."""
-Works = Callable[[], None]
+"""A function that returns the current error in one line, or `None` if healthy."""
+MarkHealthy = Callable[[], None]
 OnNotification = Callable[[str | None], None]
-"""Gets the text of a notification: a topic, and perhaps the ids of the workers that it is for, with spaces between.
-None if anything may have happened."""
+"""A callback that receives the text of a notification.
 
-Only: TypeAlias = Literal["text", "one statement", "one write"]
-"""What a transaction is made of, where a database is faster if it knows: nothing but `text()`; a single statement;
-or one statement that writes, beside reads that lock nothing."""
+The text is a topic, optionally followed by the IDs of the addressed workers, separated
+by spaces. `None` means that anything may have changed.
+"""
+
+TransactionHint: TypeAlias = Literal["text", "one statement", "one write"]
+"""A promise about a transaction's contents, which lets some databases run it faster.
+
+`"text"` means only `text()` statements, `"one statement"` means a single statement, and
+`"one write"` means one write plus any number of reads that take no locks.
+"""
 
 TIMEOUT_SECONDS = 10.0
 
 
 class FileLocked(StoreUnavailable):
-    """Another process has been writing to a SQLite file for too long."""
+    """Timed out waiting for another process to finish writing to a SQLite file."""
 
 
 class LockTimeout(StoreUnavailable):
-    """Another transaction has held a key or a row for longer than we wait."""
+    """Timed out waiting for another transaction's lock on a key or row."""
 
 
 class RowLocked(Exception):
-    """The answer for a write whose run another transaction has locked. Nothing was written: try again."""
+    """The result of a write skipped because another transaction locked the run.
+
+    Nothing was written, so the caller should retry.
+    """
 
 
 class RestartTransaction(Exception):
-    """Roll back and run the transaction again."""
+    """A request to roll back and run the transaction again."""
 
 
 class TransactionLimiter:
-    """Transactions of which only some run at once. The others wait for their turn. They fail if the database has
-    answered none for `TIMEOUT_SECONDS`."""
+    """A limit on the number of concurrent transactions.
 
-    def __init__(self, database: Database, most: int) -> None:
+    Transactions over the limit wait for a slot. If a transaction has waited for
+    `TIMEOUT_SECONDS` and no other transaction has succeeded in that time, it fails
+    instead of starting.
+    """
+
+    def __init__(self, database: Database, max_concurrency: int) -> None:
         self._database = database
-        self._turns = asyncio.Semaphore(most)
-        self._answered_at = time.monotonic()
-        self._failure = ""
+        self._semaphore = asyncio.Semaphore(max_concurrency)
+        self._last_success_at = time.monotonic()
+        self._last_error = ""
 
     async def write(self, work: Callable[[Connection], T]) -> T:
-        return await self._in_turn(self._database.write, work)
+        return await self._run_limited(self._database.write, work)
 
     async def read(self, work: Callable[[Connection], T]) -> T:
-        return await self._in_turn(self._database.read, work)
+        return await self._run_limited(self._database.read, work)
 
-    async def _in_turn(self, transact: Callable[..., Awaitable[T]], work: Callable[[Connection], T]) -> T:
-        asked_at = time.monotonic()
-        async with self._turns:
-            if time.monotonic() - max(asked_at, self._answered_at) > TIMEOUT_SECONDS:
-                raise StoreUnavailable(self._failure or f"the store has answered nothing for {TIMEOUT_SECONDS:g} s")
+    async def _run_limited(self, transact: Callable[..., Awaitable[T]], work: Callable[[Connection], T]) -> T:
+        requested_at = time.monotonic()
+        async with self._semaphore:
+            if time.monotonic() - max(requested_at, self._last_success_at) > TIMEOUT_SECONDS:
+                raise StoreUnavailable(self._last_error or f"The store has not responded for {TIMEOUT_SECONDS:g} s.")
             try:
-                answer = await transact(work, throttled=True)
+                result = await transact(work, throttled=True)
             except StoreUnavailable as error:
-                self._failure = str(error)
+                self._last_error = str(error)
                 raise
-            self._answered_at = time.monotonic()
-            return answer
+            self._last_success_at = time.monotonic()
+            return result
 
 
 class ErrorSource(Protocol):
-    """The part of a database that error messages are built from."""
+    """The attributes of a database that error messages are built from."""
 
     url: URL
     errors: ErrorCodes
@@ -99,43 +113,51 @@ class ErrorSource(Protocol):
 
 
 class Database(ErrorSource, Protocol):
-    """A database, its transactions, and what it says about itself."""
+    """A database that runs transactions and classifies their errors."""
 
     in_flight: int
-    """The transactions that are under way."""
+    """The number of transactions in flight."""
     has_autocommit: bool
-    """Whether a server commits "one write" by itself. Then no lock is held while the event loop is blocked."""
+    """Whether `"one write"` autocommits, so that a blocked event loop holds no lock."""
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, throttled: bool = False) -> T:
-        """Run `work` in a transaction and commit. Deadlocks are retried.
+    async def write(
+        self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
+    ) -> T:
+        """Run `work` in a transaction and commit it, retrying on deadlock.
 
-        With `only`, `work` may execute nothing else, and it gets the rows of a text statement as a list. Transactions
-        take turns on a few connections, except those that have waited for a turn elsewhere (`throttled`).
+        Args:
+            work: The body of the transaction.
+            only: A promise about what `work` executes. If set, text statements may
+                return their rows as a plain list.
+            throttled: Whether the caller already limits concurrency. If not, the
+                transaction waits for one of a few shared connections.
 
-        `ValueRejected` when the database cannot keep a value, `StorePermissionDenied` when its user lacks a right,
-        `StoreUnavailable` for every other error: it may work the next time.
+        Raises:
+            ValueRejected: The database cannot store a value.
+            StorePermissionDenied: The database user lacks a privilege.
+            StoreUnavailable: Any other database error occurred. A retry may succeed.
         """
         ...
 
     async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
-        """The same without a commit."""
+        """Run read-only `work`, with the same errors as `write`."""
         ...
 
     @property
     def engine(self) -> AsyncEngine:
-        """See `Store.engine`."""
+        """A regular SQLAlchemy engine for the application's own queries."""
         ...
 
     def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:
-        """See `Store.listen`."""
+        """Listen for notifications from other processes. See `Store.listen`."""
         ...
 
     def notify(self, topic: str, count: float) -> None:
-        """See `Store.notify`."""
+        """Notify other processes of `count` due runs, as `Store.notify` describes."""
         ...
 
     async def close_idle(self) -> None:
-        """Close the connections that were not needed lately."""
+        """Close the connections that have not been needed recently."""
         ...
 
     async def wipe(self, *, erased: bool) -> str | None:
@@ -146,21 +168,24 @@ class Database(ErrorSource, Protocol):
         ...
 
     def has_rolled_back(self, error: DBAPIError) -> bool:
-        """Whether this error of a statement has ended the whole transaction around it."""
+        """Return whether this statement error rolled back the whole transaction."""
         ...
 
     def is_data_error(self, error: DBAPIError) -> bool:
-        """Whether a value is to blame, so that it would come again."""
+        """Return whether a value caused the error, so that a retry would fail too."""
         ...
 
     async def close(self) -> None: ...
 
 
 @asynccontextmanager
-async def in_background(work: Callable[[Works], Coroutine[Any, Any, None]]) -> AsyncGenerator[OnError]:
-    """Do the work in a task during the block. It gets a function, which it calls after each success. The block gets a
-    function that says why the work fails at present."""
-    background = Background(name="actorjobs-watch", work=lambda: work(background.mark_healthy))
+async def in_background(work: Callable[[MarkHealthy], Coroutine[Any, Any, None]]) -> AsyncGenerator[OnError]:
+    """Run `work` in a background task for the duration of the block.
+
+    `work` receives a function to call after each success. The block receives a function
+    that returns the task's current error, if any.
+    """
+    background = Background(name="actorjobs-listener", work=lambda: work(background.mark_healthy))
     background.start()
     try:
         yield lambda: background.last_error
@@ -176,30 +201,33 @@ def redact_url(url: URL, file: str | None = None) -> str:
 
 
 def permission_denied(error: DBAPIError, database: ErrorSource) -> StorePermissionDenied:
-    """`StorePermissionDenied` with the words of the database, without data of users."""
-    words = str(error.orig).strip().splitlines()[0].split(": ", 1)[-1][:300] if error.orig is not None else ""
+    """Build a `StorePermissionDenied` from the database's error, without user data."""
+    detail = str(error.orig).strip().splitlines()[0].split(": ", 1)[-1][:300] if error.orig is not None else ""
     return StorePermissionDenied(
-        f"the user of {database.redacted_url} may not do this ({words}): use one that may, or grant it the right"
+        f"Permission denied for the user of {database.redacted_url} ({detail}). "
+        "Grant the missing privilege, or connect as a user that has it."
     )
 
 
 def value_rejected(error: Exception) -> ValueRejected:
-    """`ValueRejected` with the kind of error alone: the database's own words may repeat the value."""
+    """Build a `ValueRejected` that names only the type of the error.
+
+    The database's message is omitted because it may quote the value.
+    """
     cause = error.orig if isinstance(error, DBAPIError) else error
-    return ValueRejected(f"the store cannot keep a value of this run: {type(cause).__name__}")
+    return ValueRejected(f"The store rejected a value of this run ({type(cause).__name__}).")
 
 
-def unavailable(
+def unavailable_error(
     error: BaseException, database: ErrorSource, kind: type[StoreUnavailable] = StoreUnavailable
 ) -> StoreUnavailable:
-    """`StoreUnavailable` with the cause in one line and no secret."""
+    """Build a `StoreUnavailable` with a one-line cause and the password redacted."""
     cause: Any = error.orig if isinstance(error, DBAPIError) and error.orig is not None else error
     lines = str(cause).strip().splitlines()
     text = lines[0] if lines else ""
     if database.url.password:
         text = text.replace(str(database.url.password), "***")
-    why = f"{type(cause).__name__}: {text[:300]}" if text else type(cause).__name__
-    answer = database.errors.explain(error)
-    return kind(
-        f"the store at {database.redacted_url} " + (f"{answer} ({why})" if answer else f"does not answer: {why}")
-    )
+    detail = f"{type(cause).__name__}: {text[:300]}" if text else type(cause).__name__
+    explanation = database.errors.explain(error)
+    predicate = f"{explanation} Cause: {detail}" if explanation else f"is unavailable: {detail}"
+    return kind(f"The store at {database.redacted_url} {predicate}")

@@ -1,4 +1,4 @@
-"""The vendor error codes that the store acts on, grouped by meaning."""
+"""The vendor error codes that the store handles, grouped by meaning."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ class ErrorCodes:
     """The error codes of one database."""
 
     read_code: Callable[[Any], Code] = lambda _error: None
-    """Extracts the code from an exception of the driver."""
+    """A function that extracts the code from a driver exception."""
     retryable: Collection[Code] = ()
-    """The transaction was rolled back and may succeed next time, as after a deadlock."""
+    """The transaction was rolled back, as in a deadlock, and a retry may succeed."""
     lock_timeout: Collection[Code] = ()
     brief_lock_timeout: Collection[Code] = ()
     """A `SqlSyntax.locks_briefly` query timed out."""
@@ -33,30 +33,34 @@ class ErrorCodes:
     schema_mismatch: Collection[Code] = ()
     """A table, column or index is missing or has another type."""
     stale_sequence: Mapping[Code, str] = field(default_factory=dict[Code, str])
-    """A sequence generated an id that its table already contains. Each code maps to the SQL that repairs it."""
+    """A sequence generated an ID that its table already contains.
+
+    Each code maps to the SQL that repairs the sequence.
+    """
 
     def code(self, error: BaseException) -> Code:
         """Return the code of an exception from SQLAlchemy or from the driver."""
         return self.read_code(error.orig if isinstance(error, DBAPIError) else error)
 
     def explain(self, error: BaseException) -> str | None:
-        """Return the end of a sentence about the store, or `None` for other errors."""
+        """Return the end of the sentence "The store at URL ...", or `None`."""
         code = self.code(error)
         explanations = (
-            (self.login_rejected, "refuses the login: check the user and the password in its address"),
+            (self.login_rejected, "rejected the login. Check the user and password in the URL."),
             (
                 self.client_rejected,
-                "does not let this user in: check the user in its address, and from where it may connect",
+                "does not allow this user to connect. Check the user in the URL and the hosts it may connect from.",
             ),
-            (self.unknown_database, "has no such database: check the name in its address, or create the database"),
+            (self.unknown_database, "has no such database. Check the name in the URL, or create the database."),
             (
                 self.database_denied,
-                "has no such database, or none for this user: check the name, create it, or grant the user rights",
+                "has no such database, or this user cannot access it. "
+                "Check the name, create the database, or grant the user privileges on it.",
             ),
-            (self.too_many_connections, "takes no more connections"),
-            (self.lock_timeout, "is locked by another transaction"),
-            (self.retryable, "rolled back a transaction after a serialization failure or deadlock: try again"),
-            (self.schema_mismatch, "does not have the schema that this release expects: run `actorjobs db check`"),
+            (self.too_many_connections, "has reached its connection limit."),
+            (self.lock_timeout, "is locked by another transaction."),
+            (self.retryable, "rolled back a transaction after a serialization failure or deadlock. Try again."),
+            (self.schema_mismatch, "does not have the schema that this release expects. Run `actorjobs db check`."),
             (
                 self.stale_sequence,
                 "has a sequence that is behind its table, as after logical replication. "

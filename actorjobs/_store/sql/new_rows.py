@@ -1,4 +1,4 @@
-"""New runs: what an envelope becomes in the table of runs.
+"""Conversion of envelopes to rows of the runs table.
 
 A field of `Envelope` is stored if the table has a column of that name.
 """
@@ -23,37 +23,47 @@ from actorjobs._store.schema.columns import EPOCH, JsonText, LongText, ShortText
 from actorjobs._store.schema.tables import runs
 from actorjobs.errors import ActorJobsError, InvalidOption
 
-New: TypeAlias = tuple[Envelope, dict[str, Any]]
-"""An envelope with its row: see `row_of`."""
+NewRun: TypeAlias = tuple[Envelope, dict[str, Any]]
+"""An envelope and its row, as built by `envelope_to_row`."""
 
 NewRows: TypeAlias = Sequence[dict[str, Any] | ActorJobsError]
-"""For each of some envelopes its row, or why it cannot be kept."""
+"""The row for each envelope, or the error that prevents storing it."""
 
 LARGE_INSERT_SIZE = 1000
-"""Rows in one transaction that would hold up others."""
+"""The number of rows at which an insert is slow enough to delay other work."""
 
-_GIVEN = tuple(str(column.name) for column in runs.c if column.name in Envelope.model_fields.keys() - {"attempt"})
-_JSON = tuple(name for name in _GIVEN if isinstance(runs.c[name].type, JsonText) and name != "payload")
-_TEXTS = tuple(
-    name for name in _GIVEN if isinstance(runs.c[name].type, ShortText | LongText) and name not in ("payload", *_JSON)
+_ENVELOPE_COLUMNS = tuple(
+    str(column.name) for column in runs.c if column.name in Envelope.model_fields.keys() - {"attempt"}
 )
-_LONGEST = tuple(getattr(runs.c[name].type, "length", None) or math.inf for name in _TEXTS)
-_given_by, _texts_of = (cast("Callable[[Any], tuple[Any, ...]]", itemgetter(*names)) for names in (_GIVEN, _TEXTS))
+_JSON_COLUMNS = tuple(
+    name for name in _ENVELOPE_COLUMNS if isinstance(runs.c[name].type, JsonText) and name != "payload"
+)
+_TEXT_COLUMNS = tuple(
+    name
+    for name in _ENVELOPE_COLUMNS
+    if isinstance(runs.c[name].type, ShortText | LongText) and name not in ("payload", *_JSON_COLUMNS)
+)
+_MAX_LENGTHS = tuple(getattr(runs.c[name].type, "length", None) or math.inf for name in _TEXT_COLUMNS)
+_get_values = cast("Callable[[Any], tuple[Any, ...]]", itemgetter(*_ENVELOPE_COLUMNS))
+_get_texts = cast("Callable[[Any], tuple[Any, ...]]", itemgetter(*_TEXT_COLUMNS))
 
-COLUMNS = (*_GIVEN, "fingerprint", "uniqueness_config", "unique_digest")
-"""What `row_of` gives, in this order."""
-DATED = ("state", "inserted_at", "available_at", "expires_at", "key_expires_at")
-"""What `dated` adds."""
-OWN_COLUMNS = ("id", "payload", "traceparent")
-"""The columns in which the runs of `Envelopes` differ, in the order of `Envelopes.own`."""
+COLUMNS = (*_ENVELOPE_COLUMNS, "fingerprint", "uniqueness_config", "unique_digest")
+"""The columns that `envelope_to_row` returns, in order."""
+TIMESTAMP_COLUMNS = ("state", "inserted_at", "available_at", "expires_at", "key_expires_at")
+"""The columns that `add_timestamps` adds."""
+PER_RUN_COLUMNS = ("id", "payload", "traceparent")
+"""The columns that differ between the runs of one `Envelopes` object.
 
-_LARGEST_INTEGER = 2**31 - 1
-_LONGEST_SECONDS = 100 * 365 * 86400.0
+They are in the same order as the values in `Envelopes.entries`.
+"""
+
+_MAX_INTEGER = 2**31 - 1
+_MAX_SECONDS = 100 * 365 * 86400.0
 
 unstorable = re.compile("[\x00\ud800-\udfff]").search
-"""Finds characters that some database refuses: NUL and lone surrogates."""
+"""Search for characters that some databases reject: NUL and lone surrogates."""
 may_be_id = re.compile("[^\x00\ud800-\udfff]{0,36}").fullmatch
-"""Whether a run can have this id: that of a damaged row may be any text."""
+"""Match any string that could be a stored run ID, even in a corrupt row."""
 
 
 def envelopes_to_rows(envelopes: Sequence[Envelope]) -> NewRows:
@@ -61,45 +71,53 @@ def envelopes_to_rows(envelopes: Sequence[Envelope]) -> NewRows:
     for envelope in [envelopes.shared] if isinstance(envelopes, Envelopes) else envelopes:
         try:
             rows.append(envelope_to_row(envelope))
-        except ActorJobsError as refusal:
-            rows.append(refusal)
+        except ActorJobsError as error:
+            rows.append(error)
     if not isinstance(envelopes, Envelopes):
         return rows
     [row] = rows
     if isinstance(row, ActorJobsError):
         return [row] * len(envelopes)
-    return [{**row, "id": run_id, "payload": payload, "traceparent": trace} for run_id, payload, trace in envelopes.own]
+    return [
+        {**row, "id": run_id, "payload": payload, "traceparent": traceparent}
+        for run_id, payload, traceparent in envelopes.entries
+    ]
 
 
 def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
-    """The row of a new run, except for what depends on the time: see `dated`.
+    """Build the row of a new run, without the columns that `add_timestamps` adds.
 
-    `InvalidOption` if the envelope holds what some database would refuse. There the other envelopes of its group would
-    fail with it."""
-    given = vars(envelope)
-    row = dict(zip(_GIVEN, _given_by(given), strict=False))
-    together = "".join(texts := [text or "" for text in _texts_of(given)])
-    if "\0" in together or not together.isascii() or any(map(gt, map(len, texts), _LONGEST)):
+    Raises:
+        InvalidOption: The envelope has a value that a supported database would reject.
+            Checking here keeps it from failing the whole group commit.
+    """
+    fields = vars(envelope)
+    row = dict(zip(_ENVELOPE_COLUMNS, _get_values(fields), strict=False))
+    texts = [text or "" for text in _get_texts(fields)]
+    joined = "".join(texts)
+    if "\0" in joined or not joined.isascii() or any(map(gt, map(len, texts), _MAX_LENGTHS)):
         _check_texts(texts)
     if not is_run_id(envelope.id):
-        raise InvalidOption("an envelope's id is a UUID in lower case: leave it out to get one")
+        raise InvalidOption("An envelope's id must be a lowercase UUID. Omit it to have one generated.")
     if envelope.priority not in range(10):
-        raise InvalidOption(f"priority lies between 0 and 9, not {envelope.priority}")
-    if not 0 <= envelope.version <= _LARGEST_INTEGER or not 0 <= envelope.max_attempts <= _LARGEST_INTEGER:
-        raise InvalidOption(f"version and max_attempts lie between 0 and {_LARGEST_INTEGER}")
+        raise InvalidOption(f"priority must be between 0 and 9, got {envelope.priority}.")
+    if not 0 <= envelope.version <= _MAX_INTEGER or not 0 <= envelope.max_attempts <= _MAX_INTEGER:
+        raise InvalidOption(f"version and max_attempts must be between 0 and {_MAX_INTEGER}.")
     for name in ("delay", "timeout", "expires_in", "key_expires_in", "retention"):
-        if (seconds := given[name]) is not None and not 0 <= seconds <= _LONGEST_SECONDS:
-            raise InvalidOption(f"{name} is a number of seconds, from 0 to a hundred years")
+        seconds = fields[name]
+        if seconds is not None and not 0 <= seconds <= _MAX_SECONDS:
+            raise InvalidOption(f"{name} must be a number of seconds between 0 and 100 years.")
     if envelope.delay and envelope.expires_in is not None and envelope.delay >= envelope.expires_in:
-        raise InvalidOption("the run would expire before its delay is over: give it a longer expires_in")
-    for name in _JSON:
+        raise InvalidOption("The run would expire before its delay has elapsed. Increase expires_in.")
+    for name in _JSON_COLUMNS:
         row[name] = encode(row[name], what=name) if row[name] else None
     row["payload"] = encode(envelope.payload)
     row["tenant"] = envelope.tenant or ""
     row["deduplication_key"] = envelope.deduplication_key or envelope.idempotency_key
     row["fingerprint"] = None if envelope.idempotency_key is None else fingerprint(envelope)
     row["uniqueness_config"] = row["unique_digest"] = None
-    if (unique := envelope.unique) is not None:
+    unique = envelope.unique
+    if unique is not None:
         digest = unique_digest(envelope)
         row["uniqueness_config"] = encode(unique, what="unique")
         row["unique_digest"] = digest if unique.get("at") is None else digest_at(digest, unique, EPOCH)
@@ -107,47 +125,57 @@ def envelope_to_row(envelope: Envelope) -> dict[str, Any]:
 
 
 def _check_texts(texts: Sequence[str]) -> None:
-    for name, value, longest in zip(_TEXTS, texts, _LONGEST, strict=True):
-        if len(value) > longest:
-            raise InvalidOption(f"{name} has at most {longest} characters, not {len(value)}")
+    for name, value, max_length in zip(_TEXT_COLUMNS, texts, _MAX_LENGTHS, strict=True):
+        if len(value) > max_length:
+            raise InvalidOption(f"{name} must be at most {max_length} characters long, got {len(value)}.")
         if unstorable(value):
-            raise InvalidOption(f"{name} holds a NUL character or a lone surrogate, which cannot be stored")
+            raise InvalidOption(f"{name} contains a NUL character or a lone surrogate, which cannot be stored.")
 
 
 def fingerprint(envelope: Envelope) -> str:
-    """A digest of the payload and the constructor arguments. It shows when one idempotency key is used for two
-    things."""
+    """Hash the payload and the constructor arguments.
+
+    The hash reveals when an idempotency key is reused with different arguments.
+    """
     parts = [decode(encode(part)) for part in (envelope.payload, envelope.constructor_args)]
     content = orjson.dumps(parts, option=orjson.OPT_SORT_KEYS)
     return sha256(content).hexdigest()
 
 
-def add_timestamps(new: New, now: datetime, written: Callable[[datetime], Any]) -> dict[str, Any]:
-    """The row of a run that is accepted now. (PostgreSQL works this out by itself.) `written` turns a time into the
-    database's."""
+def add_timestamps(new: NewRun, now: datetime, to_database: Callable[[datetime], Any]) -> dict[str, Any]:
+    """Return the row with the state and timestamps of a run inserted at `now`.
+
+    `to_database` converts a `datetime` to the database's representation. The PostgreSQL
+    dialect computes these columns in SQL instead.
+    """
     envelope, row = new
     due = now + timedelta(seconds=envelope.delay) if envelope.delay else now
     if envelope.run_at is not None:
         due = max(due, envelope.run_at)
-    expires_in, key_expires_in = envelope.expires_in, envelope.key_expires_in
-    inserted_at = written(now)
+    expires_in = envelope.expires_in
+    key_expires_in = envelope.key_expires_in
+    inserted_at = to_database(now)
     return {
         **row,
         "unique_digest": row["unique_digest"] and digest_at(row["unique_digest"], envelope.unique, now),
         "state": "scheduled" if due > now else "queued",
         "inserted_at": inserted_at,
-        "available_at": inserted_at if due is now else written(due),
-        "expires_at": None if expires_in is None else written(now + timedelta(seconds=expires_in)),
-        "key_expires_at": None if key_expires_in is None else written(now + timedelta(seconds=key_expires_in)),
+        "available_at": inserted_at if due is now else to_database(due),
+        "expires_at": None if expires_in is None else to_database(now + timedelta(seconds=expires_in)),
+        "key_expires_at": None if key_expires_in is None else to_database(now + timedelta(seconds=key_expires_in)),
     }
 
 
 def digest_at(digest: str | None, unique: Mapping[str, Any] | None, at: datetime) -> str | None:
-    """The digest as the row has it: that of a run which is unique in a period ends with the number of the period. The
-    run of a schedule says itself `at` how many seconds since the epoch its tick was."""
+    """Return the stored form of a unique digest.
+
+    If the run is unique per period, the number of the period is appended. The period is
+    derived from `at`, unless a schedule has put the time of its tick in `unique["at"]`,
+    in seconds since the epoch.
+    """
     period = None if unique is None else unique.get("period")
     if digest is None or unique is None or period is None or "." in digest:
         return digest
-    moment = unique.get("at")
-    seconds = moment if isinstance(moment, int | float) else (at - EPOCH).total_seconds()
+    tick = unique.get("at")
+    seconds = tick if isinstance(tick, int | float) else (at - EPOCH).total_seconds()
     return f"{digest}.{int(seconds // period)}"

@@ -1,9 +1,10 @@
-"""A pool of connections to a database server: transactions run as plain functions on one of them."""
+"""Connection pooling and transaction retries for database servers."""
 
 from __future__ import annotations
 
 import asyncio
 import random
+import re
 import socket
 import time
 from collections.abc import Callable
@@ -18,9 +19,9 @@ from sqlalchemy.exc import DBAPIError, DisconnectionError, SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.util import greenlet_spawn
 
-from actorjobs._store.sql.database import LockTimeout, permission_denied, redact_url, unavailable, value_rejected
+from actorjobs._store.sql.database import LockTimeout, permission_denied, redact_url, unavailable_error, value_rejected
 from actorjobs._store.sql.error_codes import ErrorCodes
-from actorjobs.errors import ActorJobsError, InvalidOption
+from actorjobs.errors import ActorJobsError, InvalidOption, describe
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 
 if TYPE_CHECKING:
@@ -33,44 +34,62 @@ POOL_SIZE = 10
 POOL_TIMEOUT_SECONDS = 10.0
 RETRIES = 8
 SLOW_SECONDS = 1.0
-"""If no transaction has ended for so long, one gives up its turn: another connection is opened for the others."""
-SPARE_SECONDS = 8.0
-"""`close_idle` closes the connections that were not needed for so long."""
-FEW_OVERLAPS, MANY_OVERLAPS, BRIEF_SECONDS = 10, 40, 0.05
-"""If transactions overlap only a few times in that time, one connection is kept. Until they have overlapped many times,
-they wait briefly for an open connection."""
-CLOSE_SPARE_SECONDS = 60.0
-"""Workers call `close_idle` with each heartbeat. In other processes a transaction calls it, once in this time."""
-ABANDONED_SECONDS = 60
-"""The server ends a transaction of ours that is idle for so long: a frozen process must not keep its locks. No less,
-because for a minute an open connection shows that a silent worker lives."""
-LISTENS = "listens"
-"""In the `info` of a connection that gets notifications."""
-DISTRUST_SECONDS = 1.0
-"""All connections are replaced at most this often while errors continue."""
+"""The time after which a slow transaction releases its slot.
 
-_SILENT_SECONDS = 6
+The slot is released only if no other transaction has finished in that time. Waiting
+transactions can then open another connection.
+"""
+IDLE_CONNECTION_SECONDS = 8.0
+"""The time after which `close_idle` closes connections that were not needed."""
+FEW_OVERLAPS = 10
+"""The overlap count up to which `close_idle` keeps only one connection.
+
+An overlap is a transaction that starts while another is using a connection.
+"""
+MANY_OVERLAPS = 40
+"""The overlap count above which transactions stop waiting for an open connection."""
+REUSE_WAIT_SECONDS = 0.05
+"""The maximum time to wait for an open connection before opening another."""
+CLOSE_IDLE_INTERVAL = 60.0
+"""The interval at which transactions call `close_idle` in processes without a worker.
+
+Workers call it with every heartbeat.
+"""
+IDLE_TRANSACTION_SECONDS = 60
+"""The time after which the server ends one of the store's idle transactions.
+
+This keeps a frozen process from holding its locks. The timeout must not be shorter,
+because an open connection proves that a worker is alive for up to one minute after its
+last heartbeat.
+"""
+LISTENER_KEY = "listens"
+"""The `info` key that marks a connection as listening for notifications."""
+INVALIDATION_INTERVAL = 1.0
+"""The minimum time between replacements of all connections while errors persist."""
+
+_TCP_TIMEOUT_SECONDS = 6
 _SOCKET_OPTIONS = {
-    "TCP_KEEPIDLE": _SILENT_SECONDS // 2,
+    "TCP_KEEPIDLE": _TCP_TIMEOUT_SECONDS // 2,
     "TCP_KEEPINTVL": 1,
-    "TCP_KEEPCNT": _SILENT_SECONDS // 2,
-    "TCP_USER_TIMEOUT": _SILENT_SECONDS * 1000,
+    "TCP_KEEPCNT": _TCP_TIMEOUT_SECONDS // 2,
+    "TCP_USER_TIMEOUT": _TCP_TIMEOUT_SECONDS * 1000,
 }
 
 
 class PooledDatabase:
-    """What the stores on all database servers have in common. Each says what its error codes mean.
+    """The base class for database servers, whose subclasses supply the error codes.
 
-    The driver's coroutines are awaited in greenlets, as by SQLAlchemy's `AsyncEngine`. That comes with the ORM, which
-    would take several megabytes in every worker.
+    The driver's coroutines are awaited in greenlets, as in SQLAlchemy's `AsyncEngine`.
+    That class is avoided because it imports the ORM, which would take several megabytes
+    in every worker.
     """
 
     errors: ErrorCodes
     _lock_timeout_ends_transaction = False
     _is_closed: Callable[[Any], bool] = methodcaller("is_closed")
-    """Whether the driver knows that the server has closed this connection."""
-    _when_late: tuple[float, Callable[[], None]] | None = None
-    """What to call when a transaction has taken so many seconds."""
+    """Return whether the driver has seen the server close a connection."""
+    _slow_callback: tuple[float, Callable[[], None]] | None = None
+    """A time in seconds, and a function to call when a transaction exceeds it."""
     has_autocommit = True
 
     def __init__(
@@ -81,25 +100,28 @@ class PooledDatabase:
         for_application: Callable[[], Engine],
         timeout_seconds: float | None = None,
     ) -> None:
-        """`for_application` makes another engine for the application's own queries."""
+        """Wrap `engine`. `for_application` creates the application's own engine."""
         self.url = url
         self.in_flight = 0
         self._engine: Any = engine
         self._for_application = for_application
         self._async_engine: AsyncEngine | None = None
         self._timeout_seconds = timeout_seconds
-        self._distrusted_at = 0.0
-        self._turns = asyncio.Semaphore(baseline_connections(url))
+        self._invalidated_at = 0.0
+        self._slots = asyncio.Semaphore(baseline_connections(url))
         self._records = WeakSet[Any]()
-        """The places of the pool that have had a connection."""
-        self._most, self._overlaps, self._counted_since = 1, 0, time.monotonic()
-        """Since then: the most connections that were in use at once, and how often more than one were."""
-        self._has_ended = asyncio.Event()
-        self._moved_at = 0.0
-        """When a turn was last given back."""
+        """The pool's connection records that have been connected at least once."""
+        self._peak_connections = 1
+        """The peak number of connections in use since `_counted_since`."""
+        self._overlaps = 0
+        """The number of overlapping transactions since `_counted_since`."""
+        self._counted_since = time.monotonic()
+        self._transaction_ended = asyncio.Event()
+        self._last_release_at = 0.0
+        """The time at which a slot was last released."""
         event.listen(engine, "do_connect", self._connect)
-        event.listen(engine, "connect", self._note_connection)
-        event.listen(engine, "checkout", self._check)
+        event.listen(engine, "connect", self._on_connect)
+        event.listen(engine, "checkout", self._on_checkout)
 
     @property
     def redacted_url(self) -> str:
@@ -113,28 +135,28 @@ class PooledDatabase:
             self._async_engine = AsyncEngine(self._for_application())
         return self._async_engine
 
-    async def _answered(self, connected: Connected, work: Callable[[Connection], T], *, throttled: bool) -> T:
+    async def _run_transaction(self, connected: Connected, work: Callable[[Connection], T], *, throttled: bool) -> T:
         def perform() -> T:
             with suppress_instrumentation(), connected() as connection:
                 return work(connection)
 
-        if time.monotonic() - self._counted_since > CLOSE_SPARE_SECONDS:
+        if time.monotonic() - self._counted_since > CLOSE_IDLE_INTERVAL:
             await self.close_idle()
         loop = asyncio.get_running_loop()
         for attempt in range(1, RETRIES + 1):
             self.in_flight += 1
-            turn = ExitStack()
-            timers = [loop.call_later(*self._when_late)] if self._when_late else []
+            slot = ExitStack()
+            timers = [loop.call_later(*self._slow_callback)] if self._slow_callback else []
             try:
                 if not throttled:
-                    await self._turns.acquire()
-                    turn.callback(self._turns.release)
-                    timers.append(loop.call_later(SLOW_SECONDS, self._give_up, turn, timers))
+                    await self._slots.acquire()
+                    slot.callback(self._slots.release)
+                    timers.append(loop.call_later(SLOW_SECONDS, self._release_slow_slot, slot, timers))
                 if self._engine.pool.checkedout():
                     self._overlaps += 1
                     if self._overlaps <= MANY_OVERLAPS:
                         await self._wait_briefly()
-                    self._most = max(self._most, self._engine.pool.checkedout() + 1)
+                    self._peak_connections = max(self._peak_connections, self._engine.pool.checkedout() + 1)
                 async with asyncio.timeout(self._timeout_seconds):
                     return await greenlet_spawn(perform)
             except ActorJobsError:
@@ -142,90 +164,105 @@ class PooledDatabase:
             except Exception as error:
                 is_retryable = isinstance(error, DBAPIError) and self.errors.code(error) in self.errors.retryable
                 if attempt == RETRIES or not is_retryable:
-                    raise self._translated(error) from error
+                    raise self._translate_error(error) from error
             finally:
                 self.in_flight -= 1
-                self._has_ended.set()
-                self._moved_at = time.monotonic()
-                turn.close()
+                self._transaction_ended.set()
+                self._last_release_at = time.monotonic()
+                slot.close()
                 for timer in timers:
                     timer.cancel()
             await asyncio.sleep(random.uniform(0.001, 0.01 * 2**attempt))
         raise AssertionError("unreachable")
 
-    def _give_up(self, turn: ExitStack, timers: list[asyncio.TimerHandle]) -> None:
-        """Not while others move on: more connections would only harm a server that is slow for all."""
-        if (left := self._moved_at + SLOW_SECONDS - time.monotonic()) > 0:
-            timers.append(asyncio.get_running_loop().call_later(left, self._give_up, turn, timers))
+    def _release_slow_slot(self, slot: ExitStack, timers: list[asyncio.TimerHandle]) -> None:
+        """Release a slow transaction's slot, unless other transactions are finishing.
+
+        If the server is slow for all transactions, more connections only add load.
+        """
+        remaining = self._last_release_at + SLOW_SECONDS - time.monotonic()
+        if remaining > 0:
+            timers.append(asyncio.get_running_loop().call_later(remaining, self._release_slow_slot, slot, timers))
         else:
-            self._moved_at = time.monotonic()
-            turn.close()
+            self._last_release_at = time.monotonic()
+            slot.close()
 
     @property
-    def _open(self) -> int:
+    def _open_connections(self) -> int:
         return sum(record.dbapi_connection is not None for record in self._records)
 
     async def _wait_briefly(self) -> None:
-        """Wait for an open connection: a new one would take longer, and the server much more time."""
+        """Wait briefly for an open connection, because opening a new one costs more."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(BRIEF_SECONDS):
-                while self._engine.pool.checkedout() >= max(self._open, 1):
-                    self._has_ended.clear()
-                    await self._has_ended.wait()
+            async with asyncio.timeout(REUSE_WAIT_SECONDS):
+                while self._engine.pool.checkedout() >= max(self._open_connections, 1):
+                    self._transaction_ended.clear()
+                    await self._transaction_ended.wait()
 
     async def close_idle(self) -> None:
-        if time.monotonic() - self._counted_since >= SPARE_SECONDS:
-            needed = self._most if self._overlaps > FEW_OVERLAPS else 1
-            self._most, self._overlaps, self._counted_since = 1, 0, time.monotonic()
-            if self._open > needed and not self._engine.pool.checkedout():
-                with suppress(ActorJobsError, SQLAlchemyError):  # the server is away, and has no connection of ours
+        if time.monotonic() - self._counted_since >= IDLE_CONNECTION_SECONDS:
+            needed = self._peak_connections if self._overlaps > FEW_OVERLAPS else 1
+            self._peak_connections = 1
+            self._overlaps = 0
+            self._counted_since = time.monotonic()
+            if self._open_connections > needed and not self._engine.pool.checkedout():
+                # If the server is unreachable, there are no connections left to close.
+                with suppress(ActorJobsError, SQLAlchemyError):
                     await greenlet_spawn(self._keep_only, needed)
 
     def _keep_only(self, needed: int) -> None:
-        # The pool gives out open connections first, and of those the one that came back last.
-        with suppress_instrumentation(), ExitStack() as taken:
-            connections = [taken.enter_context(closing(self._engine.pool.connect())) for _ in range(self._open)]
-            connections.sort(key=lambda one: LISTENS in one.info)
+        # The pool hands out open connections first, starting with the most recently
+        # returned.
+        with suppress_instrumentation(), ExitStack() as stack:
+            connections = [
+                stack.enter_context(closing(self._engine.pool.connect())) for _ in range(self._open_connections)
+            ]
+            connections.sort(key=lambda connection: LISTENER_KEY in connection.info)
             for spare in connections[:-needed]:
                 spare.invalidate()
             for kept in connections[-needed:]:
                 kept.close()
 
-    def _note_connection(self, _connection: Any, record: Any) -> None:
+    def _on_connect(self, _connection: Any, record: Any) -> None:
         record.info["connected_at"] = time.monotonic()
         self._records.add(record)
 
-    def _translated(self, error: Exception) -> Exception:
-        """The error as callers know it. An error that comes from neither the database nor the way to it is a bug of
-        ours, and stays as it is."""
+    def _translate_error(self, error: Exception) -> Exception:
+        """Convert a database or network error to the store's exception types.
+
+        Any other error is an internal bug and is returned unchanged.
+        """
         if not isinstance(error, SQLAlchemyError | OSError | TimeoutError):
             return error
         if isinstance(error, DBAPIError):
             if self.errors.code(error) in self.errors.lock_timeout:
-                return unavailable(error, self, LockTimeout)
+                return unavailable_error(error, self, LockTimeout)
             if self.errors.code(error) in self.errors.permission_denied:
                 return permission_denied(error, self)
             if self.is_data_error(error):
                 return value_rejected(error)
-        if not isinstance(error, PoolTimeout) and time.monotonic() - self._distrusted_at > DISTRUST_SECONDS:
-            # The server may be the wrong one by now: read-only after a fail-over, or without our prepared statements.
-            self._distrusted_at = time.monotonic()
-        found = unavailable(error, self)
-        has_answer = isinstance(error, DBAPIError) and not error.connection_invalidated
-        found.may_have_committed = not has_answer and not isinstance(error, PoolTimeout)
-        return found
+        if not isinstance(error, PoolTimeout) and time.monotonic() - self._invalidated_at > INVALIDATION_INTERVAL:
+            # Replace all connections. After a failover, their server may be read-only
+            # or lack the prepared statements.
+            self._invalidated_at = time.monotonic()
+        translated = unavailable_error(error, self)
+        has_response = isinstance(error, DBAPIError) and not error.connection_invalidated
+        translated.may_have_committed = not has_response and not isinstance(error, PoolTimeout)
+        return translated
 
     def _connect(self, dialect: Any, _record: Any, arguments: Any, options: Any) -> Any:
-        """Connect. Drivers raise errors of all kinds here, which all mean the same."""
+        """Connect, converting any of the driver's many errors to `StoreUnavailable`."""
         try:
             return dialect.connect(*arguments, **options)
         except Exception as error:
-            raise unavailable(error, self) from error
+            raise unavailable_error(error, self) from error
 
-    def _check(self, connection: Any, record: Any, _pooled: Any) -> None:
-        """Have a connection replaced before it is used, if its server has closed it or an error came since it was
-        made. This costs no round trip."""
-        if record.info["connected_at"] <= self._distrusted_at or self._is_closed(connection.driver_connection):
+    def _on_checkout(self, connection: Any, record: Any, _pooled: Any) -> None:
+        """Discard a connection that the server closed or that predates an error.
+
+        The check does not need a round trip.
+        """
+        if record.info["connected_at"] <= self._invalidated_at or self._is_closed(connection.driver_connection):
             raise DisconnectionError
 
     async def wipe(self, *, erased: bool) -> str | None:
@@ -238,7 +275,7 @@ class PooledDatabase:
         )
 
     def is_data_error(self, error: DBAPIError) -> bool:
-        """Whether the database will never keep one of the values."""
+        """Return whether a value caused the error, so that a retry would fail too."""
         raise NotImplementedError
 
     async def close(self) -> None:
@@ -248,19 +285,37 @@ class PooledDatabase:
 
 
 def baseline_connections(url: URL) -> int:
-    """How many connections a process takes turns on: a third of `pool_size`, but three if the pool has them."""
+    """Return the number of connections that a process normally shares.
+
+    This is a third of `pool_size`, but at least three if the pool is large enough.
+    """
     size = int(str(url.query.get("pool_size", POOL_SIZE)))
     return max(size // 3, min(size, 3))
 
 
+def describe_option(value: object) -> str:
+    """Describe the value of a URL option for an error message.
+
+    Only a single word is quoted. After a mistyped separator, the value includes the
+    rest of the URL, which may contain a password.
+    """
+    return repr(value) if isinstance(value, str) and re.fullmatch(r"[\w-]{0,32}", value) else describe(value)
+
+
 def pool_options(query: dict[str, Any]) -> dict[str, int | float]:
-    """The pool that the option `pool_size` of an address asks for: at most so many connections, of which half stay open
-    when they are not in use. `InvalidOption`."""
+    """Remove `pool_size` from a URL's query and return SQLAlchemy's pool options.
+
+    `pool_size` is the maximum number of connections. Half of them stay open when idle.
+
+    Raises:
+        InvalidOption: `pool_size` is not an integer between 2 and 1000.
+    """
     size = str(query.pop("pool_size", POOL_SIZE))
     if not (size.isdecimal() and 2 <= int(size) <= 1000):
-        raise InvalidOption("pool_size is the number of connections at most, from 2 to 1000")
+        raise InvalidOption("pool_size (the maximum number of connections) must be an integer between 2 and 1000.")
     kept = (int(size) + 1) // 2
-    # The last one used comes first: its session has the plans of our statements.
+    # Reuse the most recent connection first, because its session has cached query
+    # plans.
     return {
         "pool_size": kept,
         "max_overflow": int(size) - kept,
@@ -270,12 +325,15 @@ def pool_options(query: dict[str, Any]) -> dict[str, int | float]:
 
 
 def set_tcp_timeouts(driver_connection: Any) -> None:
-    """Have the system end this connection if the server's host confirms nothing for six seconds, as after a power cut.
-    Otherwise a statement would wait for its own, much longer time-out, and others behind it."""
-    its = driver_connection._transport.get_extra_info("socket")
-    if its.family not in (socket.AF_INET, socket.AF_INET6):
+    """Make the OS close the connection after six seconds without acknowledgments.
+
+    If the server's host loses power, a statement would otherwise wait for its own, much
+    longer timeout and delay the statements queued behind it.
+    """
+    sock = driver_connection._transport.get_extra_info("socket")
+    if sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
-    its.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in _SOCKET_OPTIONS.items():
-        if hasattr(socket, name):  # macOS has only some of them
-            its.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+        if hasattr(socket, name):  # macOS supports only some of these options.
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -1,8 +1,11 @@
-"""Rows as values: what is read from the store. A column is read if `Claim` or `Run` has a field of its name.
+"""Conversion between database rows and model objects.
 
-A row may be damaged: it has values that the store would not have written, such as those of a careless UPDATE by hand.
-It is read with a harmless value in the place of each bad one, and with a text that names these. So it can be shown and
-deleted, and it never keeps the others from being read.
+A column is read if `Claim` or `Run` has a field of the same name.
+
+A row is corrupt if it has values that the store would not have written, for example
+after a manual `UPDATE`. Each invalid value is replaced with a safe default and
+described in a message. A corrupt row can therefore be displayed and deleted, and it
+never prevents other rows from being read.
 """
 
 from __future__ import annotations
@@ -31,71 +34,81 @@ from actorjobs._store.sql.cipher import Cipher
 from actorjobs.errors import PayloadInvalid
 
 Row: TypeAlias = Mapping[Any, Any]
-"""A row by the names of its columns."""
+"""A row, keyed by column name."""
 
-# --- damage ----------------------------------------------------------------------------------------------------------
+# --- corruption ------------------------------------------------------------------------------------------------------
 
 MAX_INTEGER = 2**53
-_WORDS: Mapping[tuple[str, str], tuple[Iterable[str], str]] = {
+_ENUM_COLUMNS: Mapping[tuple[str, str], tuple[Iterable[str], str]] = {
     ("actorjobs_runs", "state"): (RunState, RunState.DEAD_LETTERED),
     ("actorjobs_attempts", "outcome"): (Outcome, Outcome.FAILED),
     ("actorjobs_attempts", "next_state"): (RunState, RunState.DEAD_LETTERED),
     ("actorjobs_events", "state"): (RunState, RunState.DEAD_LETTERED),
     ("actorjobs_batches", "state"): (BatchState, BatchState.FAILED),
 }
-"""Columns that hold one of some words, with the word that stands for all others."""
+"""The valid values of each enum column, and the fallback for any other value."""
 
 
 class _Rule(NamedTuple):
-    """What values of a column are sound."""
+    """The validation rule for the values of a column."""
 
-    may_be_none: bool
+    nullable: bool
     kind: Any
-    instead: Any
-    """What is read in the place of other values, if the column may not be empty."""
+    fallback: Any
+    """The replacement for invalid values if the column is not nullable."""
     low: Any = None
+    """The exclusive lower bound for numbers and timestamps."""
     high: Any = None
-    """Numbers and times lie between these."""
-    syntax: frozenset[str] | None = None
+    """The exclusive upper bound for numbers and timestamps."""
+    choices: frozenset[str] | None = None
 
 
 @cache
-def _rules(table: Table) -> Mapping[str, _Rule]:
+def _build_rules(table: Table) -> Mapping[str, _Rule]:
     rules: dict[str, _Rule] = {}
     for column in table.columns:
-        empty = bool(column.nullable)
+        nullable = bool(column.nullable)
         match column.type:
             case UtcDateTime():
-                rule = _Rule(empty, datetime, LATEST, EARLIEST, LATEST)
+                rule = _Rule(nullable, datetime, LATEST, EARLIEST, LATEST)
             case ShortText() | LongText():
-                words, instead = _WORDS.get((table.name, column.name), ((), ""))
-                rule = _Rule(empty, str, instead, syntax=frozenset(map(str, words)) or None)
+                choices, fallback = _ENUM_COLUMNS.get((table.name, column.name), ((), ""))
+                rule = _Rule(nullable, str, fallback, choices=frozenset(map(str, choices)) or None)
             case Double():
-                rule = _Rule(empty, (float, int), 0.0, -math.inf, math.inf)
+                rule = _Rule(nullable, (float, int), 0.0, -math.inf, math.inf)
             case Boolean():
-                rule = _Rule(empty, int, False, -MAX_INTEGER, MAX_INTEGER)
+                rule = _Rule(nullable, int, False, -MAX_INTEGER, MAX_INTEGER)
             case _:
-                rule = _Rule(empty, int, 0, *((-1, 10) if column.name == "priority" else (-MAX_INTEGER, MAX_INTEGER)))
+                low, high = (-1, 10) if column.name == "priority" else (-MAX_INTEGER, MAX_INTEGER)
+                rule = _Rule(nullable, int, 0, low, high)
         rules[f"{column.name}"] = rule
     return rules
 
 
 def sanitize_row(table: Table, row: Row) -> tuple[Row, list[str]]:
-    """The row as it can be used, and what is wrong with it, for each bad value. Text that should be JSON is not looked
-    at: see `read_json_column`."""
-    rules, instead = _rules(table), dict[str, Any]()
+    """Return the row with invalid values replaced, and a message for each of them.
+
+    JSON columns are not parsed here. Use `read_json_column` for them.
+    """
+    rules = _build_rules(table)
+    replacements: dict[str, Any] = {}
     for name, value in row.items():
         rule = rules.get(name)
-        if rule is not None and not (value is None and rule.may_be_none):
-            is_sound = isinstance(value, rule.kind) and (rule.low is None or rule.low < value < rule.high)
-            if not is_sound or (rule.syntax is not None and value not in rule.syntax):
-                instead[name] = None if rule.may_be_none else rule.instead
-    return ({**row, **instead}, [f"{name} cannot be read" for name in instead]) if instead else (row, [])
+        if rule is not None and not (value is None and rule.nullable):
+            is_valid = isinstance(value, rule.kind) and (rule.low is None or rule.low < value < rule.high)
+            if not is_valid or (rule.choices is not None and value not in rule.choices):
+                replacements[name] = None if rule.nullable else rule.fallback
+    if not replacements:
+        return row, []
+    return {**row, **replacements}, [f"{name} cannot be read" for name in replacements]
 
 
 def read_json_column(row: Row, name: str, kind: type, corruption: list[str]) -> Any:
-    """The value of a column with JSON text; None if it has none. If it cannot be read, or is not of this kind, that is
-    added to `corruption`."""
+    """Parse a JSON column, or return `None` if it is null or invalid.
+
+    If the value is invalid or not of type `kind`, a message is appended to
+    `corruption`.
+    """
     text = row[name]
     if text is None:
         return None
@@ -105,62 +118,70 @@ def read_json_column(row: Row, name: str, kind: type, corruption: list[str]) -> 
         corruption.append(f"{name} is not JSON")
         return None
     if not isinstance(value, kind):
-        corruption.append(f"{name} is no {kind.__name__}")
+        corruption.append(f"{name} is not a {kind.__name__}")
         return None
-    if text.count("[") + text.count("{") > _DEEPEST and _is_too_deep(value):
-        corruption.append(f"{name} is nested more than {_DEEPEST} levels deep")
+    if text.count("[") + text.count("{") > _MAX_STORED_DEPTH and _is_too_deep(value):
+        corruption.append(f"{name} is nested more than {_MAX_STORED_DEPTH} levels deep")
         return None
     return value
 
 
-_DEEPEST = 2 * MAX_DEPTH
-"""Some columns have a payload inside of other values."""
+_MAX_STORED_DEPTH = 2 * MAX_DEPTH
+"""Twice the payload limit, because some columns nest a payload inside other values."""
 
 
 def _is_too_deep(value: object) -> bool:
     level: list[Any] = [value]
-    for _ in range(_DEEPEST):
-        inner: list[Any] = [
-            one.values() if hasattr(one, "values") else one for one in level if type(one) in (dict, list)
+    for _ in range(_MAX_STORED_DEPTH):
+        containers: list[Any] = [
+            node.values() if hasattr(node, "values") else node for node in level if type(node) in (dict, list)
         ]
-        level = [item for one in inner for item in one]
+        level = [item for container in containers for item in container]
     return bool(level)
 
 
 # --- claims ----------------------------------------------------------------------------------------------------------
 
 _STORED_AS = {"run_id": "id", "owner": "claimed_by"}
-CLAIMED = {field.name: _STORED_AS.get(field.name, field.name) for field in fields(Claim)}
-"""The fields of `Claim`, with their columns."""
-CLAIMED_SQL = ", ".join("nullif(tenant, '') AS tenant" if name == "tenant" else name for name in CLAIMED.values())
-"""What a statement returns for `row_to_claim`."""
-_TIMES = [name for name, column in CLAIMED.items() if isinstance(runs.c[column].type, UtcDateTime)]
-_NUMBERS = [name for name, column in CLAIMED.items() if isinstance(runs.c[column].type, Integer)]
+CLAIM_COLUMNS = {field.name: _STORED_AS.get(field.name, field.name) for field in fields(Claim)}
+"""The column for each field of `Claim`."""
+CLAIMED_SQL = ", ".join("nullif(tenant, '') AS tenant" if name == "tenant" else name for name in CLAIM_COLUMNS.values())
+"""The select list that `row_to_claim` expects."""
+_TIMESTAMP_FIELDS = [name for name, column in CLAIM_COLUMNS.items() if isinstance(runs.c[column].type, UtcDateTime)]
+_INTEGER_FIELDS = [name for name, column in CLAIM_COLUMNS.items() if isinstance(runs.c[column].type, Integer)]
 
 
 def row_to_claim(row: Sequence[Any]) -> Claim:
-    """A claim from a row that begins with `CLAIMED_SQL`."""
-    return Claim(**dict(zip(CLAIMED, row, strict=False)))
+    """Build a claim from a row that begins with the columns of `CLAIMED_SQL`."""
+    return Claim(**dict(zip(CLAIM_COLUMNS, row, strict=False)))
 
 
 def waiting_row_to_claim(
     row: Sequence[Any], owner: str, now: datetime, to_datetime: Callable[[Any], datetime]
 ) -> Claim:
-    """The same from a row that was read just before it was claimed. `to_datetime` reads the database's times.
-    `TypeError` for a damaged row of SQLite, where a column of numbers may have text."""
-    values = dict(zip(CLAIMED, row, strict=False))
-    if not -MAX_INTEGER < sum([values[name] for name in _NUMBERS]) < MAX_INTEGER:
-        raise TypeError("a number is too large")
+    """Build a claim from a row that was read just before it was claimed.
+
+    `to_datetime` converts the database's timestamps.
+
+    Raises:
+        TypeError: The row is corrupt. For example, SQLite allows text in an integer
+            column.
+    """
+    values = dict(zip(CLAIM_COLUMNS, row, strict=False))
+    if not -MAX_INTEGER < sum([values[name] for name in _INTEGER_FIELDS]) < MAX_INTEGER:
+        raise TypeError("An integer column of the run is out of range.")
     values |= {"owner": owner, "attempt": values["attempt"] + 1, "claimed_at": now}
-    for name in _TIMES:
+    for name in _TIMESTAMP_FIELDS:
         if name != "claimed_at":
             values[name] = to_datetime(values[name])
     return Claim(**values)
 
 
 def settled_row(settlement: Settlement, cipher: Cipher) -> dict[str, Any]:
-    """What the end of an attempt changes, by the names that the statements of `Dialect.settle` use."""
-    claim, decision, error = settlement.claim, settlement.decision, settlement.error
+    """Build the parameters of the `Dialect.settle` statements for one settlement."""
+    claim = settlement.claim
+    decision = settlement.decision
+    error = settlement.error
     row: dict[str, Any] = {
         "run_id": claim.run_id,
         "attempt": claim.attempt,
@@ -187,7 +208,10 @@ def settled_row(settlement: Settlement, cipher: Cipher) -> dict[str, Any]:
 
 
 class ProgressRow(TypedDict):
-    """What a running attempt tells of itself, as JSON text. None leaves a column as it is."""
+    """The progress and checkpoint of a running attempt, as JSON text.
+
+    A value of `None` leaves its column unchanged.
+    """
 
     run_id: str
     attempt: int
@@ -197,7 +221,7 @@ class ProgressRow(TypedDict):
 
 
 class MessageRow(TypedDict):
-    """A message as the result of the wait with this name."""
+    """A message, stored as the result of the `ctx.wait_for` step with the same name."""
 
     run_id: str
     name: str
@@ -207,7 +231,7 @@ class MessageRow(TypedDict):
 
 
 class StepRow(TypedDict):
-    """A step of a running attempt, by the names that the statements of `Dialect.save_steps` use."""
+    """A step of a running attempt, as parameters for `Dialect.save_steps`."""
 
     run_id: str
     attempt: int
@@ -221,12 +245,16 @@ class StepRow(TypedDict):
 # --- runs ------------------------------------------------------------------------------------------------------------
 
 _RUN_FIELDS = {field.name for field in fields(Run)}
-_KINDS = {"payload": object, "result": object, "tags": list}
+_JSON_TYPES = {"payload": object, "result": object, "tags": list}
 RUN_COLUMNS = [sys.intern(f"{column.name}") for column in runs.c]
-"""Their names. SQLAlchemy's are of a subclass of `str`: as a keyword argument, each is compared with all parameters."""
-_JSON = {name: _KINDS.get(name, dict) for name in RUN_COLUMNS if isinstance(runs.c[name].type, JsonText)}
-_SAME = [name for name in RUN_COLUMNS if name in _RUN_FIELDS and name not in _JSON]
-_ENDED_AT = {
+"""The column names of the runs table, as interned strings.
+
+SQLAlchemy uses a subclass of `str` for names. Such names are slow as keyword arguments,
+because Python compares each of them with every parameter name.
+"""
+_JSON_COLUMNS = {name: _JSON_TYPES.get(name, dict) for name in RUN_COLUMNS if isinstance(runs.c[name].type, JsonText)}
+_PLAIN_COLUMNS = [name for name in RUN_COLUMNS if name in _RUN_FIELDS and name not in _JSON_COLUMNS]
+_FINISHED_AT_FIELDS = {
     RunState.SUCCEEDED: "completed_at",
     RunState.DEAD_LETTERED: "failed_at",
     RunState.CANCELED: "canceled_at",
@@ -234,21 +262,24 @@ _ENDED_AT = {
 }
 
 
-def row_to_run(row: Row, ended: Sequence[Attempt] = ()) -> Run:
-    """A run from its row and the attempts that ended. See `Run.corruption`."""
+def row_to_run(row: Row, finished_attempts: Sequence[Attempt] = ()) -> Run:
+    """Build a run from its row and its finished attempts.
+
+    Invalid values are reported in `Run.corruption`.
+    """
     row, corruption = sanitize_row(runs, row)
-    values = {name: row[name] for name in _SAME}
-    for name, kind in _JSON.items():
+    values = {name: row[name] for name in _PLAIN_COLUMNS}
+    for name, kind in _JSON_COLUMNS.items():
         value = None if row[name] is None else read_json_column(row, name, kind, corruption)
         if type(value) is dict and is_encrypted(row[name]):
             values["missing_key"] = parse_key_id(row[name])
-            note = f"this process lacks the key {values['missing_key']}"
-            value = {**cast("Row", value), "$encrypted": note} if name in ("payload", "result") else None
+            notice = f"this process lacks the key {values['missing_key']}"
+            value = {**cast("Row", value), "$encrypted": notice} if name in ("payload", "result") else None
         if name in _RUN_FIELDS:
             values[name] = value
     state = values["state"] = RunState(row["state"])
-    if state in _ENDED_AT:
-        values[_ENDED_AT[state]] = row["finished_at"]
+    if state in _FINISHED_AT_FIELDS:
+        values[_FINISHED_AT_FIELDS[state]] = row["finished_at"]
     elif state is RunState.RUNNING:
         values["attempted_at"] = row["claimed_at"]
     values["tenant"] = row["tenant"] or None
@@ -257,7 +288,7 @@ def row_to_run(row: Row, ended: Sequence[Attempt] = ()) -> Run:
     values["tags"] = tuple([tag for tag in values["tags"] or () if isinstance(tag, str)])
     return Run(
         **values,
-        errors=tuple([attempt.error for attempt in ended if attempt.error is not None]),
+        errors=tuple([attempt.error for attempt in finished_attempts if attempt.error is not None]),
         trace_id=parse_trace_id(row["traceparent"]),
         limits=parse_limit_keys(row["partition_key"]),
         corruption="; ".join(corruption) or None,
@@ -269,35 +300,38 @@ def from_json(text: str | None) -> Any:
 
 
 def read_error(row: Row) -> dict[str, Any]:
-    """The name, message, stack and frames of an attempt's error, as the row of the attempt has them. Empty without
-    one."""
+    """Return the name, message, stack, and frames of the error in an attempt's row.
+
+    The result is empty if the attempt has no error.
+    """
     if row["error"] is None:
         return {}
     corruption: list[str] = []
-    kept: Mapping[str, Any] = read_json_column(row, "error", dict, corruption) or {}
-    stated = {name: str(kept.get(name, "")) for name in ("name", "message", "stack")}
-    if not stated["name"]:
-        return {"name": "Damaged", "message": "this error cannot be read"}
+    stored: Mapping[str, Any] = read_json_column(row, "error", dict, corruption) or {}
+    details = {name: str(stored.get(name, "")) for name in ("name", "message", "stack")}
+    if not details["name"]:
+        return {"name": "Corrupt", "message": "The stored error cannot be read."}
     if is_encrypted(row["error"]):
-        stated["message"] = str(missing_key_error(parse_key_id(row["error"])))
-    return {**stated, "frames": decode_frames(kept.get("frames"))}
+        details["message"] = str(missing_key_error(parse_key_id(row["error"])))
+    return {**details, "frames": decode_frames(stored.get("frames"))}
 
 
 def row_to_attempt(row: Row, trace_id: str | None) -> Attempt:
-    """An ended attempt from its row; `trace_id` is its run's."""
+    """Build a finished attempt from its row, falling back to the run's `trace_id`."""
     row, _ = sanitize_row(attempts, row)
-    same = ("run_id", "number", "started_at", "ended_at", "worker", "actor", "span_id")
-    by = {"attempt": row["number"], "attempt_by": row["worker"], "attempted_at": row["started_at"]}
+    copied = ("run_id", "number", "started_at", "ended_at", "worker", "actor", "span_id")
+    origin = {"attempt": row["number"], "attempt_by": row["worker"], "attempted_at": row["started_at"]}
+    error = read_error(row)
     return Attempt(
-        **{name: row[name] for name in same},
+        **{name: row[name] for name in copied},
         outcome=Outcome(row["outcome"]),
-        error=ErrorInfo(**told, **by) if (told := read_error(row)) else None,
+        error=ErrorInfo(**error, **origin) if error else None,
         trace_id=row["trace_id"] or trace_id,
     )
 
 
 def current_attempt(run: Run) -> Attempt:
-    """The attempt that a running run is in: it has no row yet, the run's row tells all of it."""
+    """Build the current attempt of a running run, which has no attempt row yet."""
     return Attempt(
         run_id=run.id,
         number=run.attempt,
@@ -312,33 +346,37 @@ def current_attempt(run: Run) -> Attempt:
     )
 
 
-_OF_ONE_RUN = {"id", "attempt", "partition_key", "batch", "idempotency_key", "deduplication_key", "replay_of"}
-_REPLAYED = [name for name in Envelope.model_fields if name in runs.c and name not in _OF_ONE_RUN]
+_NOT_REPLAYED = {"id", "attempt", "partition_key", "batch", "idempotency_key", "deduplication_key", "replay_of"}
+_REPLAYED = [name for name in Envelope.model_fields if name in runs.c and name not in _NOT_REPLAYED]
 
 
 def row_to_envelope(row: Row) -> Envelope:
-    """What was asked for when the run was dispatched, as a new envelope that names it. `PayloadInvalid` if that cannot
-    be read any more, `EncryptionKeyMissing` if it cannot be decrypted."""
+    """Build a new envelope that replays a run with its original dispatch options.
+
+    Raises:
+        EncryptionKeyMissing: The run cannot be decrypted.
+        PayloadInvalid: The row is corrupt.
+    """
     run = row_to_run(row)
     if run.missing_key is not None:
         raise missing_key_error(run.missing_key)
     if run.corruption is not None:
         raise PayloadInvalid(
-            f"run {run.id} is damaged ({run.corruption}): mend its row, or dispatch it anew and delete it"
+            f"Run {run.id} is corrupt ({run.corruption}). Fix its row, or dispatch the job again and delete this run."
         )
-    asked = {name: getattr(run, name) if name in _RUN_FIELDS else row[name] for name in _REPLAYED}
-    asked |= {"constructor_args": dict(run.constructor_args), "meta": dict(run.meta), "retry": from_json(row["retry"])}
-    return Envelope(**asked, replay_of=run.id, deduplication_key=row["deduplication_key"] or run.id)
+    values = {name: getattr(run, name) if name in _RUN_FIELDS else row[name] for name in _REPLAYED}
+    values |= {"constructor_args": dict(run.constructor_args), "meta": dict(run.meta), "retry": from_json(row["retry"])}
+    return Envelope(**values, replay_of=run.id, deduplication_key=row["deduplication_key"] or run.id)
 
 
-MOST_SERVED_BYTES = 16 << 20
-"""An application may declare many thousand schedules."""
+MAX_METADATA_BYTES = 16 << 20
+"""The size limit for worker metadata, which may list many thousands of schedules."""
 
 
 def metadata_to_row(metadata: WorkerMetadata) -> dict[str, str | None]:
     """Return the columns that store a worker's metadata."""
     return {
-        "metadata": encode(asdict(metadata), what="what the worker serves", limit=MOST_SERVED_BYTES),
+        "metadata": encode(asdict(metadata), what="the worker's metadata", limit=MAX_METADATA_BYTES),
         "schedules": metadata.schedules_digest,
         "queues": f" {' '.join(metadata.queues)} ",
     }
@@ -348,17 +386,19 @@ _DEFAULTS: Mapping[str, Any] = asdict(WorkerMetadata())
 
 
 def parse_worker_metadata(text: str | None) -> WorkerMetadata | None:
-    """What a worker serves, from the text in its row. None if that cannot be read."""
-    told = read_json_column({"metadata": text}, "metadata", dict, [])
-    if told is None:
+    """Parse stored worker metadata, or return `None` if it is missing or invalid."""
+    stored = read_json_column({"metadata": text}, "metadata", dict, [])
+    if stored is None:
         return None
-    # A newer worker may have more to say.
-    known: dict[str, Any] = {name: value for name, value in told.items() if name in WorkerMetadata.__dataclass_fields__}
-    known["schedules"] = tuple(told.get("schedules", ()))
-    return WorkerMetadata(**{name: value for name, value in known.items() if _has_its_type(name, value)})
+    # Ignore unknown fields, which a newer worker may have written.
+    values: dict[str, Any] = {
+        name: value for name, value in stored.items() if name in WorkerMetadata.__dataclass_fields__
+    }
+    values["schedules"] = tuple(stored.get("schedules", ()))
+    return WorkerMetadata(**{name: value for name, value in values.items() if _has_expected_type(name, value)})
 
 
-def _has_its_type(name: str, value: Any) -> bool:
+def _has_expected_type(name: str, value: Any) -> bool:
     return _DEFAULTS[name] is None or isinstance(value, type(_DEFAULTS[name]))
 
 

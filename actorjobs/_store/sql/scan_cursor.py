@@ -1,9 +1,12 @@
-"""Where a search for due runs begins in the index.
+"""Cursors that let scans for due runs skip the start of the index.
 
-A search may have to read much that it cannot use: runs of jobs that this worker does not know, and on PostgreSQL, while
-a transaction stays open, the entries of all runs that have left the index since. So after a slow search the next ones
-begin where it ended. From time to time a search reads the whole index, to find what lies before that point: runs of a
-transaction that took long to commit, or runs of jobs that a worker knows now."""
+A scan may have to read many entries that it cannot use. These include runs of jobs that
+this worker does not have and, on PostgreSQL, dead entries that a long transaction keeps
+from being vacuumed. After a slow scan, later scans therefore start where it ended.
+
+A periodic full scan finds the runs before the cursor, such as runs whose transaction
+was slow to commit, or runs of jobs that the worker has since registered.
+"""
 
 from __future__ import annotations
 
@@ -20,70 +23,83 @@ from actorjobs._support.clock import Clock
 PRIORITIES = 10
 SLOW_SECONDS = 0.02
 FULL_SCAN_INTERVAL = 1.0
-WHOLE_SHARE = 0.1
-"""Whole searches take at most this part of the time."""
+FULL_SCAN_SHARE = 0.1
+"""The maximum fraction of time spent on full scans."""
 SLACK = timedelta(seconds=0.25)
-"""A search begins so much before the newest run found, for runs that were committed a little late."""
+"""The margin by which a scan starts before the cursor, to catch late commits."""
 
 
 class Search(NamedTuple):
-    """`since` has a moment for each priority; runs that were due before it are not looked at."""
+    """A scan in progress.
+
+    `since` has one time per band (priority level). The scan skips the runs that were
+    due before that time.
+    """
 
     since: list[datetime]
     is_complete: bool
-    began: float
+    started_at: float
 
 
 class ScanCursor:
-    """How far the searches of one index have got. The index has one part (band) for each priority."""
+    """The position from which scans of an index start, per band (priority level)."""
 
     def __init__(
         self,
         *,
         bands: int = 1,
         slow_seconds: float = SLOW_SECONDS,
-        full_scan_share: float = WHOLE_SHARE,
+        full_scan_share: float = FULL_SCAN_SHARE,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._whole_share = full_scan_share
+        self._full_scan_share = full_scan_share
         self._slow_seconds = slow_seconds
         self._monotonic = monotonic
-        self._everything = [EPOCH] * bands
-        self._reached = [EPOCH + SLACK] * bands
+        self._full_scan_start = [EPOCH] * bands
+        self._positions = [EPOCH + SLACK] * bands
         self._is_slow = False
-        self._next_whole = 0.0
+        self._next_full_scan = 0.0
 
     def begin(self, *, allow_full_scan: bool = True) -> Search:
-        """Without `allow_full_scan` it does not repeat a slow search: somebody else finds what lies before the cursor."""
+        """Start a scan, which begins at the cursor if the last full scan was slow.
+
+        Without `allow_full_scan`, a slow full scan is never repeated. Finding the runs
+        before the cursor is then left to another caller.
+        """
         now = self._monotonic()
-        if self._is_slow and (now < self._next_whole or not allow_full_scan):
-            return Search([moment - SLACK for moment in self._reached], is_complete=False, began=now)
-        return Search(self._everything, is_complete=True, began=now)
+        if self._is_slow and (now < self._next_full_scan or not allow_full_scan):
+            return Search([position - SLACK for position in self._positions], is_complete=False, started_at=now)
+        return Search(self._full_scan_start, is_complete=True, started_at=now)
 
     def end(self, search: Search, found: Iterable[tuple[int, datetime]], now: datetime | None = None) -> bool:
-        """`found` has the band and the time of each run that the search found. `now` is the store's time if it found
-        all there were: the next search need not look at anything that was due when this one began. Returns whether
-        it was slow."""
-        took = self._monotonic() - search.began
-        last = dict(sorted(found))
-        for band, moment in last.items():
-            # A whole search may find runs from before the place where other searches begin, such as those of a long
-            # transaction. More of them may follow, so the next searches begin there.
-            self._reached[band] = moment if search.is_complete else max(self._reached[band], moment)
+        """Advance the cursor after a scan, and return whether the scan was slow.
+
+        Args:
+            search: The result of `begin`.
+            found: The band and due time of each run that the scan found.
+            now: The store's time, if the scan found all due runs. The next scan can
+                then skip everything that was due when this scan began.
+        """
+        elapsed = self._monotonic() - search.started_at
+        latest = dict(sorted(found))
+        for band, position in latest.items():
+            # A full scan may find runs before the cursor, such as runs inserted by a
+            # long transaction. More may follow, so move the cursor back.
+            self._positions[band] = position if search.is_complete else max(self._positions[band], position)
         if now is not None:
-            self._reached = [max(moment, now - timedelta(seconds=took)) for moment in self._reached]
+            self._positions = [max(position, now - timedelta(seconds=elapsed)) for position in self._positions]
         if search.is_complete:
-            self._is_slow = took > self._slow_seconds
-            self._next_whole = search.began + max(FULL_SCAN_INTERVAL, took / self._whole_share)
-        return took > self._slow_seconds
+            self._is_slow = elapsed > self._slow_seconds
+            self._next_full_scan = search.started_at + max(FULL_SCAN_INTERVAL, elapsed / self._full_scan_share)
+        return elapsed > self._slow_seconds
 
 
-def scan_cursor(clock: Clock, *, bands: int = 1, full_scan_share: float = WHOLE_SHARE) -> ScanCursor:
-    """Under a virtual clock, the time that a search takes says nothing."""
+def scan_cursor(clock: Clock, *, bands: int = 1, full_scan_share: float = FULL_SCAN_SHARE) -> ScanCursor:
+    """Create a cursor, which ignores scan durations if the clock is virtual."""
     slow_seconds = math.inf if clock.is_virtual else SLOW_SECONDS
     return ScanCursor(bands=bands, slow_seconds=slow_seconds, full_scan_share=full_scan_share)
 
 
 def scan_cursors(clock: Clock) -> defaultdict[tuple[str, str, bool], ScanCursor]:
-    """A cursor for each search, by namespace, queue and whether it is for poison candidates."""
+    """Create cursors on demand, keyed by namespace, queue, and `poison_candidates`."""
     return defaultdict(lambda: scan_cursor(clock, bands=PRIORITIES))

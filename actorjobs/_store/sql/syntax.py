@@ -20,47 +20,59 @@ class SqlSyntax:
 
     now: str
     in_list: str
-    """The condition that `{column}` is one of the values in the parameter `{name}`, for statements that are text."""
+    """A template that tests whether `{column}` is in the list parameter `{name}`."""
     version: str
-    """The newest version of `job` that the parameter `versions` has, a JSON object."""
+    """An expression for the newest version of `job` in the JSON `:versions`."""
     add_keys: str
-    """Adds the keys in the parameter `new`, a JSON array, except those that are there."""
+    """A statement that inserts any missing limit keys from the JSON array `:new`."""
     pack: Callable[[Sequence[str]], Any]
-    """Makes such a parameter."""
+    """A function that converts a list to a parameter for `in_list`."""
     to_datetime: Callable[[Any], datetime]
-    """Reads a time as the driver returns it."""
+    """A function that converts the driver's timestamps to `datetime`."""
     is_waiting: tuple[str, ...] = (WAITING_SQL,)
-    """The condition for runs that wait, in the parts that the index of due runs has."""
+    """The conditions that select waiting runs, one per range of the due-runs index."""
     seconds: str = "INTERVAL '{}' SECOND"
-    """An interval of `{}` seconds."""
+    """A template for an interval of `{}` seconds."""
     as_text: str = "{}"
-    """A name, `{}`, in a column of a UNION that also has long texts."""
+    """A template for a short text `{}` in a `UNION` column that also has long texts."""
     index_hint: str = ""
-    """The hint for an index, `{}`."""
+    """A template for a hint to use the index `{}`."""
     locks: str = "FOR UPDATE"
     locks_briefly: str = "SELECT {rows} {order}"
-    """A query that locks `rows`, which end with a condition, in this `order`. It waits for a second at most."""
-    expands: bool = False
-    """Whether a list is written out as so many parameters."""
+    """A template for a query that locks rows in `order`, waiting one second at most.
+
+    `rows` must end with a `WHERE` condition.
+    """
+    expands_lists: bool = False
+    """Whether a list is expanded to one parameter per value."""
     seeks: Literal["by value", "by row", "never"] = "by value"
-    """The way a recursive query seeks from one lane to the next."""
-    returns: bool = False
-    """Whether UPDATE returns what it has changed."""
+    """The way a recursive query seeks from one partition to the next."""
+    has_returning: bool = False
+    """Whether `UPDATE` supports `RETURNING`."""
 
     @property
     def skip_locked(self) -> str:
-        """The clause that locks rows and skips locked ones. Empty without row locks."""
+        """The clause that locks rows and skips locked ones, if there are row locks."""
         return f"{self.locks} SKIP LOCKED" if self.locks else ""
 
     def text(self, sql: str) -> TextClause:
-        """The statement. Its parameters `ids`, `jobs`, `keys`, `queues` and `limited` are lists, made by `pack`."""
-        names = [name for name in ("ids", "jobs", "keys", "queues", "limited") if self.expands and f":{name}" in sql]
+        """Build a text statement.
+
+        The parameters `ids`, `jobs`, `keys`, `queues`, and `limited` are lists, whose
+        values must come from `pack`.
+        """
+        names = [
+            name for name in ("ids", "jobs", "keys", "queues", "limited") if self.expands_lists and f":{name}" in sql
+        ]
         lists: list[Any] = [bindparam(name, expanding=True) for name in names]
         return text(sql).bindparams(*lists)
 
 
 @cache
-def statement(words: SqlSyntax, sql: str) -> TextClause:
-    """A statement in these words, whose times are bound as such. Kept, since each store has the same ones."""
-    times = [name for name in ("now", "at", "since") if f":{name}" in sql]
-    return words.text(sql).bindparams(*(bindparam(name, type_=UtcDateTime) for name in times))
+def statement(syntax: SqlSyntax, sql: str) -> TextClause:
+    """Build a text statement whose `now`, `at`, and `since` parameters are timestamps.
+
+    The result is cached, because all stores use the same statements.
+    """
+    timestamps = [name for name in ("now", "at", "since") if f":{name}" in sql]
+    return syntax.text(sql).bindparams(*(bindparam(name, type_=UtcDateTime) for name in timestamps))

@@ -1,1 +1,1 @@
-"""Runs that relate to other runs: dependencies, batches, steps, uniqueness, replays."""
+"""Relations between runs: dependencies, batches, steps, uniqueness and replays."""

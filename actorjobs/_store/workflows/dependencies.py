@@ -1,8 +1,12 @@
-"""Runs that wait for other runs, or for batches.
+"""Unblock, cancel or fail runs when their dependencies finish.
 
-Each row of `actorjobs_dependencies` names one thing that a run waits for. The rows stay until the run may start. If a process
-dies before it has started the runs that waited for its own, the next sweep finds these rows and starts them. No run
-starts twice: the update that starts one applies only to a run that still waits.
+Each row of `actorjobs_dependencies` links a dependent to one run or batch. The design
+relies on two invariants:
+- Rows are kept until their dependent is unblocked. If a process dies after finishing a
+  run but before unblocking its dependents, the next sweep finds the rows and unblocks
+  them.
+- The update that unblocks a run applies only if the run is still blocked, so a run is
+  never unblocked twice.
 """
 
 from __future__ import annotations
@@ -28,11 +32,11 @@ from actorjobs._store.schema.tables import batches, dependencies, runs
 from actorjobs._store.sql.rows import Row, row_to_summary
 from actorjobs._store.workflows import transitions as changes
 from actorjobs._store.workflows.batches import (
+    find_next_actions,
     find_parent_batches,
-    next_steps,
-    overdue_batches,
+    find_pending_actions,
+    perform_actions,
     resume_batches,
-    take_steps,
 )
 from actorjobs._store.workflows.graph import (
     BATCH_SIZE,
@@ -46,149 +50,174 @@ from actorjobs._store.workflows.successors import restore_dependents, substitute
 from actorjobs._store.workflows.uniqueness import start_unique
 from actorjobs.errors import ActorJobsError
 
-Found: TypeAlias = tuple[Collection[str], Collection[str]]
-"""The ids of waiting runs and of batches that something may have changed for."""
+Candidates: TypeAlias = tuple[Collection[str], Collection[str]]
+"""The IDs of the blocked runs and of the batches that may be able to advance."""
 
-FEW = 200
-UNREADABLE = "damaged: its payload, or the result that it waited for, cannot be read"
+SMALL_TABLE_ROWS = 200
+"""The number of dependency rows below which `unblock` reads the whole table."""
+CORRUPT_INPUT_REASON = "corrupt: the payload or the result of a dependency cannot be read"
 
-_ANY = text("""
+_ANY_PENDING = text("""
 SELECT 1 FROM (SELECT depends_on_id FROM actorjobs_dependencies LIMIT 1) found
 UNION ALL
 SELECT 1 FROM (
   SELECT id FROM actorjobs_batches WHERE namespace = :namespace AND state IN ('open', 'running') LIMIT 1) found
 """)
-_FIRST = text(f"SELECT depends_on_id FROM actorjobs_dependencies LIMIT {FEW}")
-_WAITING = (
+_FIRST_ROWS = text(f"SELECT depends_on_id FROM actorjobs_dependencies LIMIT {SMALL_TABLE_ROWS}")
+_BLOCKED = (
     select(dependencies.c.dependent_id)
     .join(runs, runs.c.id == dependencies.c.dependent_id)
     .where(*IS_BLOCKED)
     .distinct()
 )
 
-_WAITING_FOR = _WAITING.where(among(dependencies.c.depends_on_id))
-_AWAITED = select(dependencies.c.dependent_id, dependencies.c.depends_on_id).join(
+_BLOCKED_BY = _BLOCKED.where(among(dependencies.c.depends_on_id))
+_RUN_DEPENDENCIES = select(dependencies.c.dependent_id, dependencies.c.depends_on_id).join(
     runs, runs.c.id == dependencies.c.depends_on_id
 )
 _other = dependencies.alias("other_waits")
 
-_HOPELESS = {RunState.CANCELED.value: "was canceled", RunState.EXPIRED.value: "has expired"}
-"""A dead letter is not hopeless: what waits for it goes on when it is retried."""
+_CANCELS_DEPENDENTS = {RunState.CANCELED.value: "was canceled", RunState.EXPIRED.value: "expired"}
+"""The states that cause dependents to be canceled, with the wording for the reason.
+
+The dead-lettered state is not included, because a dead-lettered run may still be
+retried, which lets its dependents continue.
+"""
 
 
-_IS_HELD_BACK = (
+_HAS_PENDING_DEPENDENCY = (
     select(_other.c.dependent_id)
     .outerjoin(upstream_runs, upstream_runs.c.id == _other.c.depends_on_id)
     .outerjoin(batches, batches.c.id == _other.c.depends_on_id)
     .where(_other.c.dependent_id == dependencies.c.dependent_id)
     .where(
         or_(
-            upstream_runs.c.state.not_in([RunState.SUCCEEDED.value, *_HOPELESS]),
+            upstream_runs.c.state.not_in([RunState.SUCCEEDED.value, *_CANCELS_DEPENDENTS]),
             batches.c.state != BatchState.SUCCEEDED.value,
         )
     )
     .correlate(dependencies)
     .exists()
 )
-_FREE = _WAITING.where(runs.c.namespace == bindparam("namespace"), ~_IS_HELD_BACK).limit(BATCH_SIZE)
-"""Runs that nothing holds back any more."""
+_RESOLVED = _BLOCKED.where(runs.c.namespace == bindparam("namespace"), ~_HAS_PENDING_DEPENDENCY).limit(BATCH_SIZE)
+"""The query for blocked runs that have no pending dependencies left."""
 
 
 class DependencyStore(Repository):
-    """`store.waits`."""
+    """The repository behind `store.dependencies`."""
 
     async def unblock(self, ended: Collection[str], batch_ids: Collection[str]) -> UnblockResult:
-        """Let the runs start that have waited only for these runs and batches, which have ended. Cancel those that wait
-        in vain. In the batches of `batch_ids` something has ended: take their next steps."""
-        batch_ids = [*filter(is_run_id, batch_ids)]  # a damaged run may have any text for one
-        # If runs wait for only a few others, it is faster to read those than to ask for each run that has ended.
+        """Advance the dependents of the finished runs and batches in `ended`.
+
+        A dependent is unblocked if all its dependencies have succeeded, and canceled if
+        any of them can no longer succeed. `batch_ids` lists batches in which something
+        has finished. These batches are advanced too.
+        """
+        batch_ids = list(filter(is_run_id, batch_ids))  # A corrupt run can have any text as its batch ID.
+        # If the table is small, reading all of it is faster than looking up every finished run.
         first = await self._context.database.write(
-            lambda connection: [*connection.execute(_FIRST)], only="one statement"
+            lambda connection: list(connection.execute(_FIRST_ROWS)), only="one statement"
         )
-        if len(first) < FEW:
+        if len(first) < SMALL_TABLE_ROWS:
             ended = {row[0] for row in first}.intersection(ended)
         if not ended and not batch_ids:
             return UnblockResult()
-        tell = partial(notify_parents, self._context, ended=ended)
-        queues, deferred = await self._context.database.write(tell) if ended else (None, ())
+        notify = partial(notify_parents, self._context, ended=ended)
+        queues, deferred = await self._context.database.write(notify) if ended else (None, ())
 
-        def find(connection: Connection) -> Found:
-            ids = {"ids": [*ended]}
-            found = connection.execute(_WAITING_FOR.limit(BATCH_SIZE), ids).scalars().all() if ended else ()
-            return found, {*batch_ids, *find_dependent_batches(connection, ended)}
+        def find(connection: Connection) -> Candidates:
+            ids = {"ids": list(ended)}
+            run_ids = connection.execute(_BLOCKED_BY.limit(BATCH_SIZE), ids).scalars().all() if ended else ()
+            return run_ids, {*batch_ids, *find_dependent_batches(connection, ended)}
 
-        return replace(_with_queues(await self._release(find), queues), deferred=[*deferred])
+        return replace(_with_queues(await self._advance(find), queues), deferred=list(deferred))
 
     async def sweep(self) -> UnblockResult:
-        """Do the same for all runs and batches whose release did not happen."""
-        mine = {"namespace": self._context.namespace}
-        look = self._context.database.write(lambda connection: [*connection.execute(_ANY, mine)], only="one statement")
-        if not await look:
+        """Advance all runs and batches that a call to `unblock` has missed."""
+        parameters = {"namespace": self._context.namespace}
+        check = self._context.database.write(
+            lambda connection: list(connection.execute(_ANY_PENDING, parameters)), only="one statement"
+        )
+        if not await check:
             return UnblockResult()
         queues, _ = await self._context.database.write(partial(notify_parents, self._context))
-        return _with_queues(await self._release(self._overlooked), queues)
+        return _with_queues(await self._advance(self._find_missed), queues)
 
-    def _overlooked(self, connection: Connection) -> Found:
+    def _find_missed(self, connection: Connection) -> Candidates:
         namespace = self._context.namespace
-        free = connection.execute(_FREE, {"namespace": namespace}).scalars().all()
-        return free, overdue_batches(connection, namespace, BATCH_SIZE, self._context.now(connection))
+        free = connection.execute(_RESOLVED, {"namespace": namespace}).scalars().all()
+        return free, find_pending_actions(connection, namespace, BATCH_SIZE, self._context.now(connection))
 
-    async def _release(self, find: Callable[[Connection], Found]) -> UnblockResult:
-        """First look without locks, because most looks find nothing to do. What others have locked is left to them, or
-        to the next sweep: their process may stand still."""
+    async def _advance(self, find: Callable[[Connection], Candidates]) -> UnblockResult:
+        """Advance the runs and batches that `find` returns.
+
+        A lock-free read comes first, because there is usually nothing to do. Locked
+        rows are skipped, because the process that locked them may be frozen. That
+        process or the next sweep handles them.
+        """
 
         def has_work(connection: Connection) -> bool:
             run_ids, batch_ids = find(connection)
             return bool(
-                _judged(connection, run_ids) or next_steps(connection, batch_ids, self._context.now(connection))
+                _decide(connection, run_ids) or find_next_actions(connection, batch_ids, self._context.now(connection))
             )
 
         def work(connection: Connection) -> UnblockResult:
             run_ids, batch_ids = find(connection)
-            steps = next_steps(connection, _lock(connection, batches, batch_ids), self._context.now(connection))
-            judged = _judged(connection, run_ids)
-            ours = _lock(connection, runs, judged)
-            judged = {run_id: reason for run_id, reason in judged.items() if run_id in ours}
-            if in_vain := [run_id for run_id, reason in judged.items() if reason]:
-                # What they waited for may be retried or replayed at this moment: then they go on waiting.
-                awaited = connection.execute(_AWAITED.where(dependencies.c.dependent_id.in_(in_vain))).all()
-                ours = _lock(connection, runs, {depends_on_id for _, depends_on_id in awaited})
-                for run_id in in_vain:
-                    del judged[run_id]
-                unsure = {run_id for run_id, depends_on_id in awaited if depends_on_id not in ours}
-                judged |= _judged(connection, [run_id for run_id in in_vain if run_id not in unsure])
-            missing = _missing_inputs(connection, [run_id for run_id, reason in judged.items() if not reason])
-            judged = {run_id: reason for run_id, reason in judged.items() if run_id not in missing}
-            payloads, for_others = _payloads(self._context, connection, [one for one in judged if not judged[one]])
-            judged = {run_id: reason for run_id, reason in judged.items() if run_id not in for_others}
-            judged |= {run_id: UNREADABLE for run_id, payload in payloads.items() if payload is None}
-            now = self._context.now(connection)  # only now, because what was just seen is not later than that
-            free = [run_id for run_id, reason in judged.items() if reason is None]
-            ended = [batch_id for batch_id, step in steps.items() if isinstance(step, BatchState)]
+            actions = find_next_actions(
+                connection, _lock(connection, batches, batch_ids), self._context.now(connection)
+            )
+            decisions = _decide(connection, run_ids)
+            locked = _lock(connection, runs, decisions)
+            decisions = {run_id: reason for run_id, reason in decisions.items() if run_id in locked}
+            to_cancel = [run_id for run_id, reason in decisions.items() if reason]
+            if to_cancel:
+                # A dependency may be retried or replayed concurrently, and then its dependents must
+                # keep waiting. Lock the dependencies and decide again before canceling anything.
+                awaited = connection.execute(_RUN_DEPENDENCIES.where(dependencies.c.dependent_id.in_(to_cancel))).all()
+                locked = _lock(connection, runs, {depends_on_id for _, depends_on_id in awaited})
+                for run_id in to_cancel:
+                    del decisions[run_id]
+                undecided = {run_id for run_id, depends_on_id in awaited if depends_on_id not in locked}
+                decisions |= _decide(connection, [run_id for run_id in to_cancel if run_id not in undecided])
+            missing = _find_missing_inputs(connection, [run_id for run_id, reason in decisions.items() if not reason])
+            decisions = {run_id: reason for run_id, reason in decisions.items() if run_id not in missing}
+            payloads, undecryptable = _merge_payloads(
+                self._context, connection, [run_id for run_id in decisions if not decisions[run_id]]
+            )
+            decisions = {run_id: reason for run_id, reason in decisions.items() if run_id not in undecryptable}
+            decisions |= {run_id: CORRUPT_INPUT_REASON for run_id, payload in payloads.items() if payload is None}
+            # Read the time last, so that it is not earlier than any change observed above.
+            now = self._context.now(connection)
+            free = [run_id for run_id, reason in decisions.items() if reason is None]
+            ended = [batch_id for batch_id, action in actions.items() if isinstance(action, BatchState)]
             canceled = _start_unique(self._context, connection, free, payloads, now)
             queues = _start(connection, free, payloads, now)
-            canceled += _cancel(connection, {run_id: reason for run_id, reason in judged.items() if reason}, now)
+            canceled += _cancel(connection, {run_id: reason for run_id, reason in decisions.items() if reason}, now)
             failed = _fail(connection, missing, now)
-            taken, called = take_steps(self._context, connection, steps)
-            if not (judged or failed or taken):  # all is left to other processes
+            taken, called = perform_actions(self._context, connection, actions)
+            if not (decisions or failed or taken):  # Everything was left to other processes.
                 return UnblockResult()
             return UnblockResult(
                 queues=queues,
                 canceled=canceled,
                 failed=failed,
-                called=called,
+                callbacks=called,
                 ended=ended,
-                batches=[*find_parent_batches(connection, ended)],
+                batches=list(find_parent_batches(connection, ended)),
                 has_more=len(run_ids) >= BATCH_SIZE,
             )
 
-        return (
-            await self._context.database.write(work) if await self._context.database.read(has_work) else UnblockResult()
-        )
+        if not await self._context.database.read(has_work):
+            return UnblockResult()
+        return await self._context.database.write(work)
 
     @writes
     def resume(self, connection: Connection, batch_id: str) -> None:
-        """Let a canceled batch go on, and what waited for it. Its runs have to be retried."""
+        """Resume a canceled batch and restore its dependents.
+
+        The runs of the batch have to be retried separately.
+        """
         is_canceled = select(batches.c.id).where(
             batches.c.namespace == self._context.namespace, batches.c.id == batch_id, batches.c.canceled_at.is_not(None)
         )
@@ -201,34 +230,34 @@ class DependencyStore(Repository):
 
     @reads
     def list_for_runs(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Dependency]:
-        """What these runs wait for."""
-        return _waits(connection, _WAITS.where(dependencies.c.dependent_id.in_(run_ids)))
+        """Return the dependencies of these runs."""
+        return _fetch_dependencies(connection, _DEPENDENCIES.where(dependencies.c.dependent_id.in_(run_ids)))
 
     @reads
     def list_dependents(self, connection: Connection, depends_on_id: str) -> Sequence[str]:
-        """The runs that wait for the success of this run or batch."""
-        return connection.execute(_WAITING.where(dependencies.c.depends_on_id == depends_on_id)).scalars().all()
+        """Return the IDs of the runs that are blocked by a run or batch."""
+        return connection.execute(_BLOCKED.where(dependencies.c.depends_on_id == depends_on_id)).scalars().all()
 
     @reads
     def find_failed(self, connection: Connection, run_ids: Sequence[str]) -> Mapping[str, str]:
-        """See `dependencies.stopped`."""
+        """Map each run that is blocked by a failure to the failed run or batch."""
         return find_failed_dependencies(connection, run_ids)
 
     @reads
-    def stuck(self, connection: Connection, limit: int) -> Sequence[Dependency]:
-        """What waits for a dead letter."""
+    def list_stuck(self, connection: Connection, limit: int) -> Sequence[Dependency]:
+        """Return the dependencies in which a dead-lettered run blocks another run."""
         is_dead = (
             upstream_runs.c.namespace == self._context.namespace,
             upstream_runs.c.state == RunState.DEAD_LETTERED.value,
         )
-        waits_still = dependencies.c.dependent_id.in_(select(runs.c.id).where(*IS_BLOCKED))
-        return _waits(connection, _WAITS.where(*is_dead, waits_still).limit(limit))
+        is_still_blocked = dependencies.c.dependent_id.in_(select(runs.c.id).where(*IS_BLOCKED))
+        return _fetch_dependencies(connection, _DEPENDENCIES.where(*is_dead, is_still_blocked).limit(limit))
 
 
 def _lock(connection: Connection, table: Table, ids: Collection[str]) -> set[str]:
-    """Lock those of these rows that nobody else has locked. Returns their ids."""
+    """Lock the rows that are not already locked, and return their IDs."""
     query = select(table.c.id).where(among(table.c.id, ids)).with_for_update(skip_locked=True)
-    return {*connection.execute(query).scalars()} if ids else set()
+    return set(connection.execute(query).scalars()) if ids else set()
 
 
 def _lock_blocked(connection: Connection, run_ids: Collection[str]) -> Sequence[Row]:
@@ -237,11 +266,11 @@ def _lock_blocked(connection: Connection, run_ids: Collection[str]) -> Sequence[
     return connection.execute(query).mappings().all() if run_ids else ()
 
 
-def _with_queues(released: UnblockResult, more: Mapping[str, int] | None) -> UnblockResult:
-    return replace(released, queues=Counter(released.queues) + Counter(more)) if more else released
+def _with_queues(result: UnblockResult, more: Mapping[str, int] | None) -> UnblockResult:
+    return replace(result, queues=Counter(result.queues) + Counter(more)) if more else result
 
 
-_WAITS = (
+_DEPENDENCIES = (
     select(
         dependencies.c.dependent_id,
         dependencies.c.depends_on_id,
@@ -256,7 +285,7 @@ _WAITS = (
 )
 
 
-def _waits(connection: Connection, query: Any) -> list[Dependency]:
+def _fetch_dependencies(connection: Connection, query: Any) -> list[Dependency]:
     rows: Any = connection.execute(query)
     return [
         Dependency(
@@ -264,9 +293,9 @@ def _waits(connection: Connection, query: Any) -> list[Dependency]:
             depends_on_id=depends_on_id,
             is_batch=name is not None,
             name=name or job,
-            state=of_batch or state,
+            state=batch_state or state,
         )
-        for run_id, depends_on_id, job, state, name, of_batch in rows
+        for run_id, depends_on_id, job, state, name, batch_state in rows
     ]
 
 
@@ -281,64 +310,84 @@ _UNMET = (
 )
 
 
-def _judged(connection: Connection, run_ids: Collection[str]) -> dict[str, str | None]:
-    """Those of these runs that need not wait any longer: None for a run that may start, else why it never will."""
+def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, str | None]:
+    """Decide which of these runs no longer need to wait.
+
+    Returns:
+        A mapping from run ID to `None` if the run may start, or to the reason why it
+            never will. Runs that must keep waiting are omitted.
+    """
     rows = connection.execute(_UNMET.where(dependencies.c.dependent_id.in_(run_ids))).all() if run_ids else ()
-    held, reasons = set[str](), dict[str, str]()
+    blocked: set[str] = set()
+    reasons: dict[str, str] = {}
     for run_id, depends_on_id, state, batch in rows:
-        why = None if batch is not None else "was deleted" if state is None else _HOPELESS.get(state)
-        if why is None:
-            held.add(run_id)
+        outcome: str | None = None
+        if batch is None:
+            outcome = "was deleted" if state is None else _CANCELS_DEPENDENTS.get(state)
+        if outcome is None:
+            blocked.add(run_id)
         else:
-            reasons[run_id] = f"it waited for {depends_on_id}, which {why}"
-    return {run_id: reasons.get(run_id) for run_id in run_ids if run_id in reasons or run_id not in held}
+            # `restore_dependents` recognizes these runs by the prefix of the reason.
+            reasons[run_id] = f"it waited for {depends_on_id}, which {outcome}"
+    return {run_id: reasons.get(run_id) for run_id in run_ids if run_id in reasons or run_id not in blocked}
 
 
 def _start(
     connection: Connection, run_ids: Sequence[str], payloads: Mapping[str, str | None], now: datetime
 ) -> dict[str, int]:
-    """Make these runs due, with these payloads. Returns their number by queue."""
+    """Unblock these runs with their merged payloads, and count them by queue."""
     if not run_ids:
         return {}
-    if complete := [{"of_run": run_id, "completed": payloads[run_id]} for run_id in run_ids if run_id in payloads]:
-        is_it = runs.c.id == bindparam("of_run")
-        giver = (
+    merged = [{"of_run": run_id, "completed": payloads[run_id]} for run_id in run_ids if run_id in payloads]
+    if merged:
+        is_run = runs.c.id == bindparam("of_run")
+        source = (
             select(dependencies.c.depends_on_id)
             .where(dependencies.c.dependent_id == runs.c.id, dependencies.c.input_fields.is_not(None))
             .limit(1)
         )
-        taken: dict[str, Any] = {"payload": bindparam("completed"), "input_from": giver.scalar_subquery()}
-        connection.execute(update(runs).where(is_it, *IS_BLOCKED).values(taken), complete)
-    mine = runs.c.id.in_(run_ids)
-    connection.execute(update(runs).where(mine, *IS_BLOCKED).values(available_at=now, seq=runs.c.seq + 1))
+        values: dict[str, Any] = {"payload": bindparam("completed"), "input_from": source.scalar_subquery()}
+        connection.execute(update(runs).where(is_run, *IS_BLOCKED).values(values), merged)
+    is_selected = runs.c.id.in_(run_ids)
+    connection.execute(update(runs).where(is_selected, *IS_BLOCKED).values(available_at=now, seq=runs.c.seq + 1))
     connection.execute(delete(dependencies).where(dependencies.c.dependent_id.in_(run_ids)))
-    return Counter(connection.execute(select(runs.c.queue).where(mine)).scalars())
+    return Counter(connection.execute(select(runs.c.queue).where(is_selected)).scalars())
 
 
 def _start_unique(
-    core: StoreContext, connection: Connection, run_ids: list[str], payloads: Mapping[str, str | None], now: datetime
+    context: StoreContext, connection: Connection, run_ids: list[str], payloads: Mapping[str, str | None], now: datetime
 ) -> list[RunSummary]:
-    """Let each unique run among these take its unique place. A run that cannot, for example because another run has the
-    place, is canceled and removed from `run_ids`. Returns the canceled runs."""
+    """Acquire the unique keys of the unique runs in `run_ids`.
+
+    A run that cannot acquire its key, for example because a duplicate holds it, is
+    canceled and removed from the `run_ids` list.
+
+    Returns:
+        The canceled runs.
+    """
     unique = select(runs).where(runs.c.id.in_(run_ids), runs.c.uniqueness_config.is_not(None), *IS_BLOCKED)
-    rows = core.fetch_all(connection, unique.order_by(runs.c.id).with_for_update()) if run_ids else ()
+    rows = context.fetch_all(connection, unique.order_by(runs.c.id).with_for_update()) if run_ids else ()
     canceled: list[RunSummary] = []
     for row in rows:
         try:
-            twin = start_unique(core, connection, row, payloads.get(row["id"]), now)
-            reason = None if twin is None else f"run {twin['id']} is its unique twin, and does its work"
+            duplicate = start_unique(context, connection, row, payloads.get(row["id"]), now)
+            reason = None if duplicate is None else f"duplicate of run {duplicate['id']}, which does the work instead"
         except ActorJobsError as error:
-            twin, reason = None, f"it cannot be unique: {error}"
+            duplicate = None
+            reason = f"its unique key could not be acquired: {error}"
         if reason is not None:
             run_ids.remove(row["id"])
             canceled += _cancel(connection, {row["id"]: reason}, now)
-            if twin is not None:
-                substitute(core, connection, row, twin)
+            if duplicate is not None:
+                substitute(context, connection, row, duplicate)
     return canceled
 
 
-def _missing_inputs(connection: Connection, run_ids: Sequence[str]) -> dict[str, str]:
-    """Return the runs that need a result that was not stored, each with the run that lost it."""
+def _find_missing_inputs(connection: Connection, run_ids: Sequence[str]) -> dict[str, str]:
+    """Find the runs that need a result that was not stored.
+
+    Each run's ID maps to the ID of the run that produced the result.
+    """
     query = (
         select(dependencies.c.dependent_id, dependencies.c.depends_on_id)
         .join(upstream_runs, upstream_runs.c.id == dependencies.c.depends_on_id)
@@ -352,22 +401,31 @@ def _missing_inputs(connection: Connection, run_ids: Sequence[str]) -> dict[str,
 
 
 def _fail(connection: Connection, missing: Mapping[str, str], now: datetime) -> list[RunSummary]:
-    """Dead-letter runs whose input is missing. They keep their dependency, so a retry fails too."""
+    """Dead-letter runs whose input is missing.
+
+    The runs keep their dependency, so a retry fails too.
+    """
     rows = _lock_blocked(connection, missing)
     for row in rows:
         reason = (
-            f"it needs the result of run {missing[row['id']]}, which could not be stored. "
+            f"the required result of run {missing[row['id']]} could not be stored. "
             "Fix the error recorded on that run, then dispatch the chain again"
         )
         changes.fail(connection, [row], now, reason)
     return [replace(row_to_summary(row), state=RunState.DEAD_LETTERED) for row in rows]
 
 
-def _payloads(
-    core: StoreContext, connection: Connection, run_ids: Sequence[str]
+def _merge_payloads(
+    context: StoreContext, connection: Connection, run_ids: Sequence[str]
 ) -> tuple[dict[str, str | None], set[str]]:
-    """The payloads of those runs that take something from the result of the run before, as they are stored; None where
-    one of both is damaged. And the runs that are left to other processes, because this one lacks a key."""
+    """Merge the results of dependencies into the payloads of the runs that take them.
+
+    Returns:
+        Two values. The first maps each run ID to its new payload in stored form, or to
+            `None` if the payload or the result is corrupt. The second has the IDs of
+            the runs that are left to other processes because this process lacks an
+            encryption key.
+    """
     query = (
         select(
             dependencies.c.dependent_id,
@@ -384,27 +442,35 @@ def _payloads(
             or_(dependencies.c.input_fields.is_not(None), runs.c.uniqueness_config.is_not(None)),
         )
     )
-    found, for_others = dict[str, str | None](), set[str]()
+    payloads: dict[str, str | None] = {}
+    undecryptable: set[str] = set()
     owners = {"payload": "dependent_id", "result": "depends_on_id"}
-    for row in core.fetch_all(connection, query, owners=owners) if run_ids else ():
+    for row in context.fetch_all(connection, query, owners=owners) if run_ids else ():
         run_id = row["dependent_id"]
         if is_encrypted(row["payload"]) or (row["input_fields"] and is_encrypted(row["result"])):
-            for_others.add(run_id)
+            undecryptable.add(run_id)
         elif row["input_fields"] is not None:
             try:
                 payload = merge_result(row["payload"], orjson.loads(row["input_fields"]), row["result"])
-                found[run_id] = core.cipher.encrypt(row["job"], run_id, payload, "payload")
+                payloads[run_id] = context.cipher.encrypt(row["job"], run_id, payload, "payload")
             except (TypeError, ValueError):
-                found[run_id] = None
-    return found, for_others
+                payloads[run_id] = None
+    return payloads, undecryptable
 
 
 def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | None) -> str:
-    """The payload with what it takes from the result of the run before, both as JSON text.
+    """Merge the previous chain link's result into a payload. Both are JSON text.
 
-    If `input_fields` is a string, this field gets the whole result. If it is a list of names, these fields are copied from the
-    result; a result that is no object goes into the first of them, unless that is "". An object goes there too if the
-    name has a "*" before it, and the object has no such field. If the list is empty, the result is the payload."""
+    `input_fields` selects what is merged:
+    - A string: that field receives the whole result.
+    - An empty list: the result replaces the payload.
+    - A list of names: those fields are copied from the result. A result that is not an
+      object goes into the first field, unless that field's name is "". If the first
+      name has the prefix "*", a result that is an object without that field also goes
+      into the first field.
+
+    Fields that are already in the payload take precedence.
+    """
     if not input_fields:
         return result or "null"
     value: Any = orjson.loads(result or "null")
@@ -422,8 +488,8 @@ def merge_result(payload: str, input_fields: Sequence[str] | str, result: str | 
 
 
 def _cancel(connection: Connection, reasons: Mapping[str, str], now: datetime) -> list[RunSummary]:
-    """Cancel these waiting runs. What they wait for is kept, in case that they are retried."""
+    """Cancel blocked runs, keeping their dependencies in case they are retried."""
     rows = _lock_blocked(connection, reasons)
     for reason, group in groupby(sorted(rows, key=lambda row: reasons[row["id"]]), lambda row: reasons[row["id"]]):
-        changes.cancel(connection, [*group], now, reason, None)
+        changes.cancel(connection, list(group), now, reason, None)
     return [replace(row_to_summary(row), state=RunState.CANCELED) for row in rows]

@@ -1,6 +1,6 @@
-"""Who waits for whom, directly or through others: questions to the table of waits.
+"""Traverse the dependency graph of runs and batches.
 
-A run waits for runs and batches. A batch waits for its runs, and for the batches inside it.
+A run can depend on runs and batches. A batch depends on its runs and its child batches.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from actorjobs._store.schema.columns import among
 from actorjobs._store.schema.tables import WAITING_SQL, as_indexed, batches, dependencies, runs, steps
 
 BATCH_SIZE = 500
-"""Ids in one question."""
+"""The maximum number of IDs per query."""
 
 IS_BLOCKED = (as_indexed(WAITING_SQL), runs.c.available_at >= BLOCKED_UNTIL)
-"""The condition for a run that waits for others."""
+"""The SQL conditions for a run that is blocked by dependencies."""
 
 upstream_runs = runs.alias("upstream_runs")
-_AFTER = (
+_UPSTREAM = (
     select(
         dependencies.c.dependent_id,
         dependencies.c.depends_on_id,
@@ -33,89 +33,110 @@ _AFTER = (
 )
 
 
-_WAITERS = (
+_DEPENDENTS = (
     select(dependencies.c.dependent_id, runs.c.id, runs.c.batch)
     .outerjoin(runs, runs.c.id == dependencies.c.dependent_id)
     .where(among(dependencies.c.depends_on_id), or_(runs.c.id.is_(None), and_(*IS_BLOCKED)))
 )
 
 
-def is_active_parent(maker_id: ColumnElement[str]) -> ColumnElement[bool]:
-    """Whether the run `maker_id` has steps and is not over. Then the runs and batches that it has made must be kept:
-    its next attempt looks for them, and would make them again if they were gone."""
-    maker = runs.alias("maker")
-    half_done = select(steps.c.run_id).join(maker, maker.c.id == steps.c.run_id).where(maker.c.finished_at.is_(None))
-    # As a single row: PostgreSQL may read all steps for an EXISTS.
-    return half_done.where(steps.c.run_id == maker_id).limit(1).scalar_subquery().is_not(None)
+def is_active_parent(parent_id: ColumnElement[str]) -> ColumnElement[bool]:
+    """Build the SQL condition that a parent run has steps and is unfinished.
+
+    The runs and batches that such a parent has created must not be purged. Its next
+    attempt looks them up and would create them again if they were missing.
+    """
+    parent = runs.alias("maker")
+    unfinished_steps = (
+        select(steps.c.run_id).join(parent, parent.c.id == steps.c.run_id).where(parent.c.finished_at.is_(None))
+    )
+    # Use a scalar subquery, because PostgreSQL may read all steps for an EXISTS.
+    return unfinished_steps.where(steps.c.run_id == parent_id).limit(1).scalar_subquery().is_not(None)
 
 
 def find_failed_dependencies(connection: Connection, run_ids: Collection[str]) -> dict[str, str]:
-    """Those of these runs that wait for something that has failed, directly or through others, each with its id. They
-    cannot go on by themselves."""
-    waiters, by, seen = defaultdict[str, list[str]](list), dict[str, str](), set[str]()
-    asked = {*run_ids}
-    while asked:
-        seen |= asked
-        following = set[str]()
-        for part in _parts(asked):
-            for row in connection.execute(_AFTER.where(among(dependencies.c.dependent_id, part))):
-                waiters[row.depends_on_id].append(row.dependent_id)
+    """Find the runs that are blocked, directly or transitively, by a failure.
+
+    These runs cannot continue without intervention.
+
+    Returns:
+        A mapping from each blocked run's ID to the ID of the dead-lettered run or
+            failed batch that blocks it.
+    """
+    dependents: defaultdict[str, list[str]] = defaultdict(list)
+    causes: dict[str, str] = {}
+    seen: set[str] = set()
+    frontier = set(run_ids)
+    while frontier:
+        seen |= frontier
+        next_frontier: set[str] = set()
+        for chunk in _chunks(frontier):
+            for row in connection.execute(_UPSTREAM.where(among(dependencies.c.dependent_id, chunk))):
+                dependents[row.depends_on_id].append(row.dependent_id)
                 if row.state == RunState.DEAD_LETTERED or row.of_batch == BatchState.FAILED:
-                    by[row.depends_on_id] = row.depends_on_id
+                    causes[row.depends_on_id] = row.depends_on_id
                 elif row.state == RunState.SCHEDULED:
-                    following.add(row.depends_on_id)
-        asked = following - seen
-    found = [*by]
-    for depends_on_id in found:
-        for waiter in waiters[depends_on_id]:
-            if waiter not in by:
-                by[waiter] = by[depends_on_id]
-                found.append(waiter)
-    return {run_id: by[run_id] for run_id in run_ids if run_id in by}
+                    next_frontier.add(row.depends_on_id)
+        frontier = next_frontier - seen
+    affected = list(causes)
+    for depends_on_id in affected:
+        for dependent_id in dependents[depends_on_id]:
+            if dependent_id not in causes:
+                causes[dependent_id] = causes[depends_on_id]
+                affected.append(dependent_id)
+    return {run_id: causes[run_id] for run_id in run_ids if run_id in causes}
 
 
 def find_dependent_batches(connection: Connection, ids: Collection[str]) -> set[str]:
-    """The batches that wait for one of these runs or batches, directly or through runs."""
-    found, seen, asked = set[str](), set[str](), {*ids}
-    while asked:
-        seen |= asked
-        following = set[str]()
-        for part in _parts(asked):
-            for waiter, run_id, batch in connection.execute(_WAITERS, {"ids": part}):
+    """Return the batches that depend on these IDs, directly or through blocked runs."""
+    batch_ids: set[str] = set()
+    seen: set[str] = set()
+    frontier = set(ids)
+    while frontier:
+        seen |= frontier
+        next_frontier: set[str] = set()
+        for chunk in _chunks(frontier):
+            for dependent_id, run_id, batch in connection.execute(_DEPENDENTS, {"ids": chunk}):
                 if run_id is None:
-                    found.add(waiter)
+                    batch_ids.add(dependent_id)
                 else:
-                    following.add(run_id)
-                    found |= set() if batch is None else {parse_batch_id(batch)}
-        asked = following - seen
-    return found
+                    next_frontier.add(run_id)
+                    if batch is not None:
+                        batch_ids.add(parse_batch_id(batch))
+        frontier = next_frontier - seen
+    return batch_ids
 
 
 def find_transitive_dependents(connection: Connection, target: str, ids: Collection[str]) -> set[str]:
-    """Those of these runs and batches that wait for this one, directly or through others. If it waited for them, none
-    could ever end."""
-    return {one for one in ids if _leads_to(connection, target, one)} if _leads_to(connection, target, *ids) else set()
+    """Return the runs and batches in `ids` that transitively depend on `target`.
+
+    Making `target` depend on any of them would create a cycle.
+    """
+    if not _depends_on(connection, target, *ids):
+        return set()
+    return {candidate for candidate in ids if _depends_on(connection, target, candidate)}
 
 
-def _leads_to(connection: Connection, target: str, *ids: str) -> bool:
-    seen, asked = set[str](), {*ids}
-    while asked and target not in asked:
-        seen |= asked
-        following = set[str]()
-        for part in _parts(asked):
+def _depends_on(connection: Connection, target: str, *ids: str) -> bool:
+    seen: set[str] = set()
+    frontier = set(ids)
+    while frontier and target not in frontier:
+        seen |= frontier
+        next_frontier: set[str] = set()
+        for chunk in _chunks(frontier):
             for query in (
-                select(dependencies.c.depends_on_id).where(among(dependencies.c.dependent_id, part)),
+                select(dependencies.c.depends_on_id).where(among(dependencies.c.dependent_id, chunk)),
                 select(dependencies.c.depends_on_id)
                 .join(runs, runs.c.id == dependencies.c.dependent_id)
-                .where(among(runs.c.batch, part)),
-                select(batches.c.id).where(among(batches.c.parent, part)),
+                .where(among(runs.c.batch, chunk)),
+                select(batches.c.id).where(among(batches.c.parent, chunk)),
             ):
-                following |= {*connection.execute(query).scalars()}
-        asked = following - seen
-    return target in asked
+                next_frontier |= set(connection.execute(query).scalars())
+        frontier = next_frontier - seen
+    return target in frontier
 
 
-def _parts(ids: Collection[str]) -> Iterator[Sequence[str]]:
+def _chunks(ids: Collection[str]) -> Iterator[Sequence[str]]:
     ordered = sorted(ids)
     for start in range(0, len(ordered), BATCH_SIZE):
         yield ordered[start : start + BATCH_SIZE]

@@ -1,4 +1,4 @@
-"""Checks the `after=` and `batch=` of new runs before they are accepted, and then records what waits for what."""
+"""Validate and record the `after=` and `batch=` references of new runs."""
 
 from __future__ import annotations
 
@@ -24,148 +24,187 @@ from actorjobs.errors import ActorJobsError, InvalidOption, RunNotFound, RunStat
 
 
 def has_dependencies(envelope: Envelope) -> bool:
-    """Whether the envelope names other runs or a batch, which must exist."""
+    """Return `True` if the envelope refers to other runs or to a batch."""
     return bool(envelope.after) or envelope.batch is not None or envelope.replay_of is not None
 
 
 def as_blocked(envelope: Envelope) -> Envelope:
-    """If the run waits for others: a copy of the envelope that never becomes due by itself, and is not unique yet. The
-    run takes its unique place when its wait ends. Other envelopes stay as they are."""
+    """Return a blocked copy of the envelope if it has `after=`, or else the original.
+
+    The copy never becomes due by itself. It is also not unique yet, because the run
+    acquires its unique key when it is unblocked.
+    """
     held = {"run_at": BLOCKED_UNTIL, "delay": None, "unique": None}
     return envelope.model_copy(update=held) if envelope.after else envelope
 
 
 def check_dependencies(
-    core: StoreContext, connection: Connection, envelopes: Sequence[Envelope]
+    context: StoreContext, connection: Connection, envelopes: Sequence[Envelope]
 ) -> dict[int, ActorJobsError]:
-    """By position, why envelopes cannot be accepted: what they wait for does not exist, or waits for them, or their
-    batch is over."""
-    into = {parse_batch_id(one.batch) for one in envelopes if one.batch is not None}
-    closed = check_batches_open(core, connection, into) if into else {}
-    wanted = {after.id for one in envelopes for after in one.after} - {one.id for one in envelopes}
-    missing = wanted - _known(core, connection, [*filter(is_run_id, wanted)]) if wanted else wanted
-    before = defaultdict[str, set[str]](set)
-    for one in envelopes if wanted else ():
-        if one.batch is not None:
-            before[one.batch] |= wanted.intersection(after.id for after in one.after)
-    behind = {batch: find_transitive_dependents(connection, batch, ids) for batch, ids in before.items() if ids}
-    found: dict[int, ActorJobsError] = {}
-    circle, late = _circle(envelopes), _late_replays(connection, envelopes)
-    for index, one in enumerate(envelopes):
-        if index in late:
-            found[index] = RunStateConflict(f"run {one.replay_of} was retried or replayed meanwhile")
-        elif own := [after.id for after in one.after if after.id in behind.get(one.batch or "", ())]:
-            words = f"after= names {own[0]}, which cannot end before this run, a part of batch {one.batch}"
-            found[index] = InvalidOption(words)
-        elif one.id in circle:
-            words = f"after= makes a circle, in which no run could start: {' after '.join(circle)}"
-            found[index] = InvalidOption(words)
-        elif one.batch is not None and (error := closed.get(parse_batch_id(one.batch))) is not None:
-            there = _holder(core, connection, one) or _twin(core, connection, one)
-            if there is None or not _is_in(connection, there, one.batch):  # who fills it again goes past what is there
-                found[index] = error
-        elif unknown := [after.id for after in one.after if after.id in missing]:
-            words = f"after= names {unknown[0]!r}: there is no such run or batch, or it is not committed yet"
-            found[index] = RunNotFound(words)
-        elif one.after and one.idempotency_key is not None:
-            old = _holder(core, connection, one)
-            if old is not None and find_transitive_dependents(connection, old["id"], [after.id for after in one.after]):
-                words = f"after= names what waits for run {old['id']}, whose place this run would take"
-                found[index] = InvalidOption(words)
-    return found
+    """Return an error, by position, for each envelope that cannot be accepted.
+
+    An envelope is rejected if a dependency is missing or would create a cycle, if its
+    batch is closed, or if its `replay_if` condition no longer holds.
+    """
+    batch_ids = {parse_batch_id(envelope.batch) for envelope in envelopes if envelope.batch is not None}
+    closed = check_batches_open(context, connection, batch_ids) if batch_ids else {}
+    external_ids = {after.id for envelope in envelopes for after in envelope.after} - {
+        envelope.id for envelope in envelopes
+    }
+    missing = (
+        external_ids - _existing_ids(context, connection, list(filter(is_run_id, external_ids)))
+        if external_ids
+        else external_ids
+    )
+    upstream_by_batch: defaultdict[str, set[str]] = defaultdict(set)
+    for envelope in envelopes if external_ids else ():
+        if envelope.batch is not None:
+            upstream_by_batch[envelope.batch] |= external_ids.intersection(after.id for after in envelope.after)
+    dependents_by_batch = {
+        batch: find_transitive_dependents(connection, batch, ids) for batch, ids in upstream_by_batch.items() if ids
+    }
+    errors: dict[int, ActorJobsError] = {}
+    cycle = _find_cycle(envelopes)
+    stale = _find_stale_replays(connection, envelopes)
+    for index, envelope in enumerate(envelopes):
+        if index in stale:
+            errors[index] = RunStateConflict(f"Run {envelope.replay_of} was retried or replayed in the meantime.")
+        elif cyclic := [
+            after.id for after in envelope.after if after.id in dependents_by_batch.get(envelope.batch or "", ())
+        ]:
+            message = (
+                f"after= would create a dependency cycle: {cyclic[0]} cannot finish before this run, "
+                f"which is in batch {envelope.batch}."
+            )
+            errors[index] = InvalidOption(message)
+        elif envelope.id in cycle:
+            message = f"after= would create a dependency cycle in which no run could start: {' after '.join(cycle)}."
+            errors[index] = InvalidOption(message)
+        elif envelope.batch is not None and (error := closed.get(parse_batch_id(envelope.batch))) is not None:
+            existing = _find_key_holder(context, connection, envelope) or _find_unique_holder(
+                context, connection, envelope
+            )
+            # Code that refills a closed batch may repeat the dispatches that are already in it.
+            if existing is None or not _is_in_batch(connection, existing, envelope.batch):
+                errors[index] = error
+        elif unknown := [after.id for after in envelope.after if after.id in missing]:
+            message = f"after= refers to run or batch {unknown[0]!r}, which does not exist or is not committed yet."
+            errors[index] = RunNotFound(message)
+        elif envelope.after and envelope.idempotency_key is not None:
+            old = _find_key_holder(context, connection, envelope)
+            if old is not None and find_transitive_dependents(
+                connection, old["id"], [after.id for after in envelope.after]
+            ):
+                message = (
+                    f"after= would create a dependency cycle: it refers to a dependent of run {old['id']}, "
+                    "which this run would replace."
+                )
+                errors[index] = InvalidOption(message)
+    return errors
 
 
-def _late_replays(connection: Connection, envelopes: Sequence[Envelope]) -> set[int]:
-    """The positions of replays whose `replay_if` does not hold any more. The old runs stay locked, so that nobody
-    retries or replays them until the transaction ends."""
-    asked = {i: one for i, one in enumerate(envelopes) if one.replay_if is not None}
-    ids = [one.replay_of or "" for one in asked.values()]
+def _find_stale_replays(connection: Connection, envelopes: Sequence[Envelope]) -> set[int]:
+    """Return the positions of replays whose `replay_if` condition no longer holds.
+
+    The original runs stay locked, so they cannot be retried or replayed until the
+    transaction ends.
+    """
+    conditional = {i: envelope for i, envelope in enumerate(envelopes) if envelope.replay_if is not None}
+    ids = [envelope.replay_of or "" for envelope in conditional.values()]
     query = select(runs.c.id, runs.c.state, runs.c.replayed_as).where(among(runs.c.id, ids)).order_by(runs.c.id)
     old = {row.id: row for row in connection.execute(query.with_for_update())} if ids else {}
-    late, replayed = set[int](), {row.id: row.replayed_as for row in old.values()}
-    for index, one in asked.items():
-        row = old.get(one.replay_of)
-        if row is None or row.state != one.replay_if or replayed[row.id] not in (None, one.id):
-            late.add(index)
+    stale: set[int] = set()
+    replayed = {row.id: row.replayed_as for row in old.values()}
+    for index, envelope in conditional.items():
+        row = old.get(envelope.replay_of)
+        if row is None or row.state != envelope.replay_if or replayed[row.id] not in (None, envelope.id):
+            stale.add(index)
         else:
-            replayed[row.id] = one.id  # the next one in this group comes too late
-    return late
+            replayed[row.id] = envelope.id  # Reject later replays of the same run in this group.
+    return stale
 
 
-def _holder(core: StoreContext, connection: Connection, envelope: Envelope) -> Row | None:
-    """The run that has the idempotency key of this envelope, or the one that has its place."""
+def _find_key_holder(context: StoreContext, connection: Connection, envelope: Envelope) -> Row | None:
+    """Return the run that holds the envelope's idempotency key, or its successor."""
     if envelope.idempotency_key is None:
         return None
     query = select(runs.c.id).where(
-        *same_job_and_tenant(core, envelope), runs.c.idempotency_key == envelope.idempotency_key
+        *same_job_and_tenant(context, envelope), runs.c.idempotency_key == envelope.idempotency_key
     )
     run_id = connection.execute(query).scalar()
-    return None if run_id is None else find_current_holder(core, connection, run_id)
+    return None if run_id is None else find_current_holder(context, connection, run_id)
 
 
-def _twin(core: StoreContext, connection: Connection, envelope: Envelope) -> Row | None:
-    """The run that has the unique place of this envelope now."""
-    digest = digest_at(unique_digest(envelope), envelope.unique, core.now(connection))
-    return find_duplicate(core, connection, (envelope, {"unique_digest": digest}), lock=False) if digest else None
+def _find_unique_holder(context: StoreContext, connection: Connection, envelope: Envelope) -> Row | None:
+    """Return the run that currently holds the envelope's unique key."""
+    digest = digest_at(unique_digest(envelope), envelope.unique, context.now(connection))
+    return find_duplicate(context, connection, (envelope, {"unique_digest": digest}), lock=False) if digest else None
 
 
-def _is_in(connection: Connection, run: Row, batch: str) -> bool:
-    """Whether a run is in the batch, or was added to it when it was there already."""
-    is_other = select(dependencies.c.depends_on_id).where(
+def _is_in_batch(connection: Connection, run: Row, batch: str) -> bool:
+    """Return `True` if a run was created in the batch or was adopted by it."""
+    adoption = select(dependencies.c.depends_on_id).where(
         dependencies.c.depends_on_id == run["id"], dependencies.c.dependent_id == parse_batch_id(batch)
     )
-    return run["batch"] == batch or connection.execute(is_other).first() is not None
+    return run["batch"] == batch or connection.execute(adoption).first() is not None
 
 
-def _circle(envelopes: Sequence[Envelope]) -> Sequence[str]:
-    """The ids of runs and batches of which each waits for the next one, and the last for the first. Runs that exist
-    already cannot wait for new ones."""
+def _find_cycle(envelopes: Sequence[Envelope]) -> Sequence[str]:
+    """Return the IDs that form a dependency cycle, if any, in dependency order.
+
+    Only new runs are checked, because existing runs cannot depend on new runs.
+    """
     graph = TopologicalSorter[str]()
-    for one in envelopes:
-        if one.after:
-            graph.add(one.id, *(after.id for after in one.after))
-            graph.add(one.batch or "", one.id)
+    for envelope in envelopes:
+        if envelope.after:
+            graph.add(envelope.id, *(after.id for after in envelope.after))
+            graph.add(envelope.batch or "", envelope.id)
     try:
         graph.prepare()
     except CycleError as error:
-        circle: Sequence[str] = error.args[1]
-        return circle[::-1]
+        cycle: Sequence[str] = error.args[1]
+        return cycle[::-1]
     return ()
 
 
-def _known(core: StoreContext, connection: Connection, ids: Collection[str]) -> set[str]:
-    """Those of the ids that a run or a batch has."""
+def _existing_ids(context: StoreContext, connection: Connection, ids: Collection[str]) -> set[str]:
+    """Return the IDs that belong to an existing run or batch."""
     queries = (
-        select(table.c.id).where(table.c.id.in_(ids), table.c.namespace == core.namespace) for table in (runs, batches)
+        select(table.c.id).where(table.c.id.in_(ids), table.c.namespace == context.namespace)
+        for table in (runs, batches)
     )
-    return {found for query in queries for found in connection.execute(core.dialect.read_latest(query)).scalars()}
+    return {
+        existing_id
+        for query in queries
+        for existing_id in connection.execute(context.dialect.read_latest(query)).scalars()
+    }
 
 
 def record_dependencies(
-    core: StoreContext, connection: Connection, answered: Sequence[tuple[Envelope, Accepted | Exception]]
+    context: StoreContext, connection: Connection, results: Sequence[tuple[Envelope, Accepted | Exception]]
 ) -> None:
-    """Note what the new runs among these wait for, and which batches wait for runs that were there before."""
-    accepted = [(envelope, answer) for envelope, answer in answered if isinstance(answer, Accepted)]
-    # A step of a chain may have been there before, under another id.
-    ids = {envelope.id: answer.run_id for envelope, answer in accepted}
-    others = {after.id for envelope, _ in accepted for after in envelope.after} - ids.keys()
-    replaced = select(runs.c.id).where(runs.c.id.in_(others), runs.c.replayed_as.is_not(None))
-    for run_id in connection.execute(replaced).scalars().all() if others else ():
-        ids[run_id] = (find_current_holder(core, connection, run_id) or {"id": run_id})["id"]
+    """Record new runs' dependencies, and add existing runs to their new batches."""
+    accepted = [(envelope, result) for envelope, result in results if isinstance(result, Accepted)]
+    # A chain link may have resolved to an existing run with a different ID.
+    ids = {envelope.id: result.run_id for envelope, result in accepted}
+    external_ids = {after.id for envelope, _ in accepted for after in envelope.after} - ids.keys()
+    replaced = select(runs.c.id).where(runs.c.id.in_(external_ids), runs.c.replayed_as.is_not(None))
+    for run_id in connection.execute(replaced).scalars().all() if external_ids else ():
+        ids[run_id] = (find_current_holder(context, connection, run_id) or {"id": run_id})["id"]
     input_fields: dict[tuple[str, str], str | None] = {
-        (ids.get(after.id, after.id), answer.run_id): None
+        (ids.get(after.id, after.id), result.run_id): None
         if after.input_fields is None
         else orjson.dumps(after.input_fields).decode()
-        for envelope, answer in accepted
-        if answer.replaced or not answer.existing
+        for envelope, result in accepted
+        if result.replaced or not result.existing
         for after in envelope.after
     }
     if input_fields:
         rows = [
-            {"depends_on_id": depends_on_id, "dependent_id": run_id, "input_fields": some}
-            for (depends_on_id, run_id), some in input_fields.items()
+            {"depends_on_id": depends_on_id, "dependent_id": run_id, "input_fields": fields}
+            for (depends_on_id, run_id), fields in input_fields.items()
         ]
         connection.execute(insert(dependencies), rows)
-    for envelope, answer in accepted:
-        if envelope.batch is not None and answer.existing:
-            add_to_batch(core, connection, envelope.batch, answer.run_id)
+    for envelope, result in accepted:
+        if envelope.batch is not None and result.existing:
+            add_to_batch(context, connection, envelope.batch, result.run_id)

@@ -1,7 +1,10 @@
-"""Steps: what runs have done and what they wait for, and the messages for them.
+"""Store durable steps, and deliver messages to the runs that wait for them.
 
-The n-th message of a name belongs to the n-th wait for that name, whoever comes first. Waits and messages are written
-under a lock on the run's row, and so is the end of an attempt. So no message is lost while a run falls asleep.
+The nth message with a given name belongs to the nth wait (a `ctx.wait_for` call) for
+that name, regardless of which is recorded first.
+
+Recording a wait, storing a message and settling an attempt all lock the run's row. A
+message therefore cannot be lost while its run is being suspended.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ from actorjobs._jobs.steps.names import (
 from actorjobs._jobs.steps.values import dispatched_ids
 from actorjobs._model.claims import Fence, Settlement
 from actorjobs._model.lifecycle import TERMINAL
-from actorjobs._model.run import BLOCKED_UNTIL, Run, RunState, StepRecord
+from actorjobs._model.run import BLOCKED_UNTIL, Run, RunState, StepRecord, describe_state
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.context import Repository, StoreContext, fence_conditions, reads, writes
 from actorjobs._store.schema.columns import EPOCH, MICROSECOND, among
@@ -48,16 +51,20 @@ from actorjobs._support.frozen import frozen
 from actorjobs.errors import RunStateConflict
 
 AWAITS_RESULT = "result"
-"""In the column `input_fields` of the table of waits, this marks a handler that sleeps until another run is over."""
+"""The `input_fields` marker for a handler that waits for another run to finish."""
 BLOCKS_START = or_(dependencies.c.input_fields.is_(None), dependencies.c.input_fields != AWAITS_RESULT)
-"""The condition for all other waits: those that keep a run from starting."""
+"""The SQL condition for all other dependencies, which prevent a run from starting."""
 
 _COLUMNS = tuple(steps.c[name] for name in ("name", "result", "error", "due_at", "at"))
 
 
 @frozen
 class Message:
-    """A message for a run. `value` is JSON text. Of several messages with one `key` a run gets the first."""
+    """A message for a run.
+
+    `value` is JSON text. If several messages have the same `key`, the run receives only
+    the first.
+    """
 
     run_id: str
     name: str
@@ -66,49 +73,69 @@ class Message:
 
 
 class Steps(Repository):
-    """`store.steps`."""
+    """The repository behind `store.steps`."""
 
-    def __init__(self, core: StoreContext, callers: UserTransactions) -> None:
-        super().__init__(core)
-        self._callers = callers
+    def __init__(self, context: StoreContext, user_transactions: UserTransactions) -> None:
+        super().__init__(context)
+        self._user_transactions = user_transactions
 
     async def save(self, items: Sequence[tuple[Fence, StepRecord]]) -> Sequence[bool | RowLocked]:
-        """Record steps of running attempts. False where another attempt owns the run, or a message was there first.
-        `RowLocked` for the steps of a run that begins a wait while another transaction has locked it."""
+        """Record the steps of running attempts.
+
+        Returns:
+            One result per step. It is `True` if the step was saved, and `False` if
+                another attempt owns the run or the awaited message arrived first. If a
+                run begins a wait while another transaction has locked the run, the
+                result for all its steps is `RowLocked`.
+        """
         waiting = {fence.run_id for fence, step in items if is_wait(step.name)}
 
         def work(connection: Connection) -> list[bool | RowLocked]:
-            skipped = _lock(self._context, connection, waiting, skip_locked=True)[1] if waiting else ()
-            saved = self._save(connection, [one for one in items if one[0].run_id not in skipped])
-            return [RowLocked() if one.run_id in skipped else (one.run_id, step.name) in saved for one, step in items]
+            skipped = _lock_runs(self._context, connection, waiting, skip_locked=True)[1] if waiting else ()
+            saved = self._save(connection, [item for item in items if item[0].run_id not in skipped])
+            return [
+                RowLocked() if fence.run_id in skipped else (fence.run_id, step.name) in saved for fence, step in items
+            ]
 
         return await self._context.database.write(work, only=None if waiting else "one statement")
 
     def _save(self, connection: Connection, items: Sequence[tuple[Fence, StepRecord]]) -> set[tuple[str, str]]:
-        asked = [one for one in items if one[1].name.startswith(RUN_WAIT) and one[1].error is None]
+        run_waits = [item for item in items if item[1].name.startswith(RUN_WAIT) and item[1].error is None]
         for fence, step in items:
             if step.error == ABANDONED and is_wait(step.name):
-                _make_way(self._context, connection, fence, step.name)
-        for fence, step in asked:  # who asks again, wants to know how that run is now
-            told = steps.c.run_id == fence.run_id, steps.c.name == step.name, exists().where(*fence_conditions(fence))
-            connection.execute(update(steps).where(*told).values(attempt=0))
-        rows = [_row_of(fence, step, self._context.cipher) for fence, step in items]
+                _shift_canceled_wait(self._context, connection, fence, step.name)
+        # A repeated wait needs the awaited run's current outcome, so let it overwrite the old message.
+        for fence, step in run_waits:
+            is_wait_step = (
+                steps.c.run_id == fence.run_id,
+                steps.c.name == step.name,
+                exists().where(*fence_conditions(fence)),
+            )
+            connection.execute(update(steps).where(*is_wait_step).values(attempt=0))
+        rows = [_step_to_row(fence, step, self._context.cipher) for fence, step in items]
         saved = self._context.dialect.save_steps(connection, rows) if rows else set[tuple[str, str]]()
-        if asked:
-            self._await_runs(connection, [(awaited_run_id(step.name), fence.run_id) for fence, step in asked])
+        if run_waits:
+            self._await_runs(connection, [(awaited_run_id(step.name), fence.run_id) for fence, step in run_waits])
         return saved
 
     def _await_runs(self, connection: Connection, pairs: Sequence[tuple[str, str]]) -> None:
-        """Each pair has a run and a waiter. Record that the waiter gets a message when the run is over. If it is over
-        already, send the message now."""
-        new = [
-            {"depends_on_id": after, "dependent_id": waiter, "input_fields": AWAITS_RESULT} for after, waiter in pairs
+        """Arrange for each waiting run to get a message when its awaited run finishes.
+
+        `pairs` contains `(awaited run ID, waiting run ID)` pairs. If the awaited run
+        has already finished, the message is sent immediately.
+        """
+        rows = [
+            {"depends_on_id": awaited_id, "dependent_id": waiting_id, "input_fields": AWAITS_RESULT}
+            for awaited_id, waiting_id in pairs
         ]
-        connection.execute(self._context.dialect.insert_or_ignore(dependencies), new)
-        notify_parents(self._context, connection, [after for after, _ in pairs])
+        connection.execute(self._context.dialect.insert_or_ignore(dependencies), rows)
+        notify_parents(self._context, connection, [awaited_id for awaited_id, _ in pairs])
 
     async def save_in(self, fence: Fence, step: StepRecord, tx: Transaction) -> bool:
-        """The same in the caller's transaction. Of two that record the same step, only one can commit."""
+        """Record a step in the caller's transaction, and return `True` if it was saved.
+
+        If two transactions record the same step, only one of them can commit it.
+        """
 
         def work(connection: Connection) -> bool:
             if connection.execute(select(runs.c.id).where(*fence_conditions(fence))).first() is None:
@@ -122,167 +149,208 @@ class Steps(Repository):
                 return False
             return True
 
-        return await self._callers.run(tx, work)
+        return await self._user_transactions.run(tx, work)
 
     @reads
     def list_for_runs(self, connection: Connection, run_ids: Sequence[str]) -> Sequence[Mapping[str, StepRecord]]:
-        """The steps of each of these runs by name, in the order in which they were recorded."""
-        found: dict[str, dict[str, StepRecord]] = defaultdict(dict)
+        """Return each run's steps by name, in the order in which they were recorded."""
+        steps_by_run: dict[str, dict[str, StepRecord]] = defaultdict(dict)
         query = select(steps.c.run_id, *_COLUMNS).where(among(steps.c.run_id, run_ids))
         for row in self._context.fetch_all(connection, query.order_by(steps.c.at, steps.c.name)):
-            sound, _ = sanitize_row(steps, row)
-            found[row["run_id"]][row["name"]] = StepRecord(**{column.name: sound[column.name] for column in _COLUMNS})
-        return [found[run_id] for run_id in run_ids]
+            sanitized, _ = sanitize_row(steps, row)
+            steps_by_run[row["run_id"]][row["name"]] = StepRecord(
+                **{column.name: sanitized[column.name] for column in _COLUMNS}
+            )
+        return [steps_by_run[run_id] for run_id in run_ids]
 
     @writes
     def send(self, connection: Connection, messages: Sequence[Message]) -> Sequence[str | Exception | None]:
-        """Keep these messages, and wake the runs that wait for them. The answer is the queue of a run that is due now;
-        or `RunNotFound`, `RunStateConflict` for a run that is over, `RowLocked` for one that is locked."""
+        """Store messages and resume the runs that are waiting for them.
+
+        Returns:
+            One result per message: the run's queue if the run became due, otherwise
+                `None` or an error. The error is `RunNotFound`, `RunStateConflict` for a
+                finished run, or `RowLocked` for a locked run.
+        """
         return send(self._context, connection, messages, skip_locked=True)
 
     async def send_in(self, message: Message, tx: Transaction) -> str | None:
-        """The same in the caller's transaction. Returns the queue of a run that is due then."""
-        return await self._callers.run(tx, lambda connection: self._send_one(connection, message))
+        """Send a message in the caller's transaction.
+
+        Returns:
+            The run's queue if the run became due, otherwise `None`.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            RunStateConflict: The run has finished.
+        """
+        return await self._user_transactions.run(tx, lambda connection: self._send_one(connection, message))
 
     def send_sync(self, message: Message, tx: Transaction) -> str | None:
-        """The same in a synchronous transaction, in the caller's thread."""
-        return self._callers.run_sync(tx, lambda connection: self._send_one(connection, message))
+        """Send a message like `send_in`, but synchronously in the caller's thread."""
+        return self._user_transactions.run_sync(tx, lambda connection: self._send_one(connection, message))
 
     async def get_run_in(self, run_id: str, tx: Transaction) -> Run:
-        """The run as the caller's transaction sees it, without its errors. `RunNotFound`."""
-        return row_to_run(await self._callers.run(tx, lambda connection: self._context.row(connection, run_id)))
+        """Fetch a run, without its errors, in the caller's transaction.
+
+        Raises:
+            RunNotFound: The run does not exist.
+        """
+        return row_to_run(
+            await self._user_transactions.run(tx, lambda connection: self._context.fetch_run_row(connection, run_id))
+        )
 
     def get_run_sync(self, run_id: str, tx: Transaction) -> Run:
-        """The same in a synchronous transaction, in the caller's thread."""
-        return row_to_run(self._callers.run_sync(tx, lambda connection: self._context.row(connection, run_id)))
+        """Fetch a run like `get_run_in`, but synchronously in the caller's thread."""
+        return row_to_run(
+            self._user_transactions.run_sync(tx, lambda connection: self._context.fetch_run_row(connection, run_id))
+        )
 
     def _send_one(self, connection: Connection, message: Message) -> str | None:
-        [answer] = send(self._context, connection, [message])
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        [result] = send(self._context, connection, [message])
+        if isinstance(result, Exception):
+            raise result
+        return result
 
 
 class _Inbox:
-    """The messages for one run, and its waits for messages that have not come."""
+    """The messages of one run, and its waits that have no message yet."""
 
     def __init__(self, run: Row) -> None:
         self.run = run
-        self.open, self.taken, self.keys = set[str](), set[str](), set[str]()
+        self.open: set[str] = set()
+        self.taken: set[str] = set()
+        self.keys: set[str] = set()
         self.latest = EPOCH
 
     def add(self, step: Row) -> None:
-        (self.taken if step["result"] or step["error"] else self.open).add(step["name"])
+        if step["result"] or step["error"]:
+            self.taken.add(step["name"])
+        else:
+            self.open.add(step["name"])
         self.keys.add(step["key"] or "")
-        if step["at"] < BLOCKED_UNTIL:  # else it is damaged
+        if step["at"] < BLOCKED_UNTIL:  # A later time is corrupt.
             self.latest = max(step["at"], self.latest)
 
     def put(self, message: Message, now: datetime) -> MessageRow:
-        """The row of one more message."""
+        """Assign a message to the first free wait with its name, and return its row."""
         name = next(name for name in numbered_names(wait_key(message.name)) if name not in self.taken)
-        self.latest = max(now, self.latest + MICROSECOND)  # so that the times show the order
+        self.latest = max(now, self.latest + MICROSECOND)  # Strictly increasing times preserve the order.
         self.taken.add(name)
         self.keys.add(message.key or "")
         return MessageRow(run_id=message.run_id, name=name, result=message.value, key=message.key, at=self.latest)
 
 
 def send(
-    core: StoreContext, connection: Connection, messages: Sequence[Message], *, skip_locked: bool = False
+    context: StoreContext, connection: Connection, messages: Sequence[Message], *, skip_locked: bool = False
 ) -> list[str | Exception | None]:
-    """See `Steps.send`. Without `skip_locked` it waits for locks."""
-    known, skipped = _lock(core, connection, {one.run_id for one in messages}, skip_locked=skip_locked)
-    inboxes, now = {run_id: _Inbox(run) for run_id, run in known.items()}, core.now(connection)
-    theirs = select(steps).where(among(steps.c.run_id, known), steps.c.name.startswith(WAIT, autoescape=True))
-    for row in connection.execute(core.dialect.read_latest(theirs)).mappings() if known else ():
+    """Deliver messages like `Steps.send`, but wait for locks unless `skip_locked`."""
+    locked, skipped = _lock_runs(context, connection, {message.run_id for message in messages}, skip_locked=skip_locked)
+    inboxes = {run_id: _Inbox(run) for run_id, run in locked.items()}
+    now = context.now(connection)
+    wait_steps = select(steps).where(among(steps.c.run_id, locked), steps.c.name.startswith(WAIT, autoescape=True))
+    for row in connection.execute(context.dialect.read_latest(wait_steps)).mappings() if locked else ():
         inboxes[row["run_id"]].add(sanitize_row(steps, row)[0])
-    new, awaited = list[MessageRow](), list[MessageRow]()
-    answers, woken = list[str | Exception | None](), set[str]()
-    for one in messages:
-        inbox = inboxes.get(one.run_id)
+    new: list[MessageRow] = []
+    awaited: list[MessageRow] = []
+    results: list[str | Exception | None] = []
+    woken: set[str] = set()
+    for message in messages:
+        inbox = inboxes.get(message.run_id)
         if inbox is None:
-            answers.append(RowLocked() if one.run_id in skipped else core.not_found(one.run_id))
+            results.append(RowLocked() if message.run_id in skipped else context.not_found(message.run_id))
             continue
         run = sanitize_row(runs, inbox.run)[0]
         state = RunState(run["state"])
-        if one.key and one.key in inbox.keys:
-            answers.append(None)
+        if message.key and message.key in inbox.keys:
+            results.append(None)
         elif state in TERMINAL:
-            answers.append(RunStateConflict(f"run {one.run_id} is {state}: nobody will read the message"))
+            results.append(
+                RunStateConflict(f"Run {message.run_id} {describe_state(state)} and cannot receive messages.")
+            )
         else:
-            added = inbox.put(one, now)
-            added["result"] = core.cipher.encrypt(run["job"], one.run_id, one.value)
+            added = inbox.put(message, now)
+            added["result"] = context.cipher.encrypt(run["job"], message.run_id, message.value)
             is_awaited = added["name"] in inbox.open
             (awaited if is_awaited else new).append(added)
             is_due = is_awaited and state is RunState.SCHEDULED
-            answers.append(run["queue"] if is_due else None)
+            results.append(run["queue"] if is_due else None)
             if is_due:
-                woken.add(one.run_id)
-    core.dialect.save_messages(connection, new, awaited)
+                woken.add(message.run_id)
+    context.dialect.save_messages(connection, new, awaited)
     if woken:
         due = update(runs).where(among(runs.c.id, woken))
         connection.execute(due.values(available_at=now, partition_key="", seq=runs.c.seq + 1))
-    return answers
+    return results
 
 
-def restart_from_step(core: StoreContext, connection: Connection, step: str, old_id: str, new_id: str) -> None:
-    """Let the run `new_id` begin at this step of the run `old_id`. Both may be the same run.
+def restart_from_step(context: StoreContext, connection: Connection, step: str, old_id: str, new_id: str) -> None:
+    """Make the run `new_id` start at a step of the run `old_id`.
 
-    It gets the records of the earlier steps, and all messages that were sent to the old run. If the step has no record,
-    all recorded steps count as earlier. If the step, or a later one, has added to a batch that is sealed by now, the
-    run begins at the step that made this batch.
+    The two IDs may be equal. The new run gets the records of all earlier steps and
+    every message that was sent to the old run. If `step` has no record, all recorded
+    steps count as earlier.
+
+    One of the steps to be repeated may have added runs to a batch that has since been
+    sealed. In that case, the run starts at the step that created the batch.
     """
     query = select(steps).where(steps.c.run_id == old_id).order_by(steps.c.at, steps.c.name)
-    rows = [dict(sanitize_row(steps, row)[0]) for row in core.fetch_all(connection, query)]
+    rows = [dict(sanitize_row(steps, row)[0]) for row in context.fetch_all(connection, query)]
     check_decrypted(*(row[name] for row in rows for name in ("result", "error")))
     names = [row["name"] for row in rows]
-    begin = [*names, step].index(step)
+    start = [*names, step].index(step)
     while True:
-        kept = {name for name in names[:begin] if not name.startswith(f"{step}/")}
+        kept = {name for name in names[:start] if not name.startswith(f"{step}/")}
         before = [row for row in rows if row["name"] in kept]
         after = [row for row in rows if row["name"] not in kept]
-        made = _made_by(after)
-        left = find_sealed_parents(connection, made)
-        blocks = [names.index(row["name"]) for row in before if left.intersection(_made_by([row]))]
-        if not blocks:
+        created = _created_ids(after)
+        sealed = find_sealed_parents(connection, created)
+        batch_steps = [names.index(row["name"]) for row in before if sealed.intersection(_created_ids([row]))]
+        if not batch_steps:
             break
-        begin = min(blocks)
-    if made:
-        detach_batches(connection, made)
+        start = min(batch_steps)
+    if created:
+        detach_batches(connection, created)
     if old_id == new_id:
-        connection.execute(delete(steps).where(steps.c.run_id == old_id, steps.c.name.in_({*names} - kept)))
-        # Their dispatches make new runs: see `AttemptSteps.accept`.
-        own = among(runs.c.id, made), runs.c.parent == old_id
-        if made:
-            connection.execute(update(runs).where(*own).values(idempotency_key=None, key_expires_at=None))
+        connection.execute(delete(steps).where(steps.c.run_id == old_id, steps.c.name.in_(set(names) - kept)))
+        # Free the idempotency keys so that the repeated steps create new runs. See `AttemptSteps.accept`.
+        is_child = among(runs.c.id, created), runs.c.parent == old_id
+        if created:
+            connection.execute(update(runs).where(*is_child).values(idempotency_key=None, key_expires_at=None))
     elif before:
         copies = [row | {"run_id": new_id, "attempt": SENT if row["attempt"] == SENT else 0} for row in before]
-        job = core.row(connection, new_id)["job"]
-        connection.execute(insert(steps), [core.cipher.encrypt_row(job, new_id, row) for row in copies])
+        job = context.fetch_run_row(connection, new_id)["job"]
+        connection.execute(insert(steps), [context.cipher.encrypt_row(job, new_id, row) for row in copies])
     sent = [
         Message(run_id=new_id, name=message_name(row["name"]), value=row["result"], key=row["key"])
         for row in after
         if row["attempt"] == SENT and not row["name"].startswith(RUN_WAIT)
     ]
-    send(core, connection, sent)
+    send(context, connection, sent)
 
 
-def _made_by(rows: Sequence[Row]) -> list[str]:
-    """The runs and batches that these steps have made."""
-    return [made for row in rows if DISPATCH in row["name"] for made in dispatched_ids(row["result"])]
+def _created_ids(rows: Sequence[Row]) -> list[str]:
+    """Return the IDs of the runs and batches that these steps created."""
+    return [created_id for row in rows if DISPATCH in row["name"] for created_id in dispatched_ids(row["result"])]
 
 
 def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) -> None:
-    """Let handlers that sleep go on at this time."""
-    are_asleep = steps.c.name.startswith(SLEEP, autoescape=True), steps.c.due_at > due
-    connection.execute(update(steps).where(among(steps.c.run_id, run_ids), *are_asleep).values(due_at=due))
+    """Shorten the sleeps of these runs so that they end no later than `due`."""
+    is_sleeping = steps.c.name.startswith(SLEEP, autoescape=True), steps.c.due_at > due
+    connection.execute(update(steps).where(among(steps.c.run_id, run_ids), *is_sleeping).values(due_at=due))
 
 
 def notify_parents(
-    core: StoreContext, connection: Connection, ended: Collection[str] | None = None
+    context: StoreContext, connection: Connection, ended: Collection[str] | None = None
 ) -> tuple[Counter[str], set[str]]:
-    """Send a message to each handler that sleeps until one of the `ended` runs is over. Without `ended`, do this for
-    any runs that are over. Returns how many runs have become due, by queue, and the runs whose end has to be told again
-    because a waiter is locked."""
+    """Send a message to each handler that is waiting for a run that has finished.
+
+    Only the runs in `ended` are considered, or all finished runs if it is `None`.
+
+    Returns:
+        The number of runs per queue that became due, and the IDs of the finished runs
+            whose notification must be retried because a waiting run was locked.
+    """
     other = runs.alias("other_runs")
     columns = (
         dependencies.c.depends_on_id,
@@ -294,22 +362,23 @@ def notify_parents(
     )
     query = select(*columns).outerjoin(other, other.c.id == dependencies.c.depends_on_id).limit(BATCH_SIZE)
     query = query.join(runs, runs.c.id == dependencies.c.dependent_id)
-    query = query.where(runs.c.namespace == core.namespace, dependencies.c.input_fields == AWAITS_RESULT)
-    query = query.where(or_(other.c.state.is_(None), other.c.state.in_([*TERMINAL])))
+    query = query.where(runs.c.namespace == context.namespace, dependencies.c.input_fields == AWAITS_RESULT)
+    query = query.where(or_(other.c.state.is_(None), other.c.state.in_(list(TERMINAL))))
     if ended is not None:
         query = query.where(among(dependencies.c.depends_on_id, ended))
-    rows = core.fetch_all(connection, query, owners={"result": "depends_on_id"})
-    rows = [row for row in rows if not is_encrypted(row["result"])]  # left to a process that has the key
-    messages, deferred = list[Message](), set[str]()
+    rows = context.fetch_all(connection, query, owners={"result": "depends_on_id"})
+    rows = [row for row in rows if not is_encrypted(row["result"])]  # Leave these to a process with the key.
+    messages: list[Message] = []
+    deferred: set[str] = set()
     for row in rows:
-        told = {"state": row["state"] or "deleted", "reason": row["reason"], "replayed_as": row["replayed_as"]}
-        told["result"] = read_json_column(row, "result", object, [])
+        outcome = {"state": row["state"] or "deleted", "reason": row["reason"], "replayed_as": row["replayed_as"]}
+        outcome["result"] = read_json_column(row, "result", object, [])
         # The result was checked when it was stored. Its wrapper must not count toward the size or depth limit.
-        value = orjson.dumps(told).decode()
+        value = orjson.dumps(outcome).decode()
         messages.append(Message(run_id=row["dependent_id"], name=run_message(row["depends_on_id"]), value=value))
-    answers = send(core, connection, messages, skip_locked=True) if messages else []
-    for row, answer in zip(rows, answers, strict=True):
-        if isinstance(answer, RowLocked):
+    results = send(context, connection, messages, skip_locked=True) if messages else []
+    for row, result in zip(rows, results, strict=True):
+        if isinstance(result, RowLocked):
             deferred.add(row["depends_on_id"])
         else:
             is_wait_row = (
@@ -317,50 +386,54 @@ def notify_parents(
                 dependencies.c.dependent_id == row["dependent_id"],
             )
             connection.execute(delete(dependencies).where(*is_wait_row))
-    return Counter(queue for queue in answers if isinstance(queue, str)), deferred
+    return Counter(queue for queue in results if isinstance(queue, str)), deferred
 
 
-def wake_for_early_messages(core: StoreContext, connection: Connection, asleep: Sequence[Settlement]) -> set[str]:
-    """Wake each of these runs whose message came while it was falling asleep. Returns their ids."""
-    awaits, woken = {one.claim.run_id: one.awaits for one in asleep}, set[str]()
-    theirs = among(steps.c.run_id, awaits)
-    came = select(steps.c.run_id, steps.c.name).where(theirs, steps.c.attempt == SENT)
-    for run_id in {run_id for run_id, name in connection.execute(came) if name in awaits[run_id]}:
-        due = {"state": RunState.QUEUED.value, "available_at": core.now(connection)}
-        is_asleep = runs.c.id == run_id, runs.c.state == RunState.SCHEDULED.value
-        if connection.execute(update(runs).where(*is_asleep).values(**due)).rowcount:
+def wake_for_early_messages(context: StoreContext, connection: Connection, suspended: Sequence[Settlement]) -> set[str]:
+    """Resume the runs that received their message while they were being suspended.
+
+    The result contains the IDs of the resumed runs.
+    """
+    awaits = {settlement.claim.run_id: settlement.awaits for settlement in suspended}
+    woken: set[str] = set()
+    of_runs = among(steps.c.run_id, awaits)
+    arrived = select(steps.c.run_id, steps.c.name).where(of_runs, steps.c.attempt == SENT)
+    for run_id in {run_id for run_id, name in connection.execute(arrived) if name in awaits[run_id]}:
+        due = {"state": RunState.QUEUED.value, "available_at": context.now(connection)}
+        is_suspended = runs.c.id == run_id, runs.c.state == RunState.SCHEDULED.value
+        if connection.execute(update(runs).where(*is_suspended).values(**due)).rowcount:
             woken.add(run_id)
     return woken
 
 
-def _make_way(core: StoreContext, connection: Connection, fence: Fence, name: str) -> None:
-    """The handler has canceled this wait. Messages that have come belong to the next ones."""
-    mine = steps.c.run_id == fence.run_id
+def _shift_canceled_wait(context: StoreContext, connection: Connection, fence: Fence, name: str) -> None:
+    """Shift the messages of a canceled wait to the next waits with the same name."""
+    of_run = steps.c.run_id == fence.run_id
     is_wait_step = steps.c.name.startswith(WAIT, autoescape=True)
-    query = select(steps.c.run_id, *_COLUMNS).where(mine, is_wait_step, exists().where(*fence_conditions(fence)))
-    known = {
+    query = select(steps.c.run_id, *_COLUMNS).where(of_run, is_wait_step, exists().where(*fence_conditions(fence)))
+    waits = {
         row["name"]: StepRecord(name=row["name"], result=row["result"], error=row["error"])
-        for row in core.fetch_all(connection, query)
+        for row in context.fetch_all(connection, query)
     }
-    for old, new in shift_messages(known, name):
-        if new in known and not known[new].is_finished:
-            connection.execute(delete(steps).where(mine, steps.c.name == new))
-        connection.execute(update(steps).where(mine, steps.c.name == old).values(name=new))
+    for old, new in shift_messages(waits, name):
+        if new in waits and not waits[new].is_finished:
+            connection.execute(delete(steps).where(of_run, steps.c.name == new))
+        connection.execute(update(steps).where(of_run, steps.c.name == old).values(name=new))
 
 
-def _lock(
-    core: StoreContext, connection: Connection, run_ids: Collection[str], *, skip_locked: bool
+def _lock_runs(
+    context: StoreContext, connection: Connection, run_ids: Collection[str], *, skip_locked: bool
 ) -> tuple[dict[str, Row], set[str]]:
-    """The rows of these runs, locked in the order of their ids, and the ids of those that were skipped."""
-    mine = runs.c.namespace == core.namespace, among(runs.c.id, sorted(filter(may_be_id, run_ids)))
-    query = select(runs.c.id, runs.c.state, runs.c.queue, runs.c.job).where(*mine)
+    """Lock these runs in ID order, and return their rows and the skipped IDs."""
+    conditions = runs.c.namespace == context.namespace, among(runs.c.id, sorted(filter(may_be_id, run_ids)))
+    query = select(runs.c.id, runs.c.state, runs.c.queue, runs.c.job).where(*conditions)
     rows = connection.execute(query.order_by(runs.c.id).with_for_update(skip_locked=skip_locked)).mappings()
     locked: dict[str, Row] = {row["id"]: row for row in rows}
-    there = connection.execute(query).scalars() if skip_locked and len(locked) < len(run_ids) else ()
-    return locked, {*there}.difference(locked)
+    existing = connection.execute(query).scalars() if skip_locked and len(locked) < len(run_ids) else ()
+    return locked, set(existing).difference(locked)
 
 
-def _row_of(fence: Fence, step: StepRecord, cipher: Cipher) -> StepRow:
+def _step_to_row(fence: Fence, step: StepRecord, cipher: Cipher) -> StepRow:
     return StepRow(
         run_id=fence.run_id,
         attempt=fence.attempt,
@@ -373,13 +446,13 @@ def _row_of(fence: Fence, step: StepRecord, cipher: Cipher) -> StepRow:
 
 
 class EarlyMessages:
-    """Wakes a run whose message arrived while it was being suspended."""
+    """The `SettleHook` for runs that get their message while being suspended."""
 
-    def __init__(self, core: StoreContext) -> None:
-        self._context = core
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
 
     def select(self, settlements: Sequence[Settlement]) -> list[Settlement]:
-        return [one for one in settlements if one.awaits]
+        return [settlement for settlement in settlements if settlement.awaits]
 
     def apply(self, connection: Connection, settled: Sequence[Settlement]) -> set[str]:
         return wake_for_early_messages(self._context, connection, settled)

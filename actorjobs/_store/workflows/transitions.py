@@ -1,4 +1,4 @@
-"""What operators do to runs: canceling and reopening, for one run or a group."""
+"""Cancel, fail, reopen and reschedule groups of runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import BLOCKED_UNTIL, RunState, Transition
 from actorjobs._store.context import record_event, sanitize_text
-from actorjobs._store.schema.tables import ENDED_DIGEST, dependencies, runs
+from actorjobs._store.schema.tables import FINISHED_DIGEST, dependencies, runs
 from actorjobs._store.sql.new_rows import digest_at
 from actorjobs._store.sql.rows import Row, from_json
 from actorjobs._store.workflows.batches import reopen_batches
@@ -24,7 +24,11 @@ from actorjobs.errors import DuplicateRun
 
 
 def cancel(connection: Connection, rows: Sequence[Row], now: datetime, reason: str | None, by: str | None) -> list[Row]:
-    """End the runs that wait, and ask for the cancelling of those that run. Returns the rows that this changed."""
+    """Cancel the waiting runs, and request cancellation of the running runs.
+
+    Returns:
+        The rows that were affected, with their values from before the change.
+    """
     waiting = [row for row in rows if RunState(row["state"]) in WAITING]
     running = [row for row in rows if row["state"] == RunState.RUNNING and row["cancel_requested_at"] is None]
     if waiting:
@@ -49,7 +53,7 @@ def _finish(
         state=state.value,
         finished_at=now,
         reason=sanitize_text(reason),
-        unique_digest=text(ENDED_DIGEST),
+        unique_digest=text(FINISHED_DIGEST),
     )
     record_event(connection, rows, state.value, state, now, reason, by)
 
@@ -57,63 +61,80 @@ def _finish(
 def reopen(
     connection: Connection, rows: Sequence[Row], now: datetime, reason: str | None, by: str | None
 ) -> dict[str, DuplicateRun]:
-    """Give runs that have ended another attempt. Returns, by id, the unique runs whose place another run has."""
+    """Give finished runs another attempt.
+
+    Returns:
+        An error by run ID for each run that was not reopened, because it has a
+            successor or another run holds its unique key.
+    """
     newer = {row["replayed_as"] for row in rows} - {None}
-    present = {*connection.execute(select(runs.c.id).where(runs.c.id.in_(newer))).scalars()} if newer else ()
-    refused = {row["id"]: _place_taken(row["id"], row["replayed_as"]) for row in rows if row["replayed_as"] in present}
-    rows = [row for row in rows if row["id"] not in refused]
-    held = _held_again(connection, rows, now)
-    plain = [row for row in rows if row["uniqueness_config"] is None and row["id"] not in held]
+    existing = set(connection.execute(select(runs.c.id).where(runs.c.id.in_(newer))).scalars()) if newer else ()
+    rejected = {
+        row["id"]: _replaced_error(row["id"], row["replayed_as"]) for row in rows if row["replayed_as"] in existing
+    }
+    rows = [row for row in rows if row["id"] not in rejected]
+    blocked = _block_dependents(connection, rows, now)
+    plain = [row for row in rows if row["uniqueness_config"] is None and row["id"] not in blocked]
     if plain:
         _change_all(connection, plain, **reopened_values(now))
-    unique = [row for row in rows if row["uniqueness_config"] is not None and row["id"] not in held]
+    unique = [row for row in rows if row["uniqueness_config"] is not None and row["id"] not in blocked]
     for row in unique:
-        if (duplicate := reacquire_unique_key(connection, row, **reopened_values(now))) is not None:
-            refused[row["id"]] = duplicate
-    done = [row for row in rows if row["id"] not in refused]
+        duplicate = reacquire_unique_key(connection, row, **reopened_values(now))
+        if duplicate is not None:
+            rejected[row["id"]] = duplicate
+    done = [row for row in rows if row["id"] not in rejected]
     if done:
         reopen_batches(connection, done)
         restore_dependents(connection, [row["id"] for row in done], now)
         record_event(connection, done, "reopened", RunState.QUEUED, now, reason, by)
-    return refused
+    return rejected
 
 
 def reschedule(
     connection: Connection, rows: Sequence[Row], due: datetime, now: datetime, by: str | None
 ) -> dict[str, DuplicateRun]:
-    """Make waiting runs due at another time. Returns, by id, the unique runs whose place another run has."""
-    refused: dict[str, DuplicateRun] = {}
+    """Change the due time of waiting runs.
+
+    Returns:
+        An error by run ID for each run that was not rescheduled, because another run
+            holds its unique key.
+    """
+    rejected: dict[str, DuplicateRun] = {}
     by_state: dict[RunState, list[Row]] = {}
     for row in rows:
         by_state.setdefault(advance(RunState(row["state"]), Transition.RESCHEDULE), []).append(row)
-    for state, some in by_state.items():
+    for state, group in by_state.items():
         values = {"state": state.value, "available_at": due, "partition_key": "", "seq": runs.c.seq + 1}
-        displaced = [row for row in some if row["uniqueness_config"] is not None and row["unique_digest"] is None]
+        displaced = [row for row in group if row["uniqueness_config"] is not None and row["unique_digest"] is None]
         for row in displaced:
-            if (duplicate := reacquire_unique_key(connection, row, **values)) is not None:
-                refused[row["id"]] = duplicate
-        plain = [row for row in some if row not in displaced]
+            duplicate = reacquire_unique_key(connection, row, **values)
+            if duplicate is not None:
+                rejected[row["id"]] = duplicate
+        plain = [row for row in group if row not in displaced]
         if plain:
             _change_all(connection, plain, **values)
-        if done := [row for row in some if row["id"] not in refused]:
+        done = [row for row in group if row["id"] not in rejected]
+        if done:
             record_event(connection, done, "rescheduled", state, now, f"due {due.isoformat()}", by)
-    return refused
+    return rejected
 
 
-def _held_again(connection: Connection, rows: Sequence[Row], now: datetime) -> Collection[str]:
-    """Runs that were canceled while they waited for others wait for them again. Returns their ids."""
-    mine = (
+def _block_dependents(connection: Connection, rows: Sequence[Row], now: datetime) -> Collection[str]:
+    """Reopen the runs that still have dependencies as blocked, and return their IDs."""
+    query = (
         select(dependencies.c.dependent_id)
         .where(dependencies.c.dependent_id.in_([row["id"] for row in rows]))
         .distinct()
     )
-    held = connection.execute(mine).scalars().all()
-    block_again(connection, held, now)
-    return held
+    blocked = connection.execute(query).scalars().all()
+    block_again(connection, blocked, now)
+    return blocked
 
 
-def _place_taken(run_id: str, by: str) -> DuplicateRun:
-    return DuplicateRun(f"run {run_id} has failed, and run {by} does its work now: retry that one", run_id=by)
+def _replaced_error(run_id: str, successor_id: str) -> DuplicateRun:
+    return DuplicateRun(
+        f"Run {run_id} was replaced by run {successor_id}. Retry the newer run instead.", run_id=successor_id
+    )
 
 
 def _change_all(connection: Connection, rows: Sequence[Row], **values: Any) -> None:
@@ -121,15 +142,24 @@ def _change_all(connection: Connection, rows: Sequence[Row], **values: Any) -> N
 
 
 def reacquire_unique_key(connection: Connection, row: Row, **values: Any) -> DuplicateRun | None:
-    """Change a unique run so that it has its place again, or say which run has that."""
+    """Update a unique run and give it its unique key again.
+
+    Returns:
+        An error that describes the conflict, or `None` on success.
+    """
     check_decrypted(row["payload"], row["constructor_args"])
     config = decode(row["uniqueness_config"])
-    same = Unique.from_json(config).digest(decode(row["payload"]), from_json(row["constructor_args"]) or {})
-    digest = digest_at(same, config, row["inserted_at"])
-    if same.endswith("q") and row["unique_digest"] is None and row["available_at"] < BLOCKED_UNTIL:
-        return DuplicateRun(f"run {row['id']} is unique, and a newer run has taken its place", run_id=row["id"])
+    base_digest = Unique.from_json(config).digest(decode(row["payload"]), from_json(row["constructor_args"]) or {})
+    digest = digest_at(base_digest, config, row["inserted_at"])
+    if base_digest.endswith("q") and row["unique_digest"] is None and row["available_at"] < BLOCKED_UNTIL:
+        return DuplicateRun(
+            f"Run {row['id']} was superseded by a newer run with the same unique key.", run_id=row["id"]
+        )
     if acquire_unique_key(connection, row, digest, **values):
         return None
-    kind = [runs.c[name] == row[name] for name in ("namespace", "tenant", "job")]
-    twin = connection.execute(select(runs.c.id).where(*kind, runs.c.unique_digest == digest)).scalar() or ""
-    return DuplicateRun(f"run {row['id']} is unique, and run {twin} has its place: wait for that one", run_id=str(twin))
+    same_scope = [runs.c[name] == row[name] for name in ("namespace", "tenant", "job")]
+    holder_id = connection.execute(select(runs.c.id).where(*same_scope, runs.c.unique_digest == digest)).scalar() or ""
+    return DuplicateRun(
+        f"Run {row['id']} needs a unique key that run {holder_id} holds. Wait for the other run to finish.",
+        run_id=str(holder_id),
+    )

@@ -1,5 +1,13 @@
-"""The places of unique runs. A unique index decides who has a place; a run that waits for others takes it when it
-starts, because only then its payload is whole."""
+"""Acquire and transfer the unique keys of runs.
+
+A unique index on `unique_digest` decides which run holds a unique key. A blocked run
+does not acquire its key until it is unblocked, because its payload may be incomplete
+until then.
+
+The digest of a run that is unique only while queued ends with "q". A claim replaces the
+"q" with the run's ID, which frees the key for a newer run. The started run must then
+reacquire the key before it can be retried.
+"""
 
 from __future__ import annotations
 
@@ -15,151 +23,212 @@ from actorjobs._jobs.options.unique import Unique
 from actorjobs._model.claims import Fence
 from actorjobs._model.lifecycle import WAITING, advance
 from actorjobs._model.run import Envelope, RunState, Transition, parse_trace_id
-from actorjobs._store.context import StoreContext, change_run, fence_conditions, record_event
+from actorjobs._store.context import StoreContext, fence_conditions, record_event, update_run
 from actorjobs._store.schema.tables import SENT, attempts, dependencies, runs, steps
-from actorjobs._store.sql.new_rows import New, add_timestamps, digest_at, envelope_to_row
+from actorjobs._store.sql.new_rows import NewRun, add_timestamps, digest_at, envelope_to_row
 from actorjobs._store.sql.rows import Row, row_to_envelope
-from actorjobs._store.workflows.successors import KEY_COLUMNS, SUPERSEDED, transfer_keys
+from actorjobs._store.workflows.successors import KEY_COLUMNS, SUPERSEDED, transfer_relations
 
-KEPT = ("id", "tenant", "job", "batch", "idempotency_key", "key_expires_at", "fingerprint", "unique_digest")
-"""What a run keeps when another dispatch replaces the one that made it. The number of its attempts goes on too, because
-it is the fence against an old attempt that may still run."""
+PRESERVED_COLUMNS = (
+    "id",
+    "tenant",
+    "job",
+    "batch",
+    "idempotency_key",
+    "key_expires_at",
+    "fingerprint",
+    "unique_digest",
+)
+"""The columns that a run keeps when another dispatch replaces it.
+
+The attempt number also keeps counting, because it is the fencing token against an old
+attempt that may still be running.
+"""
 
 
 def is_unique_while_queued(envelope: Envelope) -> bool:
     return envelope.unique is not None and envelope.unique.get("while_") == "queued"
 
 
-def same_job_and_tenant(core: StoreContext, envelope: Envelope) -> tuple[ColumnElement[bool], ...]:
-    """Runs of the same job for the same tenant."""
+def same_job_and_tenant(context: StoreContext, envelope: Envelope) -> tuple[ColumnElement[bool], ...]:
+    """Return the SQL conditions for runs with the envelope's job and tenant."""
     return (
-        runs.c.namespace == core.namespace,
+        runs.c.namespace == context.namespace,
         runs.c.tenant == (envelope.tenant or ""),
         runs.c.job == envelope.job,
     )
 
 
-def find_duplicate(core: StoreContext, connection: Connection, new: New, *, lock: bool) -> Row | None:
-    """The run that has the place of this unique one."""
-    envelope, digest = new[0], new[1]["unique_digest"]
-    column, has_period = runs.c.unique_digest, Unique.from_json(envelope.unique).period is not None
-    is_twin = column.startswith(f"{digest}.") if has_period and "." not in digest else column == digest
-    query = select(runs).where(*same_job_and_tenant(core, envelope), is_twin).order_by(runs.c.id.desc()).limit(1)
-    query = query.with_for_update() if lock else core.dialect.read_latest(query)
+def find_duplicate(context: StoreContext, connection: Connection, new: NewRun, *, lock: bool) -> Row | None:
+    """Return the run that holds the unique key of a new run, if any."""
+    envelope = new[0]
+    digest = new[1]["unique_digest"]
+    column = runs.c.unique_digest
+    has_period = Unique.from_json(envelope.unique).period is not None
+    is_duplicate = column.startswith(f"{digest}.") if has_period and "." not in digest else column == digest
+    query = (
+        select(runs).where(*same_job_and_tenant(context, envelope), is_duplicate).order_by(runs.c.id.desc()).limit(1)
+    )
+    query = query.with_for_update() if lock else context.dialect.read_latest(query)
     return connection.execute(query).mappings().first()
 
 
-def _started_twins(core: StoreContext, new: New) -> tuple[ColumnElement[bool], ...]:
-    """The runs that equal this one, which is unique while it waits, and that have started."""
-    same = new[1]["unique_digest"].removesuffix("q")
-    return (*same_job_and_tenant(core, new[0]), runs.c.unique_digest.between(f"{same}0", f"{same}g"))
+def _started_duplicates(context: StoreContext, new: NewRun) -> tuple[ColumnElement[bool], ...]:
+    """Return the SQL conditions for a run's duplicates that have already started.
+
+    This applies to runs that are unique only while queued.
+    """
+    prefix = new[1]["unique_digest"].removesuffix("q")
+    return (*same_job_and_tenant(context, new[0]), runs.c.unique_digest.between(f"{prefix}0", f"{prefix}g"))
 
 
-def lock_started_duplicates(core: StoreContext, connection: Connection, new: Iterable[New]) -> None:
-    """A run that is retried takes its place again. It must not do so while a newer run is being added: each would wait
-    for the other."""
-    for one in new:
-        if is_unique_while_queued(one[0]):
-            twins = select(runs.c.id).where(*_started_twins(core, one)).order_by(runs.c.id)
-            connection.execute(twins.with_for_update()).all()
+def lock_started_duplicates(context: StoreContext, connection: Connection, new: Iterable[NewRun]) -> None:
+    """Lock the started duplicates of new runs that are unique while queued.
+
+    A run reacquires its unique key when it is retried. If it did so while a newer run
+    was being inserted, the two transactions would deadlock.
+    """
+    for new_run in new:
+        if is_unique_while_queued(new_run[0]):
+            duplicates = select(runs.c.id).where(*_started_duplicates(context, new_run)).order_by(runs.c.id)
+            connection.execute(duplicates.with_for_update()).all()
 
 
-def supersede(core: StoreContext, connection: Connection, newer: New) -> None:
-    """Let the runs that have started end as canceled, unless they succeed: a newer one has their place. (Some may have
-    started since they were locked: the new run waited for their claim.)"""
-    has_failed = runs.c.state != RunState.SUCCEEDED.value
-    older = connection.execute(select(*KEY_COLUMNS).where(*_started_twins(core, newer), has_failed)).mappings().all()
-    for one in older:
-        transfer_keys(core, connection, one, newer[1])
-    reason = case((has_failed, SUPERSEDED), else_=runs.c.reason)
-    twins = update(runs).where(*_started_twins(core, newer))
-    connection.execute(twins.values(reason=reason, unique_digest=None))
+def supersede(context: StoreContext, connection: Connection, newer: NewRun) -> None:
+    """Mark a new run's started duplicates for cancellation unless they succeed.
+
+    The duplicates are selected again, because more may have started since
+    `lock_started_duplicates`: the insert may have waited for their claim to commit.
+    """
+    is_unsuccessful = runs.c.state != RunState.SUCCEEDED.value
+    older = (
+        connection.execute(select(*KEY_COLUMNS).where(*_started_duplicates(context, newer), is_unsuccessful))
+        .mappings()
+        .all()
+    )
+    for row in older:
+        transfer_relations(context, connection, row, newer[1])
+    reason = case((is_unsuccessful, SUPERSEDED), else_=runs.c.reason)
+    duplicates = update(runs).where(*_started_duplicates(context, newer))
+    connection.execute(duplicates.values(reason=reason, unique_digest=None))
 
 
-def replace(core: StoreContext, connection: Connection, twin: Row, new: New) -> None:
-    """Make a waiting run do what the envelope asks for, as if it had just been accepted."""
-    now, max_wait = core.now(connection), Unique.from_json(new[0].unique).max_wait
-    state = advance(RunState(twin["state"]), Transition.REPLACE)
-    content = {name: value for name, value in add_timestamps(new, now, lambda at: at).items() if name not in KEPT}
+def replace(context: StoreContext, connection: Connection, duplicate: Row, new: NewRun) -> None:
+    """Overwrite a waiting run with a new dispatch, as if it had just been accepted."""
+    now = context.now(connection)
+    max_wait = Unique.from_json(new[0].unique).max_wait
+    state = advance(RunState(duplicate["state"]), Transition.REPLACE)
+    content = {
+        name: value for name, value in add_timestamps(new, now, lambda at: at).items() if name not in PRESERVED_COLUMNS
+    }
     content |= dict.fromkeys(("result", "progress", "progress_at", "checkpoint", "cancel_requested_at", "reason"))
-    first = twin["first_inserted_at"] or twin["inserted_at"]
+    first_inserted_at = duplicate["first_inserted_at"] or duplicate["inserted_at"]
     if max_wait is not None and not new[0].after:
-        content["available_at"] = min(content["available_at"], max(now, first + timedelta(seconds=max_wait)))
+        content["available_at"] = min(
+            content["available_at"], max(now, first_inserted_at + timedelta(seconds=max_wait))
+        )
     content |= {
         "state": state.value,
         "failures": 0,
         "lost_attempts": 0,
         "seq": runs.c.seq + 1,
-        "first_inserted_at": first,
+        "first_inserted_at": first_inserted_at,
     }
-    change_run(connection, twin, **core.cipher.encrypt_row(new[0].job, twin["id"], content))
-    connection.execute(delete(dependencies).where(dependencies.c.dependent_id == twin["id"]))
-    if twin["attempt"]:
-        # An attempt without a trace id was made in its run's trace, and the run now gets another one.
-        deferred = attempts.c.run_id == twin["id"], attempts.c.trace_id.is_(None)
-        connection.execute(update(attempts).where(*deferred).values(trace_id=parse_trace_id(twin["traceparent"])))
-    record_event(connection, [twin], "replaced", state, now, accepted_at=twin["inserted_at"].isoformat())
+    update_run(connection, duplicate, **context.cipher.encrypt_row(new[0].job, duplicate["id"], content))
+    connection.execute(delete(dependencies).where(dependencies.c.dependent_id == duplicate["id"]))
+    if duplicate["attempt"]:
+        # An attempt without a trace ID belongs to its run's trace, which is about to change.
+        without_trace = attempts.c.run_id == duplicate["id"], attempts.c.trace_id.is_(None)
+        connection.execute(
+            update(attempts).where(*without_trace).values(trace_id=parse_trace_id(duplicate["traceparent"]))
+        )
+    record_event(connection, [duplicate], "replaced", state, now, accepted_at=duplicate["inserted_at"].isoformat())
 
 
-def is_replaceable(connection: Connection, twin: Row) -> bool:
-    """Whether a newer run may take the place of this one: it waits, and has done no step."""
-    has_steps = select(steps.c.name).where(steps.c.run_id == twin["id"], steps.c.attempt != SENT).limit(1)
-    return twin["state"] in WAITING and connection.execute(has_steps).first() is None
+def is_replaceable(connection: Connection, duplicate: Row) -> bool:
+    """Return `True` if a run is waiting and has not recorded any steps."""
+    has_steps = select(steps.c.name).where(steps.c.run_id == duplicate["id"], steps.c.attempt != SENT).limit(1)
+    return duplicate["state"] in WAITING and connection.execute(has_steps).first() is None
 
 
 def acquire_unique_key(connection: Connection, row: Row, digest: str | None, **values: Any) -> bool:
-    """Change a unique run so that it has its place. False, and no change, if another run has that."""
+    """Update a run and give it a unique key.
+
+    Returns:
+        `False`, with the run unchanged, if another run holds the key.
+    """
     try:
         with connection.begin_nested():
-            change_run(connection, row, **values, unique_digest=digest)
+            update_run(connection, row, **values, unique_digest=digest)
     except IntegrityError:
         return False
     return True
 
 
 def start_unique(
-    core: StoreContext, connection: Connection, row: Row, completed: str | None, now: datetime
+    context: StoreContext, connection: Connection, row: Row, completed: str | None, now: datetime
 ) -> Row | None:
-    """Start a unique run whose dependencies have finished.
+    """Acquire the unique key of a run whose dependencies have finished, and unblock it.
 
     `completed` is the new payload in its stored form, if the run takes a result from a
-    dependency. Returns the duplicate that does the work instead, if there is one.
+    dependency.
+
+    Returns:
+        The duplicate that does the work instead, if there is one.
 
     Raises:
         PayloadInvalid: The run's row is corrupt.
         InvalidOption: The run's options are no longer valid.
     """
     rule = decode(row["uniqueness_config"])
-    whole: Any = decode(core.cipher.decrypt(row["id"], completed) if completed else row["payload"])
+    full_payload: Any = decode(context.cipher.decrypt(row["id"], completed) if completed else row["payload"])
     payload = completed or runs.c.payload
-    if isinstance(whole, dict):  # a step has not stored the defaults of what it could take from the one before
-        whole = {**rule.get("defaults", {}), **cast("Row", whole)}
-    own = {"id": row["id"], "partition_key": row["partition_key"], "replay_of": None, "unique": rule, "payload": whole}
-    envelope = row_to_envelope(row).model_copy(update=own)
+    # A chain link's stored payload omits the defaults of any fields that the previous
+    # link's result may fill.
+    if isinstance(full_payload, dict):
+        full_payload = {**rule.get("defaults", {}), **cast("Row", full_payload)}
+    overrides = {
+        "id": row["id"],
+        "partition_key": row["partition_key"],
+        "replay_of": None,
+        "unique": rule,
+        "payload": full_payload,
+    }
+    envelope = row_to_envelope(row).model_copy(update=overrides)
     new = envelope, envelope_to_row(envelope)
     digest = digest_at(new[1]["unique_digest"], rule, now)
-    lock_started_duplicates(core, connection, [new])
-    twin: Row | None = None
+    lock_started_duplicates(context, connection, [new])
+    duplicate: Row | None = None
     while not acquire_unique_key(connection, row, digest, payload=payload, available_at=now, seq=runs.c.seq + 1):
-        twin = find_duplicate(core, connection, new, lock=True)
-        if twin is not None:
-            if rule["on_conflict"] == "replace" and is_replaceable(connection, twin):
-                replace(core, connection, twin, new)
-            return twin
+        duplicate = find_duplicate(context, connection, new, lock=True)
+        if duplicate is not None:
+            if rule["on_conflict"] == "replace" and is_replaceable(connection, duplicate):
+                replace(context, connection, duplicate, new)
+            return duplicate
     if is_unique_while_queued(envelope):
-        supersede(core, connection, new)
+        supersede(context, connection, new)
     return None
 
 
 def yield_to_newer_run(fence: Fence, connection: Connection) -> bool:
-    """If a newer run has taken the place of this unique one, mark this one as superseded: then it need not wait again.
+    """Mark a running run as superseded if a newer run holds its unique key.
 
-    Otherwise the dispatch of the newer run does this. But in a transaction of the application under REPEATABLE READ, it
-    does not see a run that starts meanwhile."""
-    own, other = runs, runs.alias()
-    kind = (other.c[name] == own.c[name] for name in ("namespace", "tenant", "job"))
-    place = other.c.unique_digest == func.replace(own.c.unique_digest, own.c.id, "q")
-    query = select(own.c.id).join(other, and_(*kind, place, other.c.id != own.c.id)).where(*fence_conditions(fence))
+    A superseded run is not queued again. The newer run's dispatch normally marks it,
+    but a dispatch in a user transaction under REPEATABLE READ cannot see a run that
+    started after the transaction's snapshot.
+
+    Returns:
+        `True` if the run was superseded.
+    """
+    current = runs
+    other = runs.alias()
+    same_scope = (other.c[name] == current.c[name] for name in ("namespace", "tenant", "job"))
+    holds_key = other.c.unique_digest == func.replace(current.c.unique_digest, current.c.id, "q")
+    query = (
+        select(current.c.id)
+        .join(other, and_(*same_scope, holds_key, other.c.id != current.c.id))
+        .where(*fence_conditions(fence))
+    )
     is_taken = connection.execute(query).first() is not None
     if is_taken:
         connection.execute(update(runs).where(*fence_conditions(fence)).values(unique_digest=None, reason=SUPERSEDED))

@@ -1,4 +1,4 @@
-"""MySQL and MariaDB."""
+"""The MySQL and MariaDB backend."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""MariaDB and MySQL through asyncmy.
+"""Connections to MariaDB and MySQL through asyncmy.
 
-These servers do not notify clients of commits. Workers find new runs when they look at their queues, once a second.
+These servers cannot notify clients of commits, so workers find new runs by polling once
+per second.
 """
 
 from __future__ import annotations
@@ -19,21 +20,34 @@ from sqlalchemy.exc import DataError, DBAPIError, DisconnectionError, IntegrityE
 
 from actorjobs._store.backends.mysql.dialect import LOCK_WAIT_SECONDS, STRICT
 from actorjobs._store.backends.mysql.errors import ERRORS
-from actorjobs._store.sql.database import OnError, Only, OnNotification
-from actorjobs._store.sql.pooled import ABANDONED_SECONDS, PooledDatabase, pool_options, set_tcp_timeouts
+from actorjobs._store.sql.database import OnError, OnNotification, TransactionHint
+from actorjobs._store.sql.pooled import (
+    IDLE_TRANSACTION_SECONDS,
+    PooledDatabase,
+    describe_option,
+    pool_options,
+    set_tcp_timeouts,
+)
 from actorjobs.errors import InvalidOption
 
 T = TypeVar("T")
 
 TRANSACTION_TIMEOUT_SECONDS = 30.0
 CONNECT_TIMEOUT_SECONDS = 10
-_ABOUT_VALUES = frozenset({1118, 1406, 3140, 3141, 4025})
-"""Too large a row, too long a value, no JSON, a broken constraint; most others have an exception class of their own."""
+_DATA_ERROR_CODES = frozenset({1118, 1406, 3140, 3141, 4025})
+"""The codes for an oversized row or value, invalid JSON, and a failed constraint.
+
+Most other data errors have their own exception class.
+"""
 
 _SSL_MODES = ("off", "require", "verify")
 _SESSION = f"SET SESSION sql_mode = '{STRICT}', time_zone = '+00:00', innodb_lock_wait_timeout = {LOCK_WAIT_SECONDS}"
-_OWN_SESSION = _SESSION + " /*M! , idle_transaction_timeout = {0} */ /*!80000 , wait_timeout = {0} */"
-"""The first comment speaks to MariaDB. The second speaks to MySQL, which can only end all connections that are idle."""
+_STORE_SESSION = _SESSION + " /*M! , idle_transaction_timeout = {0} */ /*!80000 , wait_timeout = {0} */"
+"""The session settings for the store's own connections.
+
+The first executable comment applies to MariaDB. The second applies to MySQL, whose
+timeout covers all idle connections rather than only idle transactions.
+"""
 
 
 class MysqlDatabase(PooledDatabase):
@@ -42,49 +56,57 @@ class MysqlDatabase(PooledDatabase):
     errors = ERRORS
 
     def __init__(self, url: URL) -> None:
-        address, options, pool = _driver_settings(url)
+        driver_url, options, pool = _driver_settings(url)
         import_module("asyncmy")
-        # Transactions are rolled back where they end. A second rollback would only cost a round trip.
-        session = {"init_command": _OWN_SESSION.format(ABANDONED_SECONDS)}
-        engine = _engine(address, options | session, pool | {"pool_reset_on_return": None})
+        session = {"init_command": _STORE_SESSION.format(IDLE_TRANSACTION_SECONDS)}
+        # Transactions already end with a commit or rollback, so resetting a returned
+        # connection would waste a round trip.
+        engine = _create_engine(driver_url, options | session, pool | {"pool_reset_on_return": None})
         event.listen(engine, "checkout", _check_idle)
-        for name in ("do_commit", "do_rollback"):  # `skip_autocommit_rollback` does this since SQLAlchemy 2.0.43
+        # This is equivalent to `skip_autocommit_rollback`, which requires SQLAlchemy
+        # 2.0.43.
+        for name in ("do_commit", "do_rollback"):
             setattr(engine.dialect, name, partial(_end_transaction, getattr(engine.dialect, name)))
-        for_application = partial(_engine, address, options, pool)
+        for_application = partial(_create_engine, driver_url, options, pool)
         super().__init__(url, engine, for_application=for_application, timeout_seconds=TRANSACTION_TIMEOUT_SECONDS)
 
     def is_data_error(self, error: DBAPIError) -> bool:
-        return isinstance(error, DataError | IntegrityError) or ERRORS.code(error) in _ABOUT_VALUES
+        return isinstance(error, DataError | IntegrityError) or ERRORS.code(error) in _DATA_ERROR_CODES
 
     def _is_closed(self, driver_connection: Any) -> bool:
         transport = driver_connection._transport
         return not driver_connection.connected or transport is None or transport.is_closing()
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, throttled: bool = False) -> T:
-        connected = partial(self._in_mode, is_autocommit=only == "one write")
-        return await self._answered(connected, work, throttled=throttled)
+    async def write(
+        self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
+    ) -> T:
+        connected = partial(self._begin, autocommit=only == "one write")
+        return await self._run_transaction(connected, work, throttled=throttled)
 
     async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
-        """In either mode each statement sees what is committed by then. An idle worker stays in that of its heartbeat,
-        which needs no rollback."""
-        return await self._answered(self._engine.connect, work, throttled=throttled)
+        """Run read-only `work` without changing the connection's autocommit mode.
+
+        In either mode, each statement sees the latest commits. An idle worker stays in
+        the autocommit mode of its heartbeat, which needs no rollback.
+        """
+        return await self._run_transaction(self._engine.connect, work, throttled=throttled)
 
     @contextmanager
-    def _in_mode(self, *, is_autocommit: bool) -> Generator[Connection]:
+    def _begin(self, *, autocommit: bool) -> Generator[Connection]:
         with self._engine.begin() as connection:
-            if _is_autocommit(connection.connection) != is_autocommit:
-                connection.exec_driver_sql(f"SET autocommit = {int(is_autocommit)}")
+            if _is_autocommit(connection.connection) != autocommit:
+                connection.exec_driver_sql(f"SET autocommit = {int(autocommit)}")
             yield connection
 
     def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:
         return nullcontext(lambda: None)
 
     def notify(self, topic: str, count: float) -> None:
-        """Workers poll."""
+        """Do nothing, because workers poll."""
 
 
-def _engine(address: URL, options: dict[str, Any], pool: dict[str, Any]) -> Engine:
-    engine = create_engine(address, isolation_level="READ COMMITTED", connect_args=options, **pool)
+def _create_engine(driver_url: URL, options: dict[str, Any], pool: dict[str, Any]) -> Engine:
+    engine = create_engine(driver_url, isolation_level="READ COMMITTED", connect_args=options, **pool)
     event.listen(engine, "connect", _on_connect)
     return engine
 
@@ -94,9 +116,9 @@ def _on_connect(connection: Any, _record: object) -> None:
 
 
 def _check_idle(_connection: Any, record: Any, _pooled: Any) -> None:
-    """Have a connection replaced that the server may end at any moment, because it was not used for so long."""
+    """Discard a connection that is close to the server's idle timeout."""
     now = time.monotonic()
-    if now - record.info.get("used_at", now) > 0.8 * ABANDONED_SECONDS:
+    if now - record.info.get("used_at", now) > 0.8 * IDLE_TRANSACTION_SECONDS:
         raise DisconnectionError
     record.info["used_at"] = now
 
@@ -111,29 +133,33 @@ def _end_transaction(end: Callable[[Any], None], pooled: Any) -> None:
 
 
 def _driver_settings(url: URL) -> tuple[URL, dict[str, Any], dict[str, Any]]:
-    """The address for asyncmy, what else its connections are given, and the pool. `InvalidOption`."""
+    """Return the URL for asyncmy, its connection arguments, and the pool options.
+
+    Raises:
+        InvalidOption: The URL has no database name or has an invalid option.
+    """
     if url.database in (None, ""):
-        raise InvalidOption("the store's address names no database: mysql://user:password@host/database")
+        raise InvalidOption("The database URL has no database name. Expected mysql://user:password@host/database.")
     query = dict(url.query)
     mode = query.pop("ssl", "off")
     if mode not in _SSL_MODES:
-        raise InvalidOption(f"ssl is one of {', '.join(_SSL_MODES)}")
+        raise InvalidOption(f"ssl must be one of: {', '.join(_SSL_MODES)}. Got {describe_option(mode)}.")
     pool = pool_options(query)
     if query:
-        raise InvalidOption(f"unknown option {sorted(query)[0]!r} in the store's address: it takes ssl, pool_size")
+        raise InvalidOption(f"Unknown option {sorted(query)[0]!r} in the database URL. Expected ssl or pool_size.")
     arguments: dict[str, Any] = {
         "charset": "utf8mb4",
         "init_command": _SESSION,
         "connect_timeout": CONNECT_TIMEOUT_SECONDS,
     }
     if mode != "off":
-        arguments["ssl"] = _ssl_context(is_verified=mode == "verify")
+        arguments["ssl"] = _create_ssl_context(verify=mode == "verify")
     return url.set(drivername="mysql+asyncmy", query={}), arguments, pool
 
 
-def _ssl_context(*, is_verified: bool) -> ssl.SSLContext:
+def _create_ssl_context(*, verify: bool) -> ssl.SSLContext:
     context = ssl.create_default_context()
-    if not is_verified:
+    if not verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     return context

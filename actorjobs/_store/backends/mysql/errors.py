@@ -14,8 +14,8 @@ def _read_code(error: Any) -> Code:
 
 ERRORS = ErrorCodes(
     read_code=_read_code,
-    # A deadlock, and "record has changed since last read", which MariaDB reports
-    # instead under `innodb_snapshot_isolation`.
+    # 1213 is a deadlock. 1020 is "record has changed since last read", which MariaDB
+    # reports instead under `innodb_snapshot_isolation`.
     retryable={1213, 1020},
     lock_timeout={1205},
     brief_lock_timeout={1205, 1969, 3024},
@@ -25,5 +25,6 @@ ERRORS = ErrorCodes(
     unknown_database={1049},
     database_denied={1044},
     too_many_connections={1040, 1203},
-    schema_mismatch={1054, 1146, 1176, 1364},  # unknown column, table or index; unknown required column
+    # An unknown column, table, or index, or a required column without a value.
+    schema_mismatch={1054, 1146, 1176, 1364},
 )

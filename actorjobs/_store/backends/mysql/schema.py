@@ -13,12 +13,15 @@ from actorjobs._store.schema.columns import EARLIEST, SchemaAdapter
 
 
 def to_naive(at: datetime) -> datetime:
-    """The time as MySQL and MariaDB store it: UTC without a time zone."""
+    """Convert to naive UTC, which is how MySQL and MariaDB store timestamps."""
     return at.astimezone(UTC).replace(tzinfo=None)
 
 
 def from_naive(at: Any) -> datetime:
-    """The driver gives MariaDB's zero date as text."""
+    """Convert to timezone-aware UTC.
+
+    A zero date, which the driver returns as text, becomes `EARLIEST`.
+    """
     return at.replace(tzinfo=UTC) if isinstance(at, datetime) else EARLIEST
 
 
@@ -55,17 +58,18 @@ class MysqlSchema(SchemaAdapter):
     def timestamp_type(self) -> TypeEngine[Any]:
         from sqlalchemy.dialects import mysql
 
-        return mysql.DATETIME(fsp=6)  # TIMESTAMP ends in 2038
+        return mysql.DATETIME(fsp=6)  # The range of TIMESTAMP ends in 2038.
 
     def short_text_type(self, dialect: Dialect, length: int) -> TypeEngine[Any]:
         from sqlalchemy.dialects import mysql
 
-        # Both servers have `utf8mb4_bin`, but it pads, so 'a' and 'a ' would be one key.
-        # MySQL has had a binary collation without padding since 8.0.17.
+        # Both servers have `utf8mb4_bin`, but it ignores trailing spaces, so
+        # 'a' and 'a ' would be one key. MySQL has had a binary collation without
+        # padding since 8.0.17.
         collation = "utf8mb4_nopad_bin" if getattr(dialect, "is_mariadb", False) else "utf8mb4_0900_bin"
         return mysql.VARCHAR(length, charset="utf8mb4", collation=collation)
 
     def long_text_type(self) -> TypeEngine[Any]:
         from sqlalchemy.dialects import mysql
 
-        return mysql.LONGTEXT(charset="utf8mb4", collation="utf8mb4_bin")  # TEXT ends at 64 KiB
+        return mysql.LONGTEXT(charset="utf8mb4", collation="utf8mb4_bin")  # TEXT is limited to 64 KiB.

@@ -9,8 +9,9 @@ from actorjobs._store.backends.mysql.errors import ERRORS
 from actorjobs._store.sql.database import Database
 from actorjobs._store.sql.diagnostics import Blockers, OldTransaction, ServerInfo, inspect_server
 
-# Times are those of the server's own time zone. At other levels of isolation a transaction keeps dead rows only while a
-# statement runs. These servers do not say in which tables a transaction has locked rows.
+# Start times are in the server's time zone. At isolation levels below REPEATABLE READ,
+# a transaction retains dead rows only while a statement runs. These servers do not
+# report which tables a transaction has locked rows in.
 _TRANSACTIONS = text("""
 SELECT trx_mysql_thread_id, trx_query IS NULL,
   timestampdiff(SECOND, trx_started, convert_tz(utc_timestamp(), '+00:00', 'SYSTEM')),
@@ -29,29 +30,31 @@ async def read_server_info(database: Database) -> ServerInfo:
 
 def _read_connections(connection: Connection) -> tuple[str, int, int]:
     name = "MariaDB" if getattr(connection.dialect, "is_mariadb", False) else "MySQL"
-    most = connection.execute(text("SELECT @@max_connections")).scalar_one()
-    _, now = connection.execute(text("SHOW GLOBAL STATUS LIKE 'Threads_connected'")).one()
-    return name, int(most), int(now)
+    limit = connection.execute(text("SELECT @@max_connections")).scalar_one()
+    _, count = connection.execute(text("SHOW GLOBAL STATUS LIKE 'Threads_connected'")).one()
+    return name, int(limit), int(count)
 
 
 _CANNOT_CONVERT = 3854
 
 
 def _read_blockers(connection: Connection, locked_seconds: int) -> Blockers:
-    old, holders = list[OldTransaction](), list[OldTransaction]()
+    old_transactions: list[OldTransaction] = []
+    lock_holders: list[OldTransaction] = []
     try:
         rows = connection.execute(_TRANSACTIONS).all()
     except DBAPIError as error:
-        # MySQL 8 keeps the statements in this table as utf8mb3. It shows no transaction at all while a statement of any
-        # session has a character of four bytes, as some of the store's do.
+        # MySQL 8 stores the statements in this table as utf8mb3. The whole query fails
+        # while any session runs a statement with a four-byte character, as some of the
+        # store's statements do.
         if ERRORS.code(error) != _CANNOT_CONVERT:
             raise
-        return old, holders
+        return old_transactions, lock_holders
     for thread, is_idle, seconds, keeps_rows, has_locks in rows:
-        what = f"connection {thread} ({'idle in transaction' if is_idle else 'active'})"
-        found = OldTransaction(what=what, seconds=float(seconds), remedy=f"KILL {thread}")
+        description = f"connection {thread} ({'idle in transaction' if is_idle else 'active'})"
+        transaction = OldTransaction(description=description, seconds=float(seconds), remedy=f"KILL {thread}")
         if keeps_rows:
-            old.append(found)
+            old_transactions.append(transaction)
         if has_locks and seconds >= locked_seconds:
-            holders.append(found)
-    return old, holders
+            lock_holders.append(transaction)
+    return old_transactions, lock_holders

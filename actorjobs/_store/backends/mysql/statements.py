@@ -1,35 +1,37 @@
-"""The hot statements on MariaDB and MySQL.
+"""The hot-path statements for MariaDB and MySQL.
 
-Both servers pick indexes by estimates that go wrong on a table whose rows change state all the time, therefore hot
-statements name theirs."""
+Both servers choose indexes from estimates that are unreliable for a table whose rows
+constantly change state, so these statements force their indexes.
+"""
 
 from __future__ import annotations
 
 from actorjobs._store.schema.tables import (
-    ENDED_DIGEST,
+    FINISHED_DIGEST,
     STARTED_DIGEST,
     SUCCEEDED_DIGEST,
     TO_CANCEL_SQL,
     WAITING_DIGEST,
     WAITING_SQL,
 )
-from actorjobs._store.sql.new_rows import COLUMNS, DATED
+from actorjobs._store.sql.new_rows import COLUMNS, TIMESTAMP_COLUMNS
 from actorjobs._store.sql.rows import CLAIMED_SQL
 
 PRIORITIES = range(9, -1, -1)
 WAITING_STATES = ("scheduled", "queued", "retrying")
-ADD = f"INSERT INTO actorjobs_runs (namespace, {', '.join((*COLUMNS, *DATED))}) VALUES "
-ADD_ROW = f"({', '.join(['%s'] * (len(COLUMNS) + len(DATED) + 1))})"
+ADD = f"INSERT INTO actorjobs_runs (namespace, {', '.join((*COLUMNS, *TIMESTAMP_COLUMNS))}) VALUES "
+ADD_ROW = f"({', '.join(['%s'] * (len(COLUMNS) + len(TIMESTAMP_COLUMNS) + 1))})"
 
 HELD_KEYS = """
 SELECT idempotency_key FROM actorjobs_runs FORCE INDEX (actorjobs_runs_key)
-WHERE namespace = %s AND tenant = %s AND job = %s AND idempotency_key IN ({places}) LOCK IN SHARE MODE
+WHERE namespace = %s AND tenant = %s AND job = %s AND idempotency_key IN ({keys}) LOCK IN SHARE MODE
 """
 
-# For update: a dispatch may replace the run that it finds there, and two that share a lock cannot both do so.
+# Lock exclusively, because a dispatch may replace the run that it finds. Two dispatches
+# with a shared lock would block each other's update.
 HELD_DIGESTS = """
 SELECT unique_digest FROM actorjobs_runs FORCE INDEX (actorjobs_runs_unique)
-WHERE namespace = %s AND tenant = %s AND job = %s AND unique_digest IN ({places}) FOR UPDATE
+WHERE namespace = %s AND tenant = %s AND job = %s AND unique_digest IN ({keys}) FOR UPDATE
 """
 
 BAND = "FROM actorjobs_runs FORCE INDEX (actorjobs_runs_due) WHERE namespace = %s AND queue = %s AND state"
@@ -37,10 +39,12 @@ BAND = "FROM actorjobs_runs FORCE INDEX (actorjobs_runs_due) WHERE namespace = %
 IS_PAUSED = "EXISTS (SELECT 1 FROM actorjobs_queues WHERE namespace = %s AND name = %s AND is_paused)"
 
 
-def _bands(condition: str) -> str:
-    """Of each priority and waiting state the earliest time due: one seek in the index for each. No row if paused.
+def _build_bands_query(condition: str) -> str:
+    """Build a query for the earliest due time per priority and waiting state.
 
-    (Sorted by the priority too, which is one and the same: MySQL would read and sort the whole band without it.)
+    Each value takes one index seek, and a paused queue returns no rows. Ordering by the
+    constant priority seems redundant, but without it MySQL reads and sorts all runs of
+    that priority.
     """
     earliest = ", ".join(
         f"(SELECT available_at {BAND} = '{state}' AND partition_key = '' AND priority = band.priority {condition} "
@@ -53,7 +57,8 @@ SELECT UTC_TIMESTAMP(6), band.priority, {earliest}
 FROM ({priorities}) band WHERE NOT {IS_PAUSED} ORDER BY band.priority DESC"""
 
 
-EARLIEST, LATER = _bands(""), _bands("AND available_at > %s")
+EARLIEST = _build_bands_query("")
+LATER = _build_bands_query("AND available_at > %s")
 
 CLAIMABLE = """(expires_at IS NULL OR expires_at > %s) AND cancel_requested_at IS NULL"""
 
@@ -89,15 +94,15 @@ UPDATE actorjobs_runs SET state = 'running', attempt = attempt + 1, claimed_at =
 WHERE id IN ({{ids}})
 """
 
-HELD = f"""
+LOCK_RUNNING = f"""
 SELECT id, attempt, claimed_by, claimed_at, available_at, reason, {TO_CANCEL_SQL} AS is_to_cancel,
   UTC_TIMESTAMP(6) AS read_at
 FROM actorjobs_runs FORCE INDEX (PRIMARY) WHERE id IN ({{ids}}) AND state = 'running' ORDER BY id FOR UPDATE
 """
 
 END_ATTEMPT = """
-INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error, span_id,
-  trace_id)
+INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error,
+  span_id, trace_id)
 VALUES """
 END_ATTEMPT_ROW = f"({', '.join(['%s'] * 11)})"
 
@@ -131,9 +136,10 @@ UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (
     ended_at datetime(6) PATH '$.ended_at', is_finished int PATH '$.is_finished',
     error_group varchar(16) PATH '$.error_group', ends_expiry int PATH '$.ends_expiry')) d
   STRAIGHT_JOIN actorjobs_runs r FORCE INDEX (PRIMARY) ON r.id = d.run_id
-SET r.state = d.state, r.partition_key = '', r.failures = d.failures, r.lost_attempts = d.lost_attempts, r.result = d.result,
+SET r.state = d.state, r.partition_key = '', r.failures = d.failures, r.lost_attempts = d.lost_attempts,
+  r.result = d.result,
   r.reason = d.reason, r.error_group = d.error_group, r.expires_at = IF(d.ends_expiry, NULL, r.expires_at),
   r.attempted_at = d.attempted_at, r.available_at = d.available_at, r.finished_at = IF(d.is_finished, d.ended_at, NULL),
   r.seq = r.seq + 1 - d.is_finished, r.unique_digest = CASE WHEN d.state = 'succeeded' THEN {SUCCEEDED_DIGEST}
-    WHEN d.is_finished THEN {ENDED_DIGEST} ELSE {WAITING_DIGEST} END
+    WHEN d.is_finished THEN {FINISHED_DIGEST} ELSE {WAITING_DIGEST} END
 """

@@ -1,4 +1,4 @@
-"""PostgreSQL."""
+"""The PostgreSQL backend."""
 
 from __future__ import annotations
 

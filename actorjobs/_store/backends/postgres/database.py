@@ -1,7 +1,8 @@
-"""PostgreSQL through asyncpg.
+"""Connections to PostgreSQL through asyncpg.
 
-`LISTEN` and `NOTIFY` wake workers early: a notification that is lost costs one polling interval. Our own commits send
-`NOTIFY` afterwards, in a transaction of its own, because transactions that hold one commit one at a time.
+`LISTEN` and `NOTIFY` only wake workers early, so a lost notification delays a run by at
+most one poll interval. `NOTIFY` is sent in a separate transaction after the commit,
+because PostgreSQL serializes the commits of transactions that contain a notification.
 """
 
 from __future__ import annotations
@@ -28,8 +29,15 @@ from actorjobs._store.backends.postgres.dialect import CHANNEL, NOTIFY, direct_c
 from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.backends.postgres.failover import HOST_TIMEOUT_SECONDS, close_unresponsive, connect
 from actorjobs._store.schema.columns import EARLIEST, LATEST, MICROSECOND
-from actorjobs._store.sql.database import OnError, Only, OnNotification, Works, in_background
-from actorjobs._store.sql.pooled import ABANDONED_SECONDS, LISTENS, Connected, PooledDatabase, pool_options
+from actorjobs._store.sql.database import MarkHealthy, OnError, OnNotification, TransactionHint, in_background
+from actorjobs._store.sql.pooled import (
+    IDLE_TRANSACTION_SECONDS,
+    LISTENER_KEY,
+    Connected,
+    PooledDatabase,
+    describe_option,
+    pool_options,
+)
 from actorjobs._tasks import start_task, wait_for_event
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
@@ -39,22 +47,22 @@ T = TypeVar("T")
 STATEMENT_TIMEOUT_SECONDS = 30.0
 CONNECT_TIMEOUT_SECONDS = 10.0
 ECHO_SECONDS = 5.0
-"""How long our own notifications may take before they count as lost."""
+"""The time that a test notification (an echo) may take before it counts as lost."""
 ECHO_TRIES = 5
 LISTEN_CHECK_SECONDS = 20.0
-"""How often a connection that hears nothing is checked."""
+"""The interval between checks of a listener that receives no notifications."""
 _SESSION = {
     "default_transaction_isolation": "read committed",
     "enable_seqscan": "off",
     "jit": "off",
-    "idle_in_transaction_session_timeout": f"{ABANDONED_SECONDS}s",
+    "idle_in_transaction_session_timeout": f"{IDLE_TRANSACTION_SECONDS}s",
 }
 _IF_READ_COMMITTED = "SELECT WHERE current_setting('default_transaction_isolation') = 'read committed'"
 _ECHO = "-/"
-"""A topic in no namespace."""
+"""The topic for test notifications. It belongs to no namespace."""
 _LOST_STATEMENT = frozenset({"26000", "42P05"})
-_ABOUT_VALUES = ("22", "23", "54")
-"""The classes of SQLSTATEs that are about the values of a statement: data, constraints, limits."""
+_DATA_ERROR_CLASSES = ("22", "23", "54")
+"""The SQLSTATE classes for invalid data, constraint violations, and exceeded limits."""
 DEFAULT_PORT = 5432
 _SSL_MODES = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 _SESSION_ATTRIBUTES = ("any", "read-write", "read-only", "primary", "standby", "prefer-standby")
@@ -62,10 +70,13 @@ _OPTIONS = ("sslmode", "prepared_statements", "target_session_attrs", "applicati
 
 
 class _Direct:
-    """Executes text statements by the driver itself, each committed at once, or all of them on one connection of the
-    pool. Other statements go by SQLAlchemy.
+    """A stand-in for a connection that sends text statements straight to the driver.
 
-    For a group of fifty runs SQLAlchemy's own work, from the connection to the result, costs as much as the statement.
+    Each statement autocommits, except inside `begin`, where all statements share one
+    pooled connection. Statements other than text go through SQLAlchemy.
+
+    For a group of fifty runs, SQLAlchemy's overhead costs as much as the statement
+    itself.
     """
 
     def __init__(self, engine: Engine, pooled: Any = None) -> None:
@@ -86,8 +97,9 @@ class _Direct:
         try:
             return await_only(driver.fetch(sql, *[values[name] for name in names]))
         except BaseException as error:
-            is_answer = hasattr(error, "sqlstate") or isinstance(error, ValueError)
-            is_lost = driver.is_closed() or not is_answer  # canceled or timed out: the connection may still be busy
+            has_response = hasattr(error, "sqlstate") or isinstance(error, ValueError)
+            # After a cancellation or timeout, the connection may still be busy.
+            is_lost = driver.is_closed() or not has_response
             if is_lost:
                 pooled.invalidate(error)
             if not isinstance(error, Exception) or isinstance(error, TimeoutError | OSError):
@@ -99,54 +111,59 @@ class _Direct:
 
     @contextmanager
     def begin(self) -> Generator[Any]:
-        """A transaction of text statements."""
+        """Open a transaction that accepts only text statements."""
         pooled: Any = self._engine.pool.connect()
         try:
-            on_connection = _Direct(self._engine, pooled)
-            on_connection._compiled = self._compiled
-            on_connection.execute(_BEGIN)
+            transaction = _Direct(self._engine, pooled)
+            transaction._compiled = self._compiled
+            transaction.execute(_BEGIN)
             try:
-                yield on_connection
+                yield transaction
             except BaseException:
                 if pooled.is_valid:
-                    on_connection.execute(_ROLLBACK)
+                    transaction.execute(_ROLLBACK)
                 raise
-            on_connection.execute(_COMMIT)
+            transaction.execute(_COMMIT)
         finally:
             pooled.close()
 
 
-_BEGIN, _COMMIT, _ROLLBACK = text("BEGIN ISOLATION LEVEL READ COMMITTED"), text("COMMIT"), text("ROLLBACK")
+_BEGIN = text("BEGIN ISOLATION LEVEL READ COMMITTED")
+_COMMIT = text("COMMIT")
+_ROLLBACK = text("ROLLBACK")
 
 
 _EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
 
 
-def _time_written(at: datetime) -> tuple[int]:
+def _encode_timestamp(at: datetime) -> tuple[int]:
     return ((at - _EPOCH) // MICROSECOND,)
 
 
-def _time_read(micros: tuple[int]) -> datetime:
+def _decode_timestamp(micros: tuple[int]) -> datetime:
     try:
         return _EPOCH + timedelta(microseconds=micros[0])
     except OverflowError:
         return LATEST if micros[0] > 0 else EARLIEST
 
 
-async def _connected(on_other_isolation: Callable[[], None], /, **options: Any) -> Any:
-    """A connection whose plans go by index, and that can read every time that PostgreSQL can keep.
+async def _connect_and_configure(on_other_isolation: Callable[[], None], /, **options: Any) -> Any:
+    """Open a connection that prefers index scans and can decode any timestamp.
 
-    A plan is kept for as long as the connection has no new statistics. Made on an empty table it would read the whole
-    table, and go on doing so when a hundred thousand runs have come. Behind a proxy the settings
-    would change the sessions of other programs.
+    PostgreSQL caches a query plan until the table's statistics change. A plan made for
+    an empty table would use a sequential scan, and keep using it after a hundred
+    thousand runs have arrived. The settings are skipped behind a proxy, where they
+    would affect other clients' sessions.
 
-    Calls `on_other_isolation` if the session's default isolation level is still not READ COMMITTED.
+    `on_other_isolation` is called if the session's default isolation level is still not
+    READ COMMITTED.
     """
     connection = await connect(**options)
     try:
-        # Else one time after the year 9999 makes a whole result unreadable.
+        # Otherwise, one timestamp after the year 9999 would make a whole result
+        # unreadable.
         await connection.set_type_codec(
-            "timestamptz", schema="pg_catalog", format="tuple", encoder=_time_written, decoder=_time_read
+            "timestamptz", schema="pg_catalog", format="tuple", encoder=_encode_timestamp, decoder=_decode_timestamp
         )
         settings = ", ".join(f"set_config('{name}', '{value}', false)" for name, value in _SESSION.items())
         if (
@@ -167,29 +184,31 @@ class PostgresDatabase(PooledDatabase):
     _lock_timeout_ends_transaction = True
 
     def __init__(self, url: URL) -> None:
-        address, options, pool, listen = _driver_settings(url)
-        level = "READ COMMITTED"  # whatever the server's default is: a statement has to see what is committed by then
-        options_of_ours = options | {"async_creator_fn": partial(_connected, self._disable_autocommit)}
-        engine = create_engine(address, isolation_level=level, connect_args=options_of_ours, **pool)
-        super().__init__(url, engine, for_application=lambda: create_engine(address, connect_args=options, **pool))
+        driver_url, options, pool, listen = _driver_settings(url)
+        # Override the server's default, because each statement must see the latest
+        # commits.
+        level = "READ COMMITTED"
+        store_options = options | {"async_creator_fn": partial(_connect_and_configure, self._disable_autocommit)}
+        engine = create_engine(driver_url, isolation_level=level, connect_args=store_options, **pool)
+        super().__init__(url, engine, for_application=lambda: create_engine(driver_url, connect_args=options, **pool))
         self._has_prepared = self.has_autocommit = "statement_cache_size" not in options
-        committing = engine.execution_options(isolation_level="AUTOCOMMIT")
-        self._direct = _Direct(committing)
-        self._reading = committing if self._has_prepared else engine
+        autocommit_engine = engine.execution_options(isolation_level="AUTOCOMMIT")
+        self._direct = _Direct(autocommit_engine)
+        self._reading = autocommit_engine if self._has_prepared else engine
         self._listening = engine
         if listen is not None:
-            self._listening = create_engine(address, poolclass=NullPool, connect_args=options | listen)
+            self._listening = create_engine(driver_url, poolclass=NullPool, connect_args=options | listen)
             event.listen(self._listening, "do_connect", self._connect)
         self._notifying: asyncio.Task[None] | None = None
-        self._news: dict[str, float] = {}
+        self._pending: dict[str, float] = {}
         if isinstance(options.get("host"), list):
-            self._when_late = HOST_TIMEOUT_SECONDS, self._check_servers
+            self._slow_callback = HOST_TIMEOUT_SECONDS, self._check_servers
         self._connections = WeakSet[Any]()
         self._checking: asyncio.Task[None] | None = None
-        event.listen(engine, "connect", self._remember)
+        event.listen(engine, "connect", self._track_connection)
 
     def _disable_autocommit(self) -> None:
-        """Run every statement in a transaction that names its isolation level.
+        """Run every statement in a transaction with an explicit isolation level.
 
         A pooler's server sessions are shared with other clients, so their default must
         not be changed, and a single statement cannot choose its own level.
@@ -197,100 +216,126 @@ class PostgresDatabase(PooledDatabase):
         self.has_autocommit = False
         self._reading = self._engine
 
-    def _translated(self, error: Exception) -> Exception:
-        # A dying connection. Older SQLAlchemy lets these through.
+    def _translate_error(self, error: Exception) -> Exception:
+        # These errors indicate a dying connection. Older versions of SQLAlchemy do not
+        # wrap them.
         if type(error).__name__ in ("InternalClientError", "ConnectionDoesNotExistError"):
             error = ConnectionError(error)
-        found = super()._translated(error)
+        translated = super()._translate_error(error)
         if isinstance(error, DBAPIError) and ERRORS.code(error) in _LOST_STATEMENT and self._has_prepared:
-            return StoreUnavailable(f"{found}. Behind a PgBouncer add ?prepared_statements=off to the store's address")
-        return found
+            return StoreUnavailable(
+                f"{translated}. If you use PgBouncer, add ?prepared_statements=off to the database URL."
+            )
+        return translated
 
     def is_data_error(self, error: DBAPIError) -> bool:
         state = ERRORS.code(error)
-        # Without a state it is the driver that cannot send the value.
-        return state.startswith(_ABOUT_VALUES) if isinstance(state, str) else isinstance(error.orig, ValueError)
+        # An error without a SQLSTATE comes from the driver, which may be unable to
+        # encode a value.
+        return state.startswith(_DATA_ERROR_CLASSES) if isinstance(state, str) else isinstance(error.orig, ValueError)
 
     async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
-        """Each statement sees what is committed by then, also in a transaction: so none is begun."""
-        return await self._answered(self._reading.connect, work, throttled=throttled)
+        """Run read-only `work`, without a transaction where possible.
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, throttled: bool = False) -> T:
+        Under READ COMMITTED, a transaction would not give it a consistent snapshot
+        anyway.
+        """
+        return await self._run_transaction(self._reading.connect, work, throttled=throttled)
+
+    async def write(
+        self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
+    ) -> T:
         connected: Connected = self._engine.begin
-        if only == "one statement" and self.has_autocommit:  # else a proxy may take two servers for its two halves
-            # One round trip instead of three: no BEGIN before the statement, no COMMIT after it.
+        # Without a transaction, a proxy may prepare a statement on one server
+        # connection and execute it on another.
+        if only == "one statement" and self.has_autocommit:
+            # Without BEGIN and COMMIT, this takes one round trip instead of three.
             connected = partial(nullcontext, self._direct)
         elif only == "text" and self._has_prepared:
             connected = self._direct.begin
         elif only == "one write" and self.has_autocommit:
             connected = self._reading.connect
-        return await self._answered(connected, work, throttled=throttled)
+        return await self._run_transaction(connected, work, throttled=throttled)
 
-    def _remember(self, connection: Any, _record: Any) -> None:
+    def _track_connection(self, connection: Any, _record: Any) -> None:
         self._connections.add(connection.driver_connection)
 
     def _check_servers(self) -> None:
         if self._checking is None or self._checking.done():
-            self._checking = start_task(close_unresponsive([*self._connections]), name="actorjobs-check-servers")
+            self._checking = start_task(close_unresponsive(list(self._connections)), name="actorjobs-check-servers")
 
     def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:
         return in_background(partial(self._listen, on_notification))
 
-    async def _listen(self, on_notification: OnNotification, works: Works) -> None:
-        """Keep one connection listening. While there is none, workers find new runs by polling."""
+    async def _listen(self, on_notification: OnNotification, mark_healthy: MarkHealthy) -> None:
+        """Keep one connection listening. Workers rely on polling during an outage."""
         while True:
             with suppress_instrumentation():
-                await self._listen_once(on_notification, works)
+                await self._listen_once(on_notification, mark_healthy)
             on_notification(None)
-            await asyncio.sleep(random.uniform(0.02, 0.2))  # soon: a canceled statement may have closed it
+            # Reconnect quickly, because the connection may have been closed merely by a
+            # canceled statement.
+            await asyncio.sleep(random.uniform(0.02, 0.2))
 
-    async def _listen_once(self, on_notification: OnNotification, works: Works) -> None:
-        """A connection of the pool that leads to the server itself goes back there: it listens between transactions."""
-        ended, heard = asyncio.Event(), asyncio.Event()
+    async def _listen_once(self, on_notification: OnNotification, mark_healthy: MarkHealthy) -> None:
+        """Listen on one connection until it closes.
 
-        def on_end(_connection: Any) -> None:
-            ended.set()
+        If a pooled connection reaches the server without a proxy, it is returned to the
+        pool and listens between transactions.
+        """
+        closed = asyncio.Event()
+        received = asyncio.Event()
+
+        def on_close(_connection: Any) -> None:
+            closed.set()
 
         def on_notify(_connection: Any, _pid: int, _channel: str, text: str) -> None:
-            heard.set()
-            if text != _ECHO and not ended.is_set():
+            received.set()
+            if text != _ECHO and not closed.is_set():
                 on_notification(text)
 
         pooled: Any = None
         try:
-            async with self._turns:
+            async with self._slots:
                 pooled = await greenlet_spawn(self._listening.pool.connect)
                 raw = pooled.driver_connection
-                raw.add_termination_listener(on_end)
+                raw.add_termination_listener(on_close)
                 await raw.add_listener(CHANNEL, on_notify)
                 if (
                     self._listening is self._engine
                     and await raw.execute(direct_connection_query(raw, "")) == "SELECT 1"
                 ):
-                    pooled.info[LISTENS] = True
-                    shared, pooled = pooled, None
+                    pooled.info[LISTENER_KEY] = True
+                    shared = pooled
+                    pooled = None
                     await greenlet_spawn(shared.close)
             on_notification(None)
             if pooled is not None:
-                await self._check_echo(heard, ended)
-            while not ended.is_set():
-                works()
-                # A proxy may drop the idle connection without telling either end. All workers hear the echo of one.
-                heard.clear()
-                await wait_for_event(ended, LISTEN_CHECK_SECONDS * random.uniform(1.0, 1.5))
-                if not heard.is_set():
-                    await self._check_echo(heard, ended)
+                await self._check_echo(received, closed)
+            while not closed.is_set():
+                mark_healthy()
+                # A proxy may silently drop an idle connection. Every worker receives
+                # each echo, so one worker's check is enough for all of them.
+                received.clear()
+                await wait_for_event(closed, LISTEN_CHECK_SECONDS * random.uniform(1.0, 1.5))
+                if not received.is_set():
+                    await self._check_echo(received, closed)
         except StoreUnavailable:
-            if pooled is None:  # it may be in use, so the pool has to replace it
-                self._distrusted_at = time.monotonic()
+            # The connection may be in use, so leave its replacement to the pool.
+            if pooled is None:
+                self._invalidated_at = time.monotonic()
             raise
         finally:
-            ended.set()
+            closed.set()
             if pooled is not None:
                 await greenlet_spawn(pooled.invalidate)
 
-    async def _check_echo(self, heard: asyncio.Event, ended: asyncio.Event) -> None:
-        """`StoreUnavailable` if our own notifications do not arrive. One may be lost while the server restarts."""
+    async def _check_echo(self, received: asyncio.Event, closed: asyncio.Event) -> None:
+        """Check that a test notification arrives, retrying in case the server restarts.
+
+        Raises:
+            StoreUnavailable: The notification could not be sent or did not arrive.
+        """
         failure: StoreUnavailable | None = None
         for _ in range(ECHO_TRIES):
             try:
@@ -300,29 +345,31 @@ class PostgresDatabase(PooledDatabase):
                 failure = None
             except StoreUnavailable as error:
                 failure = error
-            if await wait_for_event(heard, ECHO_SECONDS / ECHO_TRIES) or ended.is_set():
+            if await wait_for_event(received, ECHO_SECONDS / ECHO_TRIES) or closed.is_set():
                 return
-        if failure is not None:  # an unsent notification says nothing about the listener
+        # A notification that was never sent does not prove that the listener is broken.
+        if failure is not None:
             raise failure
         if self._listening is not self._engine:
             raise StoreUnavailable(
-                "PostgreSQL's notifications do not arrive at the listen= address, so runs start up to a second late. "
-                "Check that listen= names the primary server itself, not a pooler"
+                "PostgreSQL notifications are not reaching the listen= host, so runs may start up to a second late. "
+                "Check that listen= points to the primary server rather than a connection pooler."
             )
         raise StoreUnavailable(
-            "PostgreSQL's notifications do not arrive, as behind PgBouncer: runs start up to a second late. Add "
-            "?listen=HOST:PORT of the server itself to the store's address"
+            "PostgreSQL notifications are not arriving, so runs may start up to a second late. This is typical "
+            "behind PgBouncer. Add ?listen=HOST:PORT to the database URL, with the host and port of the server itself."
         )
 
     def notify(self, topic: str, count: float) -> None:
-        """Notify workers that listen, at most every two milliseconds."""
-        self._news[topic] = self._news.get(topic, 0) + count
+        """Notify listening workers, at most once every two milliseconds."""
+        self._pending[topic] = self._pending.get(topic, 0) + count
         if self._notifying is None or self._notifying.done():
-            self._notifying = start_task(self._notify(), name="actorjobs-notify")
+            self._notifying = start_task(self._send_pending(), name="actorjobs-notify")
 
-    async def _notify(self) -> None:
-        while self._news:
-            values, self._news = notify_parameters(self._news), {}
+    async def _send_pending(self) -> None:
+        while self._pending:
+            values = notify_parameters(self._pending)
+            self._pending = {}
             with suppress(ActorJobsError):
                 await self.write(methodcaller("execute", NOTIFY, values), only="one statement")
             await asyncio.sleep(0.002)
@@ -340,19 +387,23 @@ class PostgresDatabase(PooledDatabase):
 
 
 class _Settings(NamedTuple):
-    """What an address says, in the words of the driver."""
+    """The driver settings parsed from a database URL."""
 
     url: URL
     options: dict[str, Any]
     pool: dict[str, int | float]
     listen: dict[str, Any] | None
-    """What is different for the connection that listens."""
+    """The options that differ for the listening connection."""
 
 
 def _driver_settings(url: URL) -> _Settings:
-    """What libpq's users write in the query string, and options of our own. `InvalidOption`."""
+    """Parse the libpq and actorjobs options in a URL.
+
+    Raises:
+        InvalidOption: The URL has no database name or has an invalid option.
+    """
     if url.database in (None, ""):
-        raise InvalidOption("the store's address names no database: postgresql://user:password@host/database")
+        raise InvalidOption("The database URL has no database name. Expected postgresql://user:password@host/database.")
     query = dict(url.query)
     options: dict[str, Any] = {
         "async_creator_fn": connect,
@@ -360,17 +411,19 @@ def _driver_settings(url: URL) -> _Settings:
         "command_timeout": STATEMENT_TIMEOUT_SECONDS,
         "server_settings": {"application_name": query.pop("application_name", "actorjobs")},
     }
-    if (mode := _one_of(query, "sslmode", _SSL_MODES)) is not None:
+    mode = _pop_choice(query, "sslmode", _SSL_MODES)
+    if mode is not None:
         options["ssl"] = mode
-    if _one_of(query, "prepared_statements", ("on", "off")) == "off":
-        # For PgBouncer in transaction mode, where a prepared statement may be gone at the next use.
+    if _pop_choice(query, "prepared_statements", ("on", "off")) == "off":
+        # With PgBouncer in transaction mode, a prepared statement may be gone by its
+        # next use.
         options |= {"statement_cache_size": 0, "prepared_statement_cache_size": 0}
     port = query.pop("port", url.port or DEFAULT_PORT)
     hosts = query.pop("host", url.host)
-    session = _one_of(query, "target_session_attrs", _SESSION_ATTRIBUTES)
+    session = _pop_choice(query, "target_session_attrs", _SESSION_ATTRIBUTES)
     if isinstance(hosts, tuple):
-        options |= _hosts(hosts, port) | {"timeout": HOST_TIMEOUT_SECONDS}
-        session = session or "read-write"  # of several servers only one takes writes
+        options |= _parse_hosts(hosts, port) | {"timeout": HOST_TIMEOUT_SECONDS}
+        session = session or "read-write"  # Only one of the servers accepts writes.
     elif hosts is not None:
         options |= {"host": hosts, "port": int(str(port))}
     if session is not None:
@@ -379,26 +432,28 @@ def _driver_settings(url: URL) -> _Settings:
     pool = pool_options(query)
     if query:
         raise InvalidOption(
-            f"unknown option {sorted(query)[0]!r} in the store's address: it takes {', '.join(_OPTIONS)}"
+            f"Unknown option {sorted(query)[0]!r} in the database URL. Expected one of: {', '.join(_OPTIONS)}."
         )
     return _Settings(
         url=url.set(drivername="postgresql+asyncpg", query={}),
         options=options,
         pool=pool,
-        listen=None if listen is None else _hosts((str(listen),), port),
+        listen=None if listen is None else _parse_hosts((str(listen),), port),
     )
 
 
-def _one_of(query: dict[str, Any], name: str, known: Sequence[str]) -> str | None:
+def _pop_choice(query: dict[str, Any], name: str, choices: Sequence[str]) -> str | None:
     value: str | None = query.pop(name, None)
-    if value is not None and value not in known:
-        raise InvalidOption(f"{name} is one of {', '.join(known)}")
+    if value is not None and value not in choices:
+        raise InvalidOption(f"{name} must be one of: {', '.join(choices)}. Got {describe_option(value)}.")
     return value
 
 
-def _hosts(hosts: Sequence[str], port: Any) -> dict[str, Any]:
-    """`host` or `host:port`, each tried in turn."""
-    found = [host.rpartition(":") if ":" in host and not host.endswith("]") else (host, "", port) for host in hosts]
-    if not all(host and str(number).isdecimal() and 0 < int(number) < 65536 for host, _, number in found):
-        raise InvalidOption("a host of the store's address, or of listen=, is a name or name:port (1 to 65535)")
-    return {"host": [host.strip("[]") for host, _, _ in found], "port": [int(number) for _, _, number in found]}
+def _parse_hosts(hosts: Sequence[str], port: Any) -> dict[str, Any]:
+    """Parse `host` or `host:port` strings into the driver's host and port lists."""
+    parsed = [host.rpartition(":") if ":" in host and not host.endswith("]") else (host, "", port) for host in hosts]
+    if not all(host and str(number).isdecimal() and 0 < int(number) < 65536 for host, _, number in parsed):
+        raise InvalidOption(
+            "Each host in the database URL or in listen= must be NAME or NAME:PORT, with a port between 1 and 65535."
+        )
+    return {"host": [host.strip("[]") for host, _, _ in parsed], "port": [int(number) for _, _, number in parsed]}

@@ -1,6 +1,10 @@
-"""SQL for PostgreSQL. Claiming, inserting and settling take one round trip for a group, with its rows as a JSON array.
+"""The dialect for PostgreSQL.
 
-Every group statement locks its rows in the order of their ids: two that do not will deadlock within seconds.
+Inserting, claiming, and settling each take one round trip per group of runs. The
+group's rows are sent as a JSON array.
+
+Every statement that handles a group must lock its rows in ID order. Two statements that
+use different orders deadlock within seconds under load.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import RunState
 from actorjobs._store.schema.columns import UtcDateTime
 from actorjobs._store.schema.tables import (
-    ENDED_DIGEST,
+    FINISHED_DIGEST,
     FRESH_SECONDS,
     RESPONSIVE_SQL,
     SENT,
@@ -44,14 +48,15 @@ from actorjobs._store.schema.tables import (
     runs,
 )
 from actorjobs._store.sql.dialect import Dialect
-from actorjobs._store.sql.new_rows import COLUMNS, DATED, OWN_COLUMNS, New
+from actorjobs._store.sql.new_rows import COLUMNS, PER_RUN_COLUMNS, TIMESTAMP_COLUMNS, NewRun
 from actorjobs._store.sql.rows import CLAIMED_SQL, MessageRow, ProgressRow, StepRow, row_to_claim, settled_row
 from actorjobs._store.sql.syntax import SqlSyntax
 from actorjobs._support.clock import Clock
 from actorjobs.errors import ActorJobsError
 
-# Under a virtual clock the time is a value; else the database's own, read once per statement. A bare call of the
-# volatile function would be evaluated for every row, and no index could serve it.
+# A virtual clock's time is bound as a parameter. Otherwise, a subquery reads the
+# server's time once per statement. A bare call to the volatile function would be
+# evaluated for every row and could not use an index.
 REAL_NOW = "(SELECT clock_timestamp())"
 BOUND_NOW = "CAST(:now AS timestamptz)"
 _NOW = select(func.clock_timestamp(type_=UtcDateTime))
@@ -59,32 +64,39 @@ _NOW = select(func.clock_timestamp(type_=UtcDateTime))
 CHANNEL = "actorjobs"
 FEW_RUNS = 20
 NOTIFY = text(f"""
-SELECT pg_notify('{CHANNEL}', news.key || coalesce((
+SELECT pg_notify('{CHANNEL}', topic.key || coalesce((
   SELECT ' ' || array_to_string((array_agg(id))[1:named], ' ') FROM (
     SELECT id FROM actorjobs_workers w
-    WHERE named > 0 AND namespace = split_part(news.key, '/', 1) AND {RESPONSIVE_SQL}
+    WHERE named > 0 AND namespace = split_part(topic.key, '/', 1) AND {RESPONSIVE_SQL}
       AND last_heartbeat_at > now() - interval '{FRESH_SECONDS} seconds'
-      AND strpos(queues, ' ' || split_part(news.key, '/', 2) || ' ') > 0
+      AND strpos(queues, ' ' || split_part(topic.key, '/', 2) || ' ') > 0
     ORDER BY random() LIMIT named + 1) chosen
   HAVING count(*) > named), ''))
-FROM json_each_text(CAST(:news AS json)) news, CAST(news.value AS int) named
+FROM json_each_text(CAST(:topics AS json)) topic, CAST(topic.value AS int) named
 """)
-"""Tells all workers that listen of topics like `namespace/queue`. If a queue has more workers than are needed, some are
-named after the topic, by chance. Send it after the commit: transactions that hold one commit one at a time."""
+"""The statement that notifies listening workers of topics such as `namespace/queue`.
+
+If a queue has more workers than are needed, the notification lists the IDs of a random
+subset of them after the topic. Send this after the commit, because PostgreSQL
+serializes the commits of transactions that contain a notification.
+"""
 
 
 def notify_parameters(counts: Mapping[str, float]) -> dict[str, str]:
-    """The parameters of `NOTIFY` for so many runs in each topic."""
-    named = {topic: int(count) + 1 if count <= FEW_RUNS else 0 for topic, count in counts.items()}
-    return {"news": orjson.dumps(named).decode()}
+    """Build the parameters of `NOTIFY` from the number of due runs per topic."""
+    recipients = {topic: int(count) + 1 if count <= FEW_RUNS else 0 for topic, count in counts.items()}
+    return {"topics": orjson.dumps(recipients).decode()}
 
 
 def direct_connection_query(driver_connection: Any, values: str) -> str:
-    """A query that has no row behind a proxy like PgBouncer, which shows another process id."""
+    """Build a query that selects `values`, but returns no row behind a proxy.
+
+    A proxy such as PgBouncer reports a different process ID than the server does.
+    """
     return f"SELECT {values} WHERE pg_backend_pid() = {driver_connection.get_server_pid()}"
 
 
-def _typed(column: str) -> str:
+def _column_definition(column: str) -> str:
     match runs.c[column].type:
         case Integer():
             return f"{column} int"
@@ -94,7 +106,8 @@ def _typed(column: str) -> str:
             return f"{column} text"
 
 
-# All that is worked out is worked out in `d`, where runs that are alike have a single row.
+# Compute all values in `d`. Runs that differ only in `PER_RUN_COLUMNS` share a single
+# row there, so their values are computed once.
 _ADD = f"""
 WITH d AS MATERIALIZED (
   SELECT d.*, t.now, greatest(t.now + coalesce(d.delay, 0) * interval '1 second', d.run_at) AS due,
@@ -102,42 +115,55 @@ WITH d AS MATERIALIZED (
     t.now + d.key_expires_in * interval '1 second' AS key_expires_at,
     d.unique_digest || coalesce('.' || CAST(floor(extract(epoch FROM t.now) / d.period) AS int8), '') AS digest
   FROM json_to_recordset(CAST(:rows AS json)) AS d
-    ({", ".join(map(_typed, COLUMNS))}, delay float8, run_at timestamptz, expires_in float8, key_expires_in float8,
-    period float8),
+    ({", ".join(map(_column_definition, COLUMNS))}, delay float8, run_at timestamptz, expires_in float8,
+    key_expires_in float8, period float8),
     (SELECT {{now}} AS now) t)
-INSERT INTO actorjobs_runs ({", ".join((*COLUMNS, *DATED))}, namespace)
+INSERT INTO actorjobs_runs ({", ".join((*COLUMNS, *TIMESTAMP_COLUMNS))}, namespace)
 SELECT %s, CASE WHEN d.due > d.now THEN 'scheduled' ELSE 'queued' END, d.now, d.due, d.expires_at, d.key_expires_at, :ns
 FROM d %s
 """
-_OF_EACH = {column: f"d.{column}" for column in COLUMNS} | {"unique_digest": "d.digest"}
+_SELECT_EXPRESSIONS = {column: f"d.{column}" for column in COLUMNS} | {"unique_digest": "d.digest"}
 _ADD_EACH = _ADD % (
-    ", ".join(_OF_EACH.values()),
+    ", ".join(_SELECT_EXPRESSIONS.values()),
     "ORDER BY d.idempotency_key, d.unique_digest, d.tenant, d.job, d.id ON CONFLICT DO NOTHING RETURNING id",
 )
-_ADD_ALIKE = _ADD % (
-    ", ".join((_OF_EACH | {column: f"own.{column}" for column in OWN_COLUMNS}).values()),
-    f", unnest({', '.join(f'string_to_array(:{column}, chr(10))' for column in OWN_COLUMNS)})"
-    f" AS own ({', '.join(OWN_COLUMNS)})",
+_ADD_UNIFORM = _ADD % (
+    ", ".join((_SELECT_EXPRESSIONS | {column: f"own.{column}" for column in PER_RUN_COLUMNS}).values()),
+    f", unnest({', '.join(f'string_to_array(:{column}, chr(10))' for column in PER_RUN_COLUMNS)})"
+    f" AS own ({', '.join(PER_RUN_COLUMNS)})",
 )
 
 _IS_PAUSED = "EXISTS (SELECT 1 FROM actorjobs_queues WHERE namespace = :ns AND name = :queue AND is_paused)"
 
 
 MAX_CONCURRENT_CLAIMS = 16
-"""Each claim passes over the rows that others have locked. Hundreds at once in one queue would do little else."""
-INITIAL_BACKOFF, MAX_BACKOFF = 0.05, 1.0
-"""A claim without a turn is repeated after a random pause, which doubles each time."""
+"""The maximum number of concurrent claims per queue.
+
+Each claim scans past the rows that other claims have locked. Hundreds of concurrent
+claims would spend most of their time on that.
+"""
+# A claim that exceeds the concurrency limit is retried with jittered exponential backoff.
+INITIAL_BACKOFF = 0.05
+MAX_BACKOFF = 1.0
 
 
-# Without a turn the result is one row of NULLs.
-# One index seek per priority, highest first, and none after the limit is reached: a single ordered scan would read all
-# runs of a higher priority that are not due yet. The ids found are not joined: the planner expects one row of the
-# search, and in a store of a million runs it would then look up all the ids again for each row.
-def _claim(lost_attempts: str) -> str:
+def _build_claim(lost_attempts: str) -> str:
+    """Build the claim statement, given the comparison operator for `lost_attempts`.
+
+    If `MAX_CONCURRENT_CLAIMS` other claims are running, the statement returns one row
+    of NULLs.
+
+    It does one index seek per priority, highest first, and stops at the limit. A single
+    ordered scan would read every higher-priority run that is not due yet.
+
+    The IDs are passed as an array instead of being joined. The planner expects the
+    search to return one row, so with a million runs it would look up all IDs again per
+    row.
+    """
     return f"""
 WITH turn AS MATERIALIZED (
   SELECT EXISTS (SELECT 1 FROM generate_series(1, {MAX_CONCURRENT_CLAIMS}) AS number WHERE pg_try_advisory_xact_lock(
-    hashtext('actorjobs ' || CAST(:ns AS varchar) || '/' || CAST(:queue AS varchar)), number)) AS is_ours),
+    hashtext('actorjobs ' || CAST(:ns AS varchar) || '/' || CAST(:queue AS varchar)), number)) AS is_owned),
 due AS MATERIALIZED (
   SELECT one.id FROM generate_series(9, 0, -1) AS band (priority) CROSS JOIN LATERAL (
     SELECT id FROM actorjobs_runs
@@ -148,17 +174,18 @@ due AS MATERIALIZED (
       AND cancel_requested_at IS NULL AND lost_attempts {lost_attempts} 2 AND job = ANY(:jobs)
       AND (version = 1 OR version <= CAST(CAST(:versions AS jsonb) ->> job AS int))
     ORDER BY available_at LIMIT :limit FOR UPDATE SKIP LOCKED) one
-  LIMIT (CASE WHEN {_IS_PAUSED} OR NOT (SELECT is_ours FROM turn) THEN 0 ELSE :limit END)),
+  LIMIT (CASE WHEN {_IS_PAUSED} OR NOT (SELECT is_owned FROM turn) THEN 0 ELSE :limit END)),
 claimed AS (
   UPDATE actorjobs_runs r SET state = 'running', attempt = attempt + 1, claimed_at = {{now}}, claimed_by = :owner,
     attempted_at = NULL, progress = NULL, unique_digest = {STARTED_DIGEST}
   WHERE r.id = ANY (ARRAY(SELECT id FROM due))
   RETURNING {CLAIMED_SQL})
-SELECT claimed.* FROM turn LEFT JOIN claimed ON true WHERE claimed.id IS NOT NULL OR NOT is_ours
+SELECT claimed.* FROM turn LEFT JOIN claimed ON true WHERE claimed.id IS NOT NULL OR NOT is_owned
 """
 
 
-_CLAIM_DUE, _CLAIM_POISON_CANDIDATES = _claim("<"), _claim(">=")
+_CLAIM_DUE = _build_claim("<")
+_CLAIM_POISON_CANDIDATES = _build_claim(">=")
 
 _NEXT = f"""
 SELECT CAST(extract(epoch FROM min(one.due) - {{now}}) AS float8) AS next_due,
@@ -172,21 +199,22 @@ FROM generate_series(0, 9) AS band (priority) CROSS JOIN LATERAL (
 WHERE NOT {_IS_PAUSED}
 """
 
-# Rows are found and locked by their ids alone: with more conditions the planner uses another index as long as it has no
-# statistics of the table. The fence is checked on the locked rows, and later steps use only the rows that passed. The
-# outer join and the flag are for the planner too: it expects one row of an inner join, and then sorts all the ids for
-# each row.
+# Rows are found and locked by ID alone. With more conditions, the planner picks another
+# index until the table has statistics. The fencing token is checked on the locked rows,
+# and later clauses use only the rows that pass. The outer join and its flag also guide
+# the planner, which would expect one row from an inner join and then sort all IDs once
+# per row.
 _SETTLE = f"""
 WITH t AS MATERIALIZED (SELECT {{now}} AS now),
 d AS MATERIALIZED (
   SELECT * FROM json_to_recordset(CAST(:rows AS json)) AS d (run_id text, attempt int, owner text, outcome text,
-    state text, is_finished bool, delay float8, failures int, lost_attempts int, reason text, result text, error text, actor text,
-    started_after float8, span_id text, trace_id text, error_group text, ends_expiry bool)),
+    state text, is_finished bool, delay float8, failures int, lost_attempts int, reason text, result text, error text,
+    actor text, started_after float8, span_id text, trace_id text, error_group text, ends_expiry bool)),
 found AS MATERIALIZED (
   SELECT id, attempt, claimed_by, state, {TO_CANCEL_SQL} AS is_to_cancel FROM actorjobs_runs
   WHERE id = ANY (ARRAY(SELECT run_id FROM d)) ORDER BY id FOR UPDATE),
 locked AS MATERIALIZED (
-  SELECT d.*, r.is_to_cancel AND d.state <> 'succeeded' AS is_canceled, r.id IS NOT NULL AS is_ours
+  SELECT d.*, r.is_to_cancel AND d.state <> 'succeeded' AS is_canceled, r.id IS NOT NULL AS is_owned
   FROM d LEFT JOIN found r
     ON d.run_id = r.id AND d.attempt = r.attempt AND d.owner = r.claimed_by AND r.state = 'running'),
 settled AS (
@@ -200,9 +228,9 @@ settled AS (
     expires_at = CASE WHEN l.ends_expiry THEN NULL ELSE u.expires_at END,
     partition_key = '', seq = u.seq + CASE WHEN l.is_finished OR l.is_canceled THEN 0 ELSE 1 END,
     unique_digest = CASE WHEN l.state = 'succeeded' THEN {SUCCEEDED_DIGEST}
-      WHEN l.is_finished OR l.is_canceled THEN {ENDED_DIGEST} ELSE {WAITING_DIGEST} END
+      WHEN l.is_finished OR l.is_canceled THEN {FINISHED_DIGEST} ELSE {WAITING_DIGEST} END
   FROM locked l, t
-  WHERE u.id = ANY (ARRAY(SELECT run_id FROM locked WHERE is_ours)) AND u.id = l.run_id AND l.is_ours
+  WHERE u.id = ANY (ARRAY(SELECT run_id FROM locked WHERE is_owned)) AND u.id = l.run_id AND l.is_owned
   RETURNING u.id, u.state, u.attempted_at, t.now, l.attempt, l.owner, l.outcome, l.actor, l.error, l.span_id,
     l.trace_id),
 ended AS (
@@ -226,7 +254,7 @@ RETURNING run_id, name
 """
 
 # Rows are found, locked and joined as in `_SETTLE`.
-_SAVE_NOTES = """
+_SAVE_PROGRESS = """
 WITH d AS MATERIALIZED (
   SELECT * FROM json_to_recordset(CAST(:rows AS json))
     AS d (run_id text, attempt int, owner text, progress text, checkpoint text)),
@@ -234,12 +262,12 @@ found AS MATERIALIZED (
   SELECT id, attempt, claimed_by, state FROM actorjobs_runs
   WHERE id = ANY (ARRAY(SELECT run_id FROM d)) ORDER BY id FOR UPDATE SKIP LOCKED),
 locked AS MATERIALIZED (
-  SELECT d.*, r.id IS NOT NULL AS is_ours FROM d LEFT JOIN found r
+  SELECT d.*, r.id IS NOT NULL AS is_owned FROM d LEFT JOIN found r
     ON d.run_id = r.id AND d.attempt = r.attempt AND d.owner = r.claimed_by AND r.state = 'running')
 UPDATE actorjobs_runs u SET progress = coalesce(l.progress, u.progress),
   checkpoint = coalesce(l.checkpoint, u.checkpoint), progress_at = {now}
 FROM locked l
-WHERE u.id = ANY (ARRAY(SELECT run_id FROM locked WHERE is_ours)) AND u.id = l.run_id AND l.is_ours
+WHERE u.id = ANY (ARRAY(SELECT run_id FROM locked WHERE is_owned)) AND u.id = l.run_id AND l.is_owned
 RETURNING u.id, l.attempt, l.owner
 """
 
@@ -251,24 +279,25 @@ ON CONFLICT (run_id, name) DO UPDATE
   SET attempt = excluded.attempt, result = excluded.result, key = excluded.key, at = excluded.at
 """)
 
-# The kernel answers keepalives also while Python stands still, and a dead host loses its lock within 15 s. Not behind a
-# proxy: it would keep the lock for others.
+# The kernel responds to keepalives even while Python is blocked, and a dead host loses
+# its lock within 15 seconds. The lock is not taken behind a proxy, because the proxy
+# would keep holding it while other clients use the session.
 _LOCK_NAME = """set_config('tcp_keepalives_idle', '5', false), set_config('tcp_keepalives_interval', '5', false),
   set_config('tcp_keepalives_count', '2', false), pg_advisory_lock_shared(hashtextextended(:name, 0))"""
 _CAN_LOCK = text("SELECT pg_try_advisory_xact_lock(hashtextextended(:name, 0))")
 
 
-# Plans go by index, as on connections of our own.
-_AS_GUEST = text("""
+# Prefer index scans, as on the store's own connections.
+_ENTER_USER_TRANSACTION = text("""
 SELECT current_setting('lock_timeout') AS lock_timeout, current_setting('enable_seqscan') AS enable_seqscan,
-  CAST(CAST(to_regclass('actorjobs_runs') AS oid) AS bigint) AS place, set_config('enable_seqscan', 'off', true)
+  CAST(CAST(to_regclass('actorjobs_runs') AS oid) AS bigint) AS runs_oid, set_config('enable_seqscan', 'off', true)
 """)
-_NO_GUEST = text("""
+_RESTORE_SETTINGS = text("""
 SELECT set_config('lock_timeout', :lock_timeout, true), set_config('enable_seqscan', :enable_seqscan, true)
 """)
 
 
-WORDS = SqlSyntax(
+SYNTAX = SqlSyntax(
     now=REAL_NOW,
     in_list="{column} = ANY(:{name})",
     version="CAST(CAST(:versions AS jsonb) ->> job AS int)",
@@ -279,94 +308,108 @@ SELECT name, :ns, :at FROM json_array_elements_text(CAST(:new AS json)) AS new (
     locks_briefly="SELECT {rows} AND (SELECT set_config('lock_timeout', '1s', true)) IS NOT NULL {order} FOR UPDATE",
     to_datetime=lambda moment: moment,
     seeks="by row",
-    returns=True,
+    has_returning=True,
 )
 
 
 class PostgresDialect(Dialect):
-    """Times are the server's, except under a virtual clock."""
+    """The PostgreSQL dialect, which uses server time unless the clock is virtual."""
 
     has_notifications = True
-    syntax = WORDS
+    syntax = SYNTAX
     insert_into = staticmethod(postgresql.insert)
 
     def __init__(self, clock: Clock) -> None:
         super().__init__(clock)
-        self._time: Callable[[], dict[str, Any]] = (lambda: {"now": clock.now()}) if clock.is_virtual else dict
-        self._add_each, self._add_alike = map(self._ready, (_ADD_EACH, _ADD_ALIKE))
-        self._claim, self._next, self._settle = map(self._ready, (_CLAIM_DUE, _NEXT, _SETTLE))
-        self._save_steps, self._save_notes = map(self._ready, (_SAVE_STEPS, _SAVE_NOTES))
-        self._settle_unlocked = self._ready(_SETTLE.replace("FOR UPDATE", "FOR UPDATE SKIP LOCKED"))
-        self._claim_poison_candidates = self._ready(_CLAIM_POISON_CANDIDATES)
-        self._pauses: dict[str, float] = {}
-        """For each queue whose last claim had no turn, the next pause."""
+        self._time_parameters: Callable[[], dict[str, Any]] = (
+            (lambda: {"now": clock.now()}) if clock.is_virtual else dict
+        )
+        self._add_each = self._prepare(_ADD_EACH)
+        self._add_uniform = self._prepare(_ADD_UNIFORM)
+        self._claim = self._prepare(_CLAIM_DUE)
+        self._next = self._prepare(_NEXT)
+        self._settle = self._prepare(_SETTLE)
+        self._save_steps = self._prepare(_SAVE_STEPS)
+        self._save_progress = self._prepare(_SAVE_PROGRESS)
+        self._settle_unlocked = self._prepare(_SETTLE.replace("FOR UPDATE", "FOR UPDATE SKIP LOCKED"))
+        self._claim_poison_candidates = self._prepare(_CLAIM_POISON_CANDIDATES)
+        self._backoffs: dict[str, float] = {}
+        """The next backoff of each queue whose last claim hit the concurrency limit."""
 
-    def _ready(self, sql: str) -> TextClause:
+    def _prepare(self, sql: str) -> TextClause:
         if not self._clock.is_virtual:
             return text(sql.format(now=REAL_NOW))
         return text(sql.format(now=BOUND_NOW)).bindparams(bindparam("now", type_=UtcDateTime))
 
     def add_runs(
-        self, connection: Connection, namespace: str, new: Sequence[New], *, uniform: bool = False
+        self, connection: Connection, namespace: str, new: Sequence[NewRun], *, uniform: bool = False
     ) -> list[bool]:
         rows: list[dict[str, Any]] = []
         for envelope, row in new[:1] if uniform else new:
-            asked = {
+            timing = {
                 "delay": envelope.delay,
                 "run_at": envelope.run_at and envelope.run_at.astimezone(UTC),
                 "expires_in": envelope.expires_in,
                 "key_expires_in": envelope.key_expires_in,
                 "period": None if "." in (row["unique_digest"] or "") else (envelope.unique or {}).get("period"),
             }
-            # Most are empty. Without these, the server has half as much to read.
-            rows.append({name: value for name, value in (row | asked).items() if value is not None})
-        values = {"rows": orjson.dumps(rows).decode(), "ns": namespace} | self._time()
+            # Most values are null, and omitting them halves what the server has to
+            # parse.
+            rows.append({name: value for name, value in (row | timing).items() if value is not None})
+        values = {"rows": orjson.dumps(rows).decode(), "ns": namespace} | self._time_parameters()
         if uniform:
-            # As lines, which JSON text does not have inside: asyncpg takes much longer for an array.
-            values |= {column: "\n".join([row[column] for _, row in new]) for column in OWN_COLUMNS}
+            # Send newline-separated text, because asyncpg is much slower with arrays.
+            # The JSON values contain no newlines.
+            values |= {column: "\n".join([row[column] for _, row in new]) for column in PER_RUN_COLUMNS}
             try:
-                with connection.begin_nested():  # ON CONFLICT would take a quarter more time
-                    connection.execute(self._add_alike, values)
-            except IntegrityError:  # they were sent before
+                # A savepoint is used because ON CONFLICT would be 25% slower.
+                with connection.begin_nested():
+                    connection.execute(self._add_uniform, values)
+            except IntegrityError:  # These runs were already inserted.
                 return [False] * len(new)
             return [True] * len(new)
         added = {row[0] for row in connection.execute(self._add_each, values)}
-        answers: list[bool] = []
+        inserted: list[bool] = []
         for _, row in new:
-            answers.append(row["id"] in added)
-            added.discard(row["id"])  # of two envelopes with one id in one group the first is the one
-        return answers
+            inserted.append(row["id"] in added)
+            # If a group repeats an ID, only the first envelope counts as inserted.
+            added.discard(row["id"])
+        return inserted
 
     def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
-        where = {"ns": namespace, "queue": request.queue} | self._time()
+        where = {"ns": namespace, "queue": request.queue} | self._time_parameters()
         statement = self._claim_poison_candidates if request.poison_candidates else self._claim
         versions = orjson.dumps(dict(request.jobs)).decode()
         values = where | {"jobs": list(request.jobs), "versions": versions, "limit": request.limit, "owner": owner}
-        cursor = self._due[namespace, request.queue, request.poison_candidates]
+        cursor = self._cursors[namespace, request.queue, request.poison_candidates]
         search = cursor.begin(allow_full_scan=request.include_next_due)
-        # As text: to send an array of times, asyncpg first reads the catalog, for 13 ms on each new connection.
+        # Send text, because an array of timestamps makes asyncpg read the catalog,
+        # which takes 13 ms per new connection.
         since = [moment.isoformat() for moment in search.since]
-        rows = [*connection.execute(statement, values | {"since": since})]
-        pause = self._pauses.pop(request.queue, INITIAL_BACKOFF)
+        rows = list(connection.execute(statement, values | {"since": since}))
+        backoff = self._backoffs.pop(request.queue, INITIAL_BACKOFF)
         if len(rows) == 1 and not any(rows[0]):
-            self._pauses[request.queue] = min(2 * pause, MAX_BACKOFF)
-            return ClaimResult(claims=(), next_due=pause * random.uniform(0.2, 1.0))
+            self._backoffs[request.queue] = min(2 * backoff, MAX_BACKOFF)
+            return ClaimResult(claims=(), next_due=backoff * random.uniform(0.2, 1.0))
         claims = [row_to_claim(row) for row in rows]
         if claims or request.poison_candidates:
             now = claims[0].claimed_at if 0 < len(claims) < request.limit else None
             cursor.end(search, ((claim.priority, claim.available_at) for claim in claims), now)
             claims.sort(key=lambda claim: (-claim.priority, claim.available_at, claim.run_id))
-            # After a single run nothing more is to be expected. More may have come while several were claimed.
-            goes_on = len(claims) > (0 if request.include_next_due or request.poison_candidates else 1)
-            return ClaimResult(claims=claims, next_due=0.0 if goes_on else None)
-        if not cursor.end(search, ()) and not request.include_next_due:  # a slow cursor needs the time, to move on
+            # A single run suggests that the queue is now empty. If there were several,
+            # more may have arrived during the claim.
+            expects_more = len(claims) > (0 if request.include_next_due or request.poison_candidates else 1)
+            return ClaimResult(claims=claims, next_due=0.0 if expects_more else None)
+        # After a slow scan, query the next due time even if it was not requested. The
+        # query also returns the server's time, which is needed to advance the cursor.
+        if not cursor.end(search, ()) and not request.include_next_due:
             return ClaimResult(claims=())
         [(next_due, has_poison_candidates, now)] = connection.execute(self._next, where)
         cursor.end(search, (), now)
         return ClaimResult(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
 
     def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
-        where = {"ns": namespace, "queue": queue} | self._time()
+        where = {"ns": namespace, "queue": queue} | self._time_parameters()
         [(next_due, has_poison_candidates, _)] = connection.execute(self._next, where)
         return ClaimResult(claims=(), next_due=next_due, has_poison_candidates=has_poison_candidates)
 
@@ -375,7 +418,7 @@ class PostgresDialect(Dialect):
     ) -> list[RunState | None]:
         rows = orjson.dumps([settled_row(settlement, self.cipher) for settlement in settlements]).decode()
         statement = self._settle_unlocked if skip_locked else self._settle
-        settled: Any = connection.execute(statement, {"rows": rows} | self._time())
+        settled: Any = connection.execute(statement, {"rows": rows} | self._time_parameters())
         states = {(run_id, attempt, owner): RunState(state) for run_id, attempt, owner, state in settled}
         claims = [settlement.claim for settlement in settlements]
         return [states.get((claim.run_id, claim.attempt, claim.owner)) for claim in claims]
@@ -386,7 +429,7 @@ class PostgresDialect(Dialect):
         return {(run_id, name) for run_id, name in saved}
 
     def save_progress_updates(self, connection: Connection, rows: Sequence[ProgressRow]) -> set[tuple[str, int, str]]:
-        saved = connection.execute(self._save_notes, {"rows": orjson.dumps(rows).decode()} | self._time())
+        saved = connection.execute(self._save_progress, {"rows": orjson.dumps(rows).decode()} | self._time_parameters())
         return {(run_id, attempt, owner) for run_id, attempt, owner in saved}
 
     def save_messages(self, connection: Connection, new: Sequence[MessageRow], awaited: Sequence[MessageRow]) -> None:
@@ -399,11 +442,12 @@ class PostgresDialect(Dialect):
         [(now,)] = connection.execute(_NOW)
         return now
 
-    def position(self, column: ColumnElement[Any], words: str) -> ColumnElement[int]:
-        return func.strpos(column, words)
+    def position(self, column: ColumnElement[Any], substring: str) -> ColumnElement[int]:
+        return func.strpos(column, substring)
 
-    def _folded(self, column: ColumnElement[Any]) -> ColumnElement[Any]:
-        return func.lower(collate(column, "C"))  # others take several times as long
+    def _lowercase(self, column: ColumnElement[Any]) -> ColumnElement[Any]:
+        # Other collations are several times slower.
+        return func.lower(collate(column, "C"))
 
     def json_text(self, column: ColumnElement[Any], path: Sequence[str]) -> ColumnElement[str]:
         return func.json_extract_path_text(cast(column, postgresql.JSON), *path)
@@ -411,18 +455,19 @@ class PostgresDialect(Dialect):
     @contextmanager
     def lock_timeout_scope(self, connection: Connection, seconds: float) -> Generator[None]:
         timeout = {"timeout": f"{1000 * seconds:.0f}ms"}
-        connection.execute(text("SELECT set_config('lock_timeout', :timeout, true)"), timeout)  # for this transaction
+        # The setting lasts until the end of the transaction.
+        connection.execute(text("SELECT set_config('lock_timeout', :timeout, true)"), timeout)
         yield
 
     @contextmanager
     def in_user_transaction(self, connection: Connection) -> Generator[object]:
-        before: Any = connection.execute(_AS_GUEST).one()
+        previous: Any = connection.execute(_ENTER_USER_TRANSACTION).one()
         try:
-            yield before.place
+            yield previous.runs_oid
         except ActorJobsError:
-            connection.execute(_NO_GUEST, before._asdict())
+            connection.execute(_RESTORE_SETTINGS, previous._asdict())
             raise
-        connection.execute(_NO_GUEST, before._asdict())
+        connection.execute(_RESTORE_SETTINGS, previous._asdict())
 
     def lock_name(self, connection: Connection, name: str) -> bool:
         query = text(direct_connection_query(connection.connection.driver_connection, _LOCK_NAME))

@@ -9,13 +9,13 @@ from actorjobs._store.sql.error_codes import Code, ErrorCodes
 
 _UNIQUE_VIOLATION = "23505"
 _STALE_SEQUENCE = "stale sequence"
-"""Replaces the code of a unique violation on a generated id, for which no value of the caller is to blame."""
+"""The code for a unique violation on a generated ID, which is not a data error."""
 
 
 def _read_code(error: Any) -> Code:
-    code: Code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)  # psycopg2 has only `pgcode`
+    code: Code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)  # psycopg2 has only `pgcode`.
     if code == _UNIQUE_VIOLATION:
-        message = str(error).partition("\n")[0]  # later lines may quote user data
+        message = str(error).partition("\n")[0]  # Later lines may quote user data.
         if any(f"{table}_pkey" in message for table in SERIAL_TABLES):
             return _STALE_SEQUENCE
     return code
@@ -23,7 +23,7 @@ def _read_code(error: Any) -> Code:
 
 ERRORS = ErrorCodes(
     read_code=_read_code,
-    retryable={"40001", "40P01"},  # serialization failure, deadlock
+    retryable={"40001", "40P01"},  # A serialization failure or a deadlock.
     lock_timeout={"55P03"},
     brief_lock_timeout={"55P03"},
     permission_denied={"42501"},
@@ -31,7 +31,8 @@ ERRORS = ErrorCodes(
     client_rejected={"28000"},
     unknown_database={"3D000"},
     too_many_connections={"53300"},
-    # undefined table, column or operator, datatype mismatch, no index for ON CONFLICT
+    # An undefined table, column, or operator, a type mismatch, or no index for ON
+    # CONFLICT.
     schema_mismatch={"42P01", "42703", "42883", "42804", "42P10"},
     stale_sequence={_STALE_SEQUENCE: REPAIR_SQL},
 )

@@ -1,4 +1,4 @@
-"""Which of several PostgreSQL servers to connect to."""
+"""Failover between several PostgreSQL servers."""
 
 from __future__ import annotations
 
@@ -13,67 +13,73 @@ from actorjobs._store.backends.postgres.errors import ERRORS
 from actorjobs._store.sql.pooled import set_tcp_timeouts
 
 HOST_TIMEOUT_SECONDS: Final = 4.0
-"""How long each of several servers may take to let a connection in."""
+"""The connection timeout per server when the URL lists several."""
 
-_FITS, _UNKNOWN, _SILENT = range(3)
-_found: dict[tuple[str, int], int] = {}
-"""What each server was when this process tried it last."""
-_server_of: WeakKeyDictionary[Any, tuple[str, int]] = WeakKeyDictionary()
-"""By connection."""
+_SUITABLE, _UNKNOWN, _UNRESPONSIVE = range(3)
+_server_status: dict[tuple[str, int], int] = {}
+"""The status of each server when this process last tried it."""
+_connection_servers: WeakKeyDictionary[Any, tuple[str, int]] = WeakKeyDictionary()
+"""The host and port of each connection."""
 
 _SSL_REQUEST = bytes.fromhex("0000000804d2162f")
-"""The shortest question that PostgreSQL and its proxies answer to everybody."""
+"""The shortest request that PostgreSQL and its proxies respond to without a login."""
 
 
 async def connect(**options: Any) -> Any:
-    """A connection of the driver's, which is given these options. `host` and `port` may be lists."""
-    has_choice = isinstance(options.get("host"), list)
-    connection: Any = await (_to_first(**options) if has_choice else _connect(**options))
+    """Open an asyncpg connection, where `host` and `port` may be lists."""
+    has_several_hosts = isinstance(options.get("host"), list)
+    connection: Any = await (_connect_to_first(**options) if has_several_hosts else _connect(**options))
     set_tcp_timeouts(connection)
     return connection
 
 
-async def _to_first(
+async def _connect_to_first(
     *, host: list[str], port: list[int], target_session_attrs: str | None = None, **options: Any
 ) -> Any:
-    """A connection to the first server that fits. The one that fitted last is tried first, those that were silent last.
+    """Connect to the first server that matches `target_session_attrs`.
 
-    Each has a time-out of its own. The driver's covers all of them together, and one whose host has vanished would use
-    it up.
+    The server that last matched is tried first, and unresponsive servers are tried
+    last.
+
+    Each server gets its own timeout. The driver's timeout covers all servers together,
+    so one unreachable host would use it up.
     """
-    wishes = ["standby", "any"] if target_session_attrs == "prefer-standby" else [target_session_attrs]
-    servers = sorted(zip(host, port, strict=True), key=lambda server: _found.get(server, _UNKNOWN))
-    problems, errors = list[str](), list[Exception]()
-    for wish, server in product(wishes, servers):
+    targets = ["standby", "any"] if target_session_attrs == "prefer-standby" else [target_session_attrs]
+    servers = sorted(zip(host, port, strict=True), key=lambda server: _server_status.get(server, _UNKNOWN))
+    messages: list[str] = []
+    errors: list[Exception] = []
+    for target, server in product(targets, servers):
         try:
-            connection = await _connect(host=server[0], port=server[1], target_session_attrs=wish, **options)
+            connection = await _connect(host=server[0], port=server[1], target_session_attrs=target, **options)
         except Exception as error:
-            _found[server] = _SILENT if isinstance(error, TimeoutError) else _UNKNOWN
-            problems.append(f"{server[0]}:{server[1]}: {str(error) or 'no answer'}")
+            _server_status[server] = _UNRESPONSIVE if isinstance(error, TimeoutError) else _UNKNOWN
+            messages.append(f"{server[0]}:{server[1]}: {str(error) or 'no response'}")
             errors.append(error)
         else:
-            _found[server] = _FITS
-            _server_of[connection] = server
+            _server_status[server] = _SUITABLE
+            _connection_servers[connection] = server
             return connection
     if len({ERRORS.code(error) for error in errors}) == 1 and hasattr(errors[0], "sqlstate"):
-        raise errors[0]  # all have given the same answer, for example to a wrong password
-    raise ConnectionError("; ".join(problems))
+        # All servers returned the same error, such as a wrong password.
+        raise errors[0]
+    raise ConnectionError("; ".join(messages))
 
 
 async def close_unresponsive(connections: Collection[Any]) -> None:
-    """End those of these connections whose server answers nobody any more.
+    """Terminate the connections whose server has stopped responding.
 
-    A frozen server closes none of them, and its system still confirms what is sent to it: statements would wait for
-    their own, much longer time-out, although another server takes writes by then.
+    A frozen server does not close its connections, and its OS still acknowledges
+    packets. Statements would wait for their own, much longer timeout, even though
+    another server may already accept writes.
     """
-    for server in {_server_of[connection] for connection in connections if not connection.is_closed()}:
-        if _found.get(server) == _SILENT or not await _answers(*server):
-            _found[server] = _SILENT
-            for connection in [one for one in connections if _server_of[one] == server]:
+    for server in {_connection_servers[connection] for connection in connections if not connection.is_closed()}:
+        if _server_status.get(server) == _UNRESPONSIVE or not await _is_responsive(*server):
+            _server_status[server] = _UNRESPONSIVE
+            for connection in [candidate for candidate in connections if _connection_servers[candidate] == server]:
                 connection.terminate()
 
 
-async def _answers(host: str, port: int) -> bool:
+async def _is_responsive(host: str, port: int) -> bool:
     try:
         async with asyncio.timeout(HOST_TIMEOUT_SECONDS):
             reader, writer = await asyncio.open_connection(host, port)
@@ -84,7 +90,7 @@ async def _answers(host: str, port: int) -> bool:
                 writer.close()
     except TimeoutError:
         return False
-    except OSError:  # an answer, too: the server's system speaks, and has closed its connections
+    except OSError:  # The server's OS responded, so it has also closed the old connections.
         pass
     return True
 

@@ -17,17 +17,20 @@ def _unchanged(value: datetime) -> datetime:
 
 
 def _to_aware(value: datetime) -> datetime:
-    return value if value.tzinfo else value.astimezone(UTC)  # Django without USE_TZ reads local times
+    # Django without USE_TZ returns naive local times.
+    return value if value.tzinfo else value.astimezone(UTC)
 
 
 class PostgresSchema(SchemaAdapter):
-    binds_arrays = True  # each number of parameters would need its own plan
+    # Otherwise, each number of parameters would need its own plan.
+    binds_arrays = True
     tuning = (
         # A run is updated twice. Both updates change its state, which partial indexes
         # depend on, so neither is a HOT update. Free space at least keeps the new row
         # version on the same page.
         "ALTER TABLE actorjobs_runs SET (fillfactor = 70)",
-        # The default waits until a fifth of the rows are dead, too many among millions.
+        # By default, autovacuum waits until 20% of the rows are dead, which is too many
+        # in a table of millions.
         "ALTER TABLE actorjobs_runs SET (autovacuum_vacuum_scale_factor = 0.05)",
         "ALTER TABLE actorjobs_attempts SET (autovacuum_vacuum_scale_factor = 0.05)",
     )

@@ -1,6 +1,9 @@
-"""Detects sequences that are behind their tables, as after logical replication.
+"""Detection of sequences that would generate IDs that are already in use.
 
-The ids cannot be random instead, because they order run histories and the audit log.
+This can happen after logical replication, for example.
+
+Random IDs would avoid the problem, but the IDs are needed to order run histories and
+the audit log.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ FROM pg_get_serial_sequence(:table, 'id') AS name""")
 
 
 def find_stale_sequences(connection: Connection) -> list[str]:
-    """Return the readable sequences whose next value is not above the ids in their table."""
+    """Return the readable sequences whose next value is not above their table's IDs."""
     stale: list[str] = []
     for table in SERIAL_TABLES:
         name, can_select, can_use = connection.execute(_PRIVILEGES, {"table": table}).one()
@@ -35,7 +38,7 @@ def find_stale_sequences(connection: Connection) -> list[str]:
         highest = connection.scalar(text(f"SELECT max(id) FROM {table}"))
         if can_select:
             last = connection.scalar(text(f"SELECT last_value - (NOT is_called)::int FROM {name}"))
-        else:  # NULL until the first value is drawn
+        else:  # This function returns NULL until the sequence is first used.
             last = connection.scalar(text("SELECT pg_sequence_last_value(to_regclass(:name))"), {"name": name})
         if (highest or 0) > (last or 0):
             stale.append(name)

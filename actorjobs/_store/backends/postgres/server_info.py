@@ -15,10 +15,16 @@ from actorjobs._store.sql.pooled import baseline_connections
 from actorjobs.errors import StorePermissionDenied
 
 MANY_TRANSACTIONS: Final = 10_000
-"""An open transaction is reported only after so many others have begun. Until then it keeps few dead rows."""
+"""The age at which an open transaction is reported, counted in later transactions.
+
+A younger transaction retains few dead rows.
+"""
 VERY_MANY_TRANSACTIONS: Final = 1_000_000
-"""The same for a replication slot. PostgreSQL does not say since when it keeps them: at a thousand a second this is a
-quarter of an hour."""
+"""The age at which a replication slot is reported, counted in later transactions.
+
+PostgreSQL does not report how long a slot has retained rows. At 1,000 transactions per
+second, this threshold is about 15 minutes.
+"""
 
 # An unprivileged user sees neither the type nor the times of other users' sessions.
 _CONNECTIONS = text("""
@@ -28,7 +34,8 @@ SELECT current_setting('max_connections')::int - current_setting('superuser_rese
     WHERE datid IS NOT NULL AND coalesce(backend_type, 'client backend') = 'client backend')
 """)
 
-# A vacuum keeps no dead rows, however long it takes. Transactions count in their own database, slots in all.
+# A vacuum retains no dead rows, however long it takes. A transaction affects only its
+# own database, but a replication slot affects all databases.
 _TRANSACTIONS = text("""
 SELECT what, seconds::float8, remedy FROM (
   SELECT format('process %s (%s, %s)', pid, coalesce(nullif(application_name, ''), 'without a name'), state) AS what,
@@ -58,8 +65,8 @@ SELECT format('process %s (%s, %s)', pid, coalesce(nullif(application_name, ''),
 FROM pg_stat_activity
 WHERE datname = current_database() AND backend_type = 'client backend' AND wait_event_type IS DISTINCT FROM 'Lock'
   AND xact_start <= clock_timestamp() - CAST(:seconds AS int) * interval '1 second' AND pid IN (
-    SELECT held.pid FROM pg_locks held JOIN pg_class ours ON ours.oid = held.relation
-    WHERE starts_with(relname, 'actorjobs_') AND pg_table_is_visible(ours.oid) AND (
+    SELECT held.pid FROM pg_locks held JOIN pg_class locked ON locked.oid = held.relation
+    WHERE starts_with(relname, 'actorjobs_') AND pg_table_is_visible(locked.oid) AND (
       (relname IN ('actorjobs_limit_keys', 'actorjobs_schedules') AND mode <> 'AccessShareLock')
       OR held.pid IN (SELECT unnest(pg_blocking_pids(waiting.pid)) FROM pg_locks waiting WHERE NOT waiting.granted)))
 ORDER BY xact_start
@@ -73,23 +80,26 @@ def busy_connections(url: URL) -> int:
 
 
 async def read_server_info(database: Database) -> ServerInfo:
-    facts = await inspect_server(database, _read_connections, _read_blockers)
+    info = await inspect_server(database, _read_connections, _read_blockers)
     try:
         stale = await database.read(find_stale_sequences)
-    except StorePermissionDenied:  # this user may not read one of the tables
-        return facts
-    return replace(facts, stale_sequences=stale, sequence_repair=REPAIR_SQL)
+    except StorePermissionDenied:  # This user cannot read one of the tables.
+        return info
+    return replace(info, stale_sequences=stale, sequence_repair=REPAIR_SQL)
 
 
 def _read_connections(connection: Connection) -> tuple[str, int, int]:
-    most, now = connection.execute(_CONNECTIONS).one()
-    return "PostgreSQL", most, now
+    limit, count = connection.execute(_CONNECTIONS).one()
+    return "PostgreSQL", limit, count
 
 
 def _read_blockers(connection: Connection, locked_seconds: int) -> Blockers:
     limits = {"many": MANY_TRANSACTIONS, "very_many": VERY_MANY_TRANSACTIONS, "seconds": locked_seconds}
-    old, holders = (
-        [OldTransaction(what=what, seconds=seconds, remedy=remedy) for what, seconds, remedy in rows]
+    old_transactions, lock_holders = (
+        [
+            OldTransaction(description=description, seconds=seconds, remedy=remedy)
+            for description, seconds, remedy in rows
+        ]
         for rows in (connection.execute(query, limits) for query in (_TRANSACTIONS, _HOLDERS))
     )
-    return old, holders
+    return old_transactions, lock_holders

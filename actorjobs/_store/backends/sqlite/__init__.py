@@ -1,4 +1,4 @@
-"""SQLite."""
+"""The SQLite backend."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from actorjobs._support.clock import Clock
 def _open_database(url: URL, clock: Clock, *, inline: bool) -> Database:
     from actorjobs._store.backends.sqlite.database import SqliteDatabase
 
-    return SqliteDatabase(url, inline=inline, is_durable=not clock.is_virtual)
+    return SqliteDatabase(url, inline=inline, durable=not clock.is_virtual)
 
 
 def _create_dialect(clock: Clock) -> Dialect:
@@ -26,7 +26,7 @@ def _create_dialect(clock: Clock) -> Dialect:
     return SqliteDialect(clock)
 
 
-async def _read_file_facts(database: Database) -> FileInfo | None:
+async def _read_file_info(database: Database) -> FileInfo | None:
     from actorjobs._store.backends.sqlite.file_info import read_file_info
 
     return await read_file_info(database)
@@ -42,5 +42,5 @@ BACKEND = Backend(
     database_path=database_path,
     is_in_memory=is_in_memory,
     external_drivers={"sqlite3": "pysqlite"},
-    read_file_info=_read_file_facts,
+    read_file_info=_read_file_info,
 )

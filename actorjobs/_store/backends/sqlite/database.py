@@ -1,7 +1,11 @@
-"""SQLite: one thread owns the writing connection, so that a whole transaction costs one hop off the loop.
+"""Connections to SQLite.
 
-WAL with `synchronous=FULL`: a commit that was answered survives a power cut. Another process is noticed through
-`PRAGMA data_version`, which costs microseconds and changes with every commit of another process.
+One thread owns the write connection, so a whole transaction costs a single switch away
+from the event loop.
+
+The database uses WAL with `synchronous=FULL`, so an acknowledged commit survives a
+power failure. Commits by other processes are detected by polling `PRAGMA data_version`,
+which takes microseconds.
 """
 
 from __future__ import annotations
@@ -30,13 +34,13 @@ from actorjobs._store.backends.sqlite.errors import ERRORS
 from actorjobs._store.backends.sqlite.urls import database_path, is_in_memory
 from actorjobs._store.sql.database import (
     FileLocked,
+    MarkHealthy,
     OnError,
-    Only,
     OnNotification,
-    Works,
+    TransactionHint,
     in_background,
     redact_url,
-    unavailable,
+    unavailable_error,
     value_rejected,
 )
 from actorjobs._support.greenlets import is_gevent_patched
@@ -49,80 +53,97 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LOCK_TIMEOUT_SECONDS = 4.0
-"""Short enough that a heartbeat fails before its lease is too old: see `CANCEL_AFTER_SECONDS`."""
+"""The lock timeout, short enough for a heartbeat to fail in time.
+
+A blocked heartbeat must fail before `CANCEL_AFTER_SECONDS` have passed.
+"""
 POLL_SECONDS = 0.025
-LOCK_PAUSE_SECONDS = 0.001
-MOST_REBUILT_BYTES = 64 << 20
-"""Writers wait while the file is rebuilt, which has to take less than `LOCK_TIMEOUT_SECONDS`."""
+LOCK_RETRY_SECONDS = 0.001
+MAX_REBUILD_BYTES = 64 << 20
+"""The maximum size of a file that `wipe` rebuilds.
+
+A rebuild blocks writers, so it must finish within `LOCK_TIMEOUT_SECONDS`.
+"""
 NETWORK_FILE_SYSTEMS = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "fuse.sshfs", "afs", "ceph", "glusterfs"}
 )
 
 
-_open = WeakSet["SqliteDatabase"]()
-_open_in_parent = set[Path]()
-"""Files that the parent had open when this process was forked. SQLite believes that their locks are held here, too."""
+_open_databases: WeakSet[SqliteDatabase] = WeakSet()
+_open_in_parent: set[Path] = set()
+"""The files that the parent had open when this process was forked.
+
+SQLite wrongly assumes that this process holds the parent's locks on them.
+"""
 
 
 _idle = threading.Condition()
-_at_work = 0
-"""Threads that SQLite is at work in."""
-FORK_WAITS_SECONDS = 1.0
+_active_calls = 0
+"""The number of threads that are currently inside SQLite."""
+FORK_WAIT_SECONDS = 1.0
 
 
-def _between_forks(call: Callable[[], T]) -> T:
-    """Call SQLite while no process is forked. The child would inherit the locks that SQLite holds in memory, and wait
-    for them for ever."""
-    global _at_work
+def _call_without_fork(call: Callable[[], T]) -> T:
+    """Call into SQLite, delaying any fork until the call returns.
+
+    A child process would inherit SQLite's in-memory locks and wait for them forever.
+    """
+    global _active_calls
     with _idle:
-        _at_work += 1
+        _active_calls += 1
     try:
         return call()
     finally:
         with _idle:
-            _at_work -= 1
+            _active_calls -= 1
             _idle.notify_all()
 
 
 def _before_fork() -> None:
     _idle.acquire()
-    _idle.wait_for(lambda: _at_work == 0, FORK_WAITS_SECONDS)
+    _idle.wait_for(lambda: _active_calls == 0, FORK_WAIT_SECONDS)
 
 
-def _begin_in_child() -> None:
-    global _idle, _at_work
-    _idle, _at_work = threading.Condition(), 0
-    _open_in_parent.update(Path(str(database.url.database)).resolve() for database in _open)
+def _after_fork_in_child() -> None:
+    global _idle, _active_calls
+    _idle = threading.Condition()
+    _active_calls = 0
+    _open_in_parent.update(Path(str(database.url.database)).resolve() for database in _open_databases)
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=lambda: _idle.release(), after_in_child=_begin_in_child)
+os.register_at_fork(before=_before_fork, after_in_parent=lambda: _idle.release(), after_in_child=_after_fork_in_child)
 
 
 class SqliteDatabase:
-    """A database file (or memory, for tests) and the threads that work on it."""
+    """A database file, or an in-memory database for tests, and its threads."""
 
     errors = ERRORS
 
     def __init__(
-        self, url: URL, *, inline: bool = False, lock_timeout: float = LOCK_TIMEOUT_SECONDS, is_durable: bool = True
+        self, url: URL, *, inline: bool = False, lock_timeout: float = LOCK_TIMEOUT_SECONDS, durable: bool = True
     ) -> None:
-        """Without `is_durable` a commit does not wait for the disk: for tests with a virtual clock."""
-        self.url = _checked(url)
+        """Create the database without connecting to it.
+
+        Without `durable`, commits are not synced to disk. This is meant for tests with
+        a virtual clock.
+        """
+        self.url = _validate_url(url)
         self.in_flight = 0
         self.has_autocommit = False
         self._in_memory = is_in_memory(self.url)
         self._lock_timeout = lock_timeout
-        self._writer_engine = _engine(self.url, lock_timeout, is_durable=is_durable)
-        # Under gevent the executors' threads would be greenlets, which add no concurrency and cannot be joined at exit.
+        self._writer_engine = _create_engine(self.url, lock_timeout, durable=durable)
+        # Under gevent, the executors' threads would be greenlets, which add no
+        # concurrency and cannot be joined at exit.
         self._inline = inline or self._in_memory or is_gevent_patched()
         self._writer = ThreadPoolExecutor(1, "actorjobs-writer")
         self._readers = self._writer if self._in_memory else ThreadPoolExecutor(2, "actorjobs-reader")
         self._reader_engine = (
-            self._writer_engine if self._in_memory else _engine(self.url, lock_timeout, is_writer=False)
+            self._writer_engine if self._in_memory else _create_engine(self.url, lock_timeout, writer=False)
         )
         self._async_engine: AsyncEngine | None = None
         if not self._in_memory:
-            _open.add(self)
+            _open_databases.add(self)
 
     @property
     def redacted_url(self) -> str:
@@ -131,18 +152,22 @@ class SqliteDatabase:
     @property
     def engine(self) -> AsyncEngine:
         if self._in_memory:
-            raise InvalidOption("a store in memory has one connection, its own: use a file to look at it from outside")
+            raise InvalidOption(
+                "An in-memory store cannot share its only connection. Use a file to query the database directly."
+            )
         if self._async_engine is None:
             from sqlalchemy.ext.asyncio import create_async_engine
 
             self._async_engine = create_async_engine(self.url.set(drivername="sqlite+aiosqlite"))
         return self._async_engine
 
-    async def write(self, work: Callable[[Connection], T], *, only: Only | None = None, throttled: bool = False) -> T:
-        return await self._in_thread(self._writer, partial(self._transact, self._writer_engine, work))
+    async def write(
+        self, work: Callable[[Connection], T], *, only: TransactionHint | None = None, throttled: bool = False
+    ) -> T:
+        return await self._run_in_thread(self._writer, partial(self._transact, self._writer_engine, work))
 
     async def read(self, work: Callable[[Connection], T], *, throttled: bool = False) -> T:
-        return await self._in_thread(self._readers, partial(self._transact, self._reader_engine, work))
+        return await self._run_in_thread(self._readers, partial(self._transact, self._reader_engine, work))
 
     def _transact(self, engine: Engine, work: Callable[[Connection], T]) -> T:
         try:
@@ -154,23 +179,24 @@ class SqliteDatabase:
             cause = error.orig if isinstance(error, DBAPIError) else error
             if "locked" in str(cause) or "busy" in str(cause):
                 raise FileLocked(
-                    f"another writer has held {self.redacted_url} for {self._lock_timeout:g} s: a process that was "
-                    "stopped while it wrote, or a transaction of your own around this dispatch (then pass it as tx=)"
+                    f"Another writer has held the lock on {self.redacted_url} for {self._lock_timeout:g} s. "
+                    "Either a process was stopped in the middle of a write, or this dispatch is inside one of your "
+                    "own transactions. In that case, pass the transaction as tx=."
                 ) from None
-            raise unavailable(error, self) from error
+            raise unavailable_error(error, self) from error
 
-    async def _in_thread(self, executor: ThreadPoolExecutor, call: Callable[[], T]) -> T:
+    async def _run_in_thread(self, executor: ThreadPoolExecutor, call: Callable[[], T]) -> T:
         if self._inline:
-            return _between_forks(call)
+            return _call_without_fork(call)
         try:
-            work = asyncio.get_running_loop().run_in_executor(executor, _between_forks, call)
+            future = asyncio.get_running_loop().run_in_executor(executor, _call_without_fork, call)
         except RuntimeError:
-            raise StoreUnavailable(f"the store at {self.redacted_url} is closed") from None
+            raise StoreUnavailable(f"The store at {self.redacted_url} is closed.") from None
         self.in_flight += 1
         try:
-            return await asyncio.shield(work)
+            return await asyncio.shield(future)
         except asyncio.CancelledError:
-            await _end_of(work)
+            await _wait_until_done(future)
             raise
         finally:
             self.in_flight -= 1
@@ -178,40 +204,51 @@ class SqliteDatabase:
     def listen(self, on_notification: OnNotification) -> AbstractAsyncContextManager[OnError]:
         return in_background(partial(self._poll, on_notification))
 
-    async def _poll(self, on_notification: OnNotification, works: Works) -> None:
-        def version() -> int:
+    async def _poll(self, on_notification: OnNotification, mark_healthy: MarkHealthy) -> None:
+        def read_version() -> int:
             with suppress_instrumentation(), self._writer_engine.connect() as connection:
                 raw: Any = connection.connection.driver_connection
                 return int(raw.execute("PRAGMA data_version").fetchone()[0])
 
-        seen: int | None = None
+        last_version: int | None = None
         while True:
-            found = await self._in_thread(self._writer, version)
-            if found != seen:
+            version = await self._run_in_thread(self._writer, read_version)
+            if version != last_version:
                 on_notification(None)
-            if seen is None:
-                works()
-            seen = found
+            if last_version is None:
+                mark_healthy()
+            last_version = version
             await asyncio.sleep(POLL_SECONDS)
 
     def notify(self, topic: str, count: float) -> None:
-        """Other processes poll the version of the file."""
+        """Do nothing, because other processes poll the file's data version."""
 
     async def wipe(self, *, erased: bool) -> str | None:
-        """Remove from the files what was deleted. Returns why some of it may be left; None if nothing is. That
-        a file is too large is said only if the caller `erased` something."""
+        """Purge deleted data from the database's files.
+
+        Returns:
+            A warning if some of the data may remain. A file that is too large to
+            rebuild causes a warning only if the caller `erased` something.
+        """
 
         def work(connection: Connection) -> str | None:
             raw: Any = connection.connection.driver_connection
-            raw.execute("COMMIT")  # neither statement works in a transaction
-            # In spite of `secure_delete`, a row that has moved to another page may leave a copy in the old one.
-            is_small = os.path.getsize(str(self.url.database)) <= MOST_REBUILT_BYTES
+            raw.execute("COMMIT")  # Neither VACUUM nor a checkpoint works inside a transaction.
+            # Despite `secure_delete`, a row that moved to another page may leave a copy
+            # in the old page.
+            is_small = os.path.getsize(str(self.url.database)) <= MAX_REBUILD_BYTES
             if is_small:
                 raw.execute("VACUUM")
             if raw.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
-                return "a long transaction keeps erased text in SQLite's write-ahead log: erase again when it has ended"
+                return (
+                    "A long transaction is keeping erased data in SQLite's write-ahead log. "
+                    "Erase again after it has finished."
+                )
             if erased and not is_small:
-                return "the file is too large to rebuild now, and may keep fragments: stop the workers, and VACUUM it"
+                return (
+                    "The database file is too large to rebuild now and may still contain fragments of erased data. "
+                    "Stop the workers and run VACUUM."
+                )
             return None
 
         return None if self._in_memory else await self.write(work)
@@ -225,32 +262,37 @@ class SqliteDatabase:
         return isinstance(error, IntegrityError | DataError)
 
     async def close(self) -> None:
-        _open.discard(self)
+        _open_databases.discard(self)
         with ThreadPoolExecutor(1) as closer:
-            await self._in_thread(closer, self._end)
+            await self._run_in_thread(closer, self._shut_down)
         if self._async_engine is not None:
             await self._async_engine.dispose()
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         for executor in (self._writer, self._readers):
             executor.shutdown()
+        # Dispose of the engines last, or queued work would open a new connection.
         for engine in (self._writer_engine, self._reader_engine):
-            engine.dispose()  # not before: work that still waited for a thread would open a new connection
+            engine.dispose()
 
 
-async def _end_of(work: asyncio.Future[Any]) -> None:
-    """Wait for a transaction whose caller was canceled: its thread cannot be stopped, and its connection must stay
-    open."""
-    with CancelScope(shield=True):  # a scope of anyio cancels anew at every await, until it is left
-        while not work.done():
+async def _wait_until_done(future: asyncio.Future[Any]) -> None:
+    """Wait for a transaction whose caller was canceled.
+
+    Its thread cannot be interrupted, and its connection must stay open until it
+    finishes.
+    """
+    # Without the shield, a canceled AnyIO scope would cancel every await in this loop.
+    with CancelScope(shield=True):
+        while not future.done():
             with suppress(asyncio.CancelledError):
-                await asyncio.wait([work])
-    if not work.cancelled():
-        work.exception()
+                await asyncio.wait([future])
+    if not future.cancelled():
+        future.exception()
 
 
-def _engine(url: URL, lock_timeout: float, *, is_writer: bool = True, is_durable: bool = True) -> Engine:
-    pool: dict[str, Any] = {"poolclass": StaticPool} if is_writer else {"pool_size": 2, "max_overflow": 0}
+def _create_engine(url: URL, lock_timeout: float, *, writer: bool = True, durable: bool = True) -> Engine:
+    pool: dict[str, Any] = {"poolclass": StaticPool} if writer else {"pool_size": 2, "max_overflow": 0}
     engine = create_engine(
         url.set(drivername="sqlite+pysqlite"),
         connect_args={"check_same_thread": False, "timeout": lock_timeout},
@@ -258,112 +300,132 @@ def _engine(url: URL, lock_timeout: float, *, is_writer: bool = True, is_durable
     )
 
     def on_connect(connection: sqlite3.Connection, record: Any) -> None:
-        # The driver must not begin transactions by itself: `on_begin` says when, and which kind.
+        # Disable the driver's implicit transactions, because `on_begin` chooses when
+        # and how to begin.
         connection.isolation_level = None
-        connection.text_factory = _text
-        connection.row_factory = _row
+        connection.text_factory = _decode_text
+        connection.row_factory = _decode_row
         _use_wal(connection, lock_timeout)
-        # Whether deleted text is overwritten by default depends on how SQLite was built.
-        for pragma in (f"synchronous={'FULL' if is_durable else 'OFF'}", "temp_store=MEMORY", "secure_delete=ON"):
+        # Set `secure_delete` explicitly, because its default depends on how SQLite was
+        # built.
+        for pragma in (f"synchronous={'FULL' if durable else 'OFF'}", "temp_store=MEMORY", "secure_delete=ON"):
             connection.execute(f"PRAGMA {pragma}")
-        if is_writer and not is_in_memory(url):
-            record.info["file"] = _identity(url)
+        if writer and not is_in_memory(url):
+            record.info["file"] = _file_identity(url)
 
     def on_begin(connection: Connection) -> None:
-        if is_writer and not is_in_memory(url):
+        if writer and not is_in_memory(url):
             raw: Any = connection.connection.driver_connection
-            if _identity(url) != connection.info["file"]:
+            if _file_identity(url) != connection.info["file"]:
                 raise StoreUnavailable(
-                    f"{url.database} was deleted or replaced while this process had it open: what is written now would "
-                    "be lost. Start the process again"
+                    f"{url.database} was deleted or replaced while this process had it open, so further writes "
+                    "would be lost. Restart the process."
                 )
-            _begin_in_turn(raw, str(url.database), lock_timeout)
+            _begin_write(raw, str(url.database), lock_timeout)
         else:
             connection.exec_driver_sql("BEGIN")
 
     if not is_in_memory(url):
-        event.listen(engine, "do_connect", lambda *_: _create(str(url.database)))
+        event.listen(engine, "do_connect", lambda *_: _create_file(str(url.database)))
     event.listen(engine, "connect", on_connect)
     event.listen(engine, "begin", on_begin)
     return engine
 
 
-_text: Any = partial(str, encoding="utf-8", errors="backslashreplace")
-"""Reads text. A byte that is not UTF-8 is shown as in `\\xff`, and keeps no other row from being read. In JSON that is
-an error, so that the row counts as damaged."""
+_decode_text: Any = partial(str, encoding="utf-8", errors="backslashreplace")
+r"""Decode text, escaping invalid UTF-8 bytes as in `\xff`.
+
+One invalid byte therefore cannot make a whole result unreadable. The escape is invalid
+in JSON, so the affected row is treated as corrupt.
+"""
 
 
-def _row(_cursor: object, row: tuple[Any, ...]) -> tuple[Any, ...]:
-    """The row, with text in the place of binary values: no column is for these, but SQLite would keep them."""
+def _decode_row(_cursor: object, row: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Decode binary values, which SQLite accepts even though no column expects them."""
     if bytes not in map(type, row):
         return row
-    return tuple(_text(value) if isinstance(value, bytes) else value for value in row)
+    return tuple(_decode_text(value) if isinstance(value, bytes) else value for value in row)
 
 
-def _create(path: str) -> None:
-    """Create the file, if there is none, for this user only. SQLite would let everybody read it. Its other files get
-    the mode of this one."""
-    # An open file must not be closed here: this process would lose the locks that SQLite has on it.
-    with _creating, suppress(OSError):  # SQLite itself says why a file cannot be opened
+def _create_file(path: str) -> None:
+    """Create the file if it is missing, with access for the current user only.
+
+    SQLite would make it world-readable. SQLite's auxiliary files inherit this file's
+    mode.
+    """
+    # Never open an existing file here. Closing it would drop the locks that SQLite holds
+    # on it in this process. Errors are ignored because SQLite reports them itself.
+    with _creation_lock, suppress(OSError):
         os.close(os.open(os.path.realpath(path), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
 
 
-_creating = threading.Lock()
-"""Whoever connects meanwhile waits until the new file is closed."""
+_creation_lock = threading.Lock()
+"""A lock that keeps other threads from connecting until the new file is closed."""
 
 
-def _identity(url: URL) -> tuple[int, int] | None:
-    """The device and inode of the file; None if there is none."""
+def _file_identity(url: URL) -> tuple[int, int] | None:
+    """Return the file's device and inode, or `None` if it does not exist."""
     try:
-        found = os.stat(str(url.database))
+        stat = os.stat(str(url.database))
     except OSError:
         return None
-    return found.st_dev, found.st_ino
+    return stat.st_dev, stat.st_ino
 
 
-def _begin_in_turn(connection: sqlite3.Connection, database: str, timeout: float) -> None:
-    """Begin a transaction that writes. `sqlite3.OperationalError` if others did not let us for `timeout` seconds.
+def _begin_write(connection: sqlite3.Connection, database: str, timeout: float) -> None:
+    """Begin a write transaction, queuing fairly with other processes.
 
-    SQLite lets whoever asks at the right moment write: beside a process that writes all the time, another may wait for
-    many seconds. So only one process at a time asks SQLite, the one that has locked the file `-turn`. The last
-    writer has to queue behind it.
+    SQLite's write lock is not fair, so a process that writes constantly can starve
+    another for many seconds. Therefore, only the process that has locked the `-turn`
+    file requests the write lock, and the previous writer has to queue behind it.
+
+    Raises:
+        sqlite3.OperationalError: The lock was not acquired within `timeout` seconds.
     """
     try:
         import fcntl
-    except ImportError:  # Windows, where only clients run: they do not write all the time
+    except ImportError:  # Windows runs only clients, which do not write constantly.
         connection.execute("BEGIN IMMEDIATE")
         return
     deadline = time.monotonic() + timeout
-    file = _open_turn(database)
+    descriptor = _open_lock_file(database)
     try:
-        _until_free(lambda: fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB), deadline)
-        connection.execute("PRAGMA busy_timeout=0")  # SQLite itself would sleep for up to 100 ms at a time
-        _until_free(lambda: connection.execute("BEGIN IMMEDIATE"), deadline)
+        _retry_while_locked(lambda: fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB), deadline)
+        # SQLite's own busy handler would sleep for up to 100 ms at a time.
+        connection.execute("PRAGMA busy_timeout=0")
+        _retry_while_locked(lambda: connection.execute("BEGIN IMMEDIATE"), deadline)
     finally:
         connection.execute(f"PRAGMA busy_timeout={timeout * 1000:.0f}")
-        fcntl.flock(file, fcntl.LOCK_UN)  # closing is not enough if this process was forked meanwhile
-        os.close(file)
+        # Closing alone would not unlock the file if this process has forked in the
+        # meantime.
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        os.close(descriptor)
 
 
-def _open_turn(database: str) -> int:
-    """The descriptor of the file beside the database. It can be locked by those who may read the database."""
+def _open_lock_file(database: str) -> int:
+    """Open the `-turn` file, which any user who can read the database can lock."""
     with suppress(FileNotFoundError):
         return os.open(f"{database}-turn", os.O_RDONLY)
-    found = os.stat(database)
-    file = os.open(f"{database}-turn", os.O_RDONLY | os.O_CREAT, found.st_mode & 0o666)
-    if os.geteuid() == 0:  # as SQLite does with its own files: the owner must get in, too
-        os.fchown(file, found.st_uid, found.st_gid)
-    return file
+    stat = os.stat(database)
+    descriptor = os.open(f"{database}-turn", os.O_RDONLY | os.O_CREAT, stat.st_mode & 0o666)
+    # Keep the file accessible to the database's owner, as SQLite does for its own
+    # files.
+    if os.geteuid() == 0:
+        os.fchown(descriptor, stat.st_uid, stat.st_gid)
+    return descriptor
 
 
 def _use_wal(connection: sqlite3.Connection, lock_timeout: float) -> None:
-    """Switch the file to WAL, if it is not. When several processes open a new file at the same moment, this may fail at
-    once: SQLite does not wait for this lock."""
-    _until_free(lambda: connection.execute("PRAGMA journal_mode=WAL"), time.monotonic() + lock_timeout)
+    """Switch the file to WAL mode, retrying while it is locked.
+
+    SQLite does not wait for this lock, so the switch can fail immediately when several
+    processes open a new file concurrently.
+    """
+    _retry_while_locked(lambda: connection.execute("PRAGMA journal_mode=WAL"), time.monotonic() + lock_timeout)
 
 
-def _until_free(call: Callable[[], object], deadline: float) -> None:
-    """Call again and again until nobody else has the lock."""
+def _retry_while_locked(call: Callable[[], object], deadline: float) -> None:
+    """Retry `call` until it acquires its lock or the deadline passes."""
     while True:
         try:
             call()
@@ -373,45 +435,54 @@ def _until_free(call: Callable[[], object], deadline: float) -> None:
                 raise
             if time.monotonic() >= deadline:
                 raise sqlite3.OperationalError("database is locked") from None
-        time.sleep(LOCK_PAUSE_SECONDS)
+        time.sleep(LOCK_RETRY_SECONDS)
 
 
-def _checked(url: URL) -> URL:
+def _validate_url(url: URL) -> URL:
     if sys.platform == "win32":
-        raise InvalidOption("a SQLite store needs file locks that Windows does not have: use another database")
+        raise InvalidOption("A SQLite store requires file locks that Windows does not support. Use another database.")
     if url.host or url.password:
-        raise InvalidOption("a SQLite store is a file: sqlite:///relative.db or sqlite:////absolute.db")
+        raise InvalidOption(
+            "A SQLite URL cannot have a host or password. Expected sqlite:///relative.db or sqlite:////absolute.db."
+        )
     if url.query:
-        raise InvalidOption(f"a SQLite store takes no options in its address: {', '.join(url.query)}")
+        raise InvalidOption(f"A SQLite URL takes no options, got: {', '.join(url.query)}.")
     if is_in_memory(url):
         return url
     path = Path(str(url.database))
     if path.is_dir():
-        raise InvalidOption(f"{path} is a folder: name a file, like sqlite:///{path}/actorjobs.db")
+        raise InvalidOption(f"{path} is a directory. Specify a file, such as sqlite:///{path}/actorjobs.db.")
     if not path.absolute().parent.is_dir():
-        raise InvalidOption(f"the folder {path.absolute().parent} does not exist: create it, or name another file")
+        raise InvalidOption(
+            f"The directory {path.absolute().parent} does not exist. Create it, or choose another file."
+        )
     if path.resolve() in _open_in_parent:
         raise InvalidOption(
-            f"this process was forked while its parent had {path} open, and SQLite cannot share it then: open the "
-            "runtime after the fork (gunicorn: without --preload), or start the process with multiprocessing's 'spawn'"
+            f"This process was forked while its parent had {path} open, which SQLite does not support. "
+            "Open the runtime after the fork (for Gunicorn, omit --preload), or use the 'spawn' start method "
+            "of multiprocessing."
         )
     kind = file_system(path.absolute().parent)
     if kind in NETWORK_FILE_SYSTEMS:
-        raise InvalidOption(f"{path} lies on a network file system ({kind}), where SQLite loses data: use a local disk")
+        raise InvalidOption(
+            f"{path} is on a network file system ({kind}), where SQLite can lose data. Use a local disk."
+        )
     return url
 
 
-def file_system(folder: Path) -> str | None:
-    """The type of the file system that holds `folder`; None where the system does not tell."""
+def file_system(directory: Path) -> str | None:
+    """Return the type of a directory's file system, or `None` if it is unknown."""
     try:
         mounts = Path("/proc/self/mounts").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return None
-    real = folder.resolve()
-    best, kind = Path(), None
+    resolved = directory.resolve()
+    closest_mount = Path()
+    kind: str | None = None
     for line in mounts.splitlines():
-        _, point, found, *_ = line.split(" ")
-        mount = Path(point.replace("\\040", " "))
-        if real.is_relative_to(mount) and len(mount.parts) >= len(best.parts):
-            best, kind = mount, found
+        _, mount_point, mount_type, *_ = line.split(" ")
+        mount = Path(mount_point.replace("\\040", " "))
+        if resolved.is_relative_to(mount) and len(mount.parts) >= len(closest_mount.parts):
+            closest_mount = mount
+            kind = mount_type
     return kind

@@ -1,4 +1,7 @@
-"""SQL for SQLite. Writes happen inside `BEGIN IMMEDIATE`, so nothing can change between two statements."""
+"""The dialect for SQLite.
+
+Writes run inside `BEGIN IMMEDIATE`, so nothing can change between two statements.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from actorjobs._model.claims import ClaimRequest, ClaimResult, Settlement
 from actorjobs._model.run import RunState
 from actorjobs._store.schema.columns import from_micros, to_micros
 from actorjobs._store.schema.tables import (
-    ENDED_DIGEST,
+    FINISHED_DIGEST,
     STARTED_DIGEST,
     SUCCEEDED_DIGEST,
     TO_CANCEL_SQL,
@@ -22,17 +25,18 @@ from actorjobs._store.schema.tables import (
     WAITING_SQL,
 )
 from actorjobs._store.sql.dialect import Dialect, json_path
-from actorjobs._store.sql.new_rows import COLUMNS, DATED, LARGE_INSERT_SIZE, New, add_timestamps
+from actorjobs._store.sql.new_rows import COLUMNS, LARGE_INSERT_SIZE, TIMESTAMP_COLUMNS, NewRun, add_timestamps
 from actorjobs._store.sql.rows import CLAIMED_SQL, StepRow, settled_row, waiting_row_to_claim
 from actorjobs._store.sql.scan_cursor import PRIORITIES
 from actorjobs._store.sql.syntax import SqlSyntax
 
 _ADD = f"""
-INSERT OR IGNORE INTO actorjobs_runs (namespace, {", ".join((*COLUMNS, *DATED))})
-VALUES ({", ".join("?" * (len(COLUMNS) + len(DATED) + 1))})
+INSERT OR IGNORE INTO actorjobs_runs (namespace, {", ".join((*COLUMNS, *TIMESTAMP_COLUMNS))})
+VALUES ({", ".join("?" * (len(COLUMNS) + len(TIMESTAMP_COLUMNS) + 1))})
 """
 
-# One arm per priority, so that each is a seek in the index however many runs wait for later.
+# Use one UNION arm per priority, so that each is an index seek regardless of how many
+# runs are scheduled for later.
 _ARM = f"""
 SELECT * FROM (SELECT {CLAIMED_SQL} FROM actorjobs_runs
  WHERE namespace = :ns AND queue = :queue AND partition_key = '' AND priority = {{priority}} AND {WAITING_SQL}
@@ -43,16 +47,17 @@ SELECT * FROM (SELECT {CLAIMED_SQL} FROM actorjobs_runs
  ORDER BY available_at LIMIT :limit)"""
 
 
-def _due(lost_attempts: str) -> str:
+def _build_due_query(lost_attempts: str) -> str:
     arms = "\nUNION ALL".join(
         _ARM.format(priority=priority, lost_attempts=lost_attempts) for priority in range(9, -1, -1)
     )
     return f"SELECT * FROM ({arms}) LIMIT :limit"
 
 
-_EVER = {f"since{priority}": 0 for priority in range(PRIORITIES)}
+_FULL_SCAN_SINCE = {f"since{priority}": 0 for priority in range(PRIORITIES)}
 
-_DUE, _DUE_POISON_CANDIDATES = _due("<"), _due(">=")
+_DUE = _build_due_query("<")
+_DUE_POISON_CANDIDATES = _build_due_query(">=")
 
 _IS_PAUSED = "SELECT 1 FROM actorjobs_queues WHERE namespace = ? AND name = ? AND is_paused"
 
@@ -78,28 +83,29 @@ SELECT 1 FROM actorjobs_runs WHERE namespace = :ns AND queue = :queue AND lost_a
   AND available_at <= :now LIMIT 1
 """
 
-_HOLDS = "id = :run_id AND attempt = :attempt AND state = 'running' AND claimed_by = :owner"
+_FENCE = "id = :run_id AND attempt = :attempt AND state = 'running' AND claimed_by = :owner"
 
 _END_ATTEMPT = f"""
-INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error, span_id,
-  trace_id)
+INSERT INTO actorjobs_attempts (run_id, number, outcome, next_state, started_at, ended_at, worker, actor, error,
+  span_id, trace_id)
 SELECT id, attempt, :outcome, :state, claimed_at + :started_after, :now, claimed_by, :actor, :error, :span_id, :trace_id
-FROM actorjobs_runs WHERE {_HOLDS}
+FROM actorjobs_runs WHERE {_FENCE}
 """
 
 _SETTLE = f"""
-UPDATE actorjobs_runs SET state = :state, failures = :failures, lost_attempts = :lost_attempts, result = :result, reason = :reason,
-  error_group = :error_group, attempted_at = claimed_at + :started_after, partition_key = '', seq = seq + 1 - :is_finished,
+UPDATE actorjobs_runs SET state = :state, failures = :failures, lost_attempts = :lost_attempts, result = :result,
+  reason = :reason, error_group = :error_group, attempted_at = claimed_at + :started_after, partition_key = '',
+  seq = seq + 1 - :is_finished,
   available_at = CASE WHEN :is_finished THEN available_at ELSE :now + :delay END,
   finished_at = CASE WHEN :is_finished THEN :now END, expires_at = CASE WHEN :ends_expiry THEN NULL ELSE expires_at END,
-  unique_digest = CASE WHEN :state = 'succeeded' THEN {SUCCEEDED_DIGEST} WHEN :is_finished THEN {ENDED_DIGEST}
+  unique_digest = CASE WHEN :state = 'succeeded' THEN {SUCCEEDED_DIGEST} WHEN :is_finished THEN {FINISHED_DIGEST}
     ELSE {WAITING_DIGEST} END
-WHERE {_HOLDS}
+WHERE {_FENCE}
 """
 
 _SAVE_STEP = f"""
 INSERT INTO actorjobs_steps (run_id, name, attempt, result, error, due_at, at)
-SELECT id, :name, :attempt, :result, :error, :due_at, :now FROM actorjobs_runs WHERE {_HOLDS}
+SELECT id, :name, :attempt, :result, :error, :due_at, :now FROM actorjobs_runs WHERE {_FENCE}
 ON CONFLICT (run_id, name) DO UPDATE SET attempt = excluded.attempt, result = excluded.result, error = excluded.error,
   due_at = excluded.due_at, at = excluded.at
 WHERE actorjobs_steps.attempt <= excluded.attempt
@@ -110,13 +116,13 @@ SELECT id, reason FROM actorjobs_runs WHERE {TO_CANCEL_SQL} AND state = 'running
   AND claimed_by IN (SELECT value FROM json_each(?))
 """
 
-WORDS = SqlSyntax(
+SYNTAX = SqlSyntax(
     now=":now",
     in_list="{column} IN (SELECT value FROM json_each(:{name}))",
     version="(SELECT value FROM json_each(:versions) WHERE key = job)",
     add_keys="""
 INSERT OR IGNORE INTO actorjobs_limit_keys (name, namespace, used_at) SELECT value, :ns, :at FROM json_each(:new)""",
-    pack=lambda values: orjson.dumps([*values]).decode(),
+    pack=lambda values: orjson.dumps(list(values)).decode(),
     to_datetime=from_micros,
     locks="",
     seconds="{} * 1000000",
@@ -124,22 +130,27 @@ INSERT OR IGNORE INTO actorjobs_limit_keys (name, namespace, used_at) SELECT val
 
 
 class SqliteDialect(Dialect):
-    """There is one writer at a time, so nothing waits for locks inside a transaction. Times are those of this host,
-    because SQLite has no clock. All workers are on one host, and know each other by their lock files."""
+    """The SQLite dialect, which uses the host's time because there is no server.
+
+    There is one writer at a time, so statements inside a transaction never wait for
+    locks. All workers run on one host and detect each other through lock files.
+    """
 
     auto_migrate = True
-    syntax = WORDS
+    syntax = SYNTAX
     max_insert_size = 5_000
     insert_into = staticmethod(sqlite.insert)
 
     def add_runs(
-        self, connection: Connection, namespace: str, new: Sequence[New], *, uniform: bool = False
+        self, connection: Connection, namespace: str, new: Sequence[NewRun], *, uniform: bool = False
     ) -> list[bool]:
-        now, cursor = self._clock.now(), _cursor(connection)
-        rows = [(namespace, *add_timestamps(one, now, to_micros).values()) for one in new]
+        now = self._clock.now()
+        cursor = _driver_cursor(connection)
+        rows = [(namespace, *add_timestamps(run, now, to_micros).values()) for run in new]
         if len(rows) < LARGE_INSERT_SIZE:
             return [_changes_row(cursor, _ADD, row) for row in rows]
-        # Other writers wait meanwhile. All at once takes half the time, but does not say which rows did not go in.
+        # The insert blocks other writers, so try `executemany` first. It is twice as
+        # fast, but does not report which rows were skipped.
         cursor.execute("SAVEPOINT many")
         cursor.executemany(_ADD, rows)
         if cursor.rowcount < len(rows):
@@ -149,23 +160,26 @@ class SqliteDialect(Dialect):
         return [True] * len(rows)
 
     def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
-        now, jobs = to_micros(self._clock.now()), orjson.dumps(dict(request.jobs)).decode()
+        now = to_micros(self._clock.now())
+        jobs = orjson.dumps(dict(request.jobs)).decode()
         where = {"ns": namespace, "queue": request.queue, "now": now, "limit": request.limit, "jobs": jobs}
         if connection.exec_driver_sql(_IS_PAUSED, (namespace, request.queue)).first() is not None:
             return ClaimResult(claims=())
         query = _DUE_POISON_CANDIDATES if request.poison_candidates else _DUE
-        cursor = self._due[namespace, request.queue, request.poison_candidates]
+        cursor = self._cursors[namespace, request.queue, request.poison_candidates]
         search = cursor.begin()
         since = (
-            _EVER if search.is_complete else {f"since{n}": to_micros(moment) for n, moment in enumerate(search.since)}
+            _FULL_SCAN_SINCE
+            if search.is_complete
+            else {f"since{priority}": to_micros(moment) for priority, moment in enumerate(search.since)}
         )
-        found = connection.exec_driver_sql(query, where | since).fetchall()
-        if found:
-            connection.exec_driver_sql(_CLAIM, [(now, owner, row.id) for row in found])
-        moment = from_micros(now)
-        claims = [waiting_row_to_claim(row, owner, moment, from_micros) for row in found]
-        all_before = moment if len(claims) < request.limit else None
-        cursor.end(search, ((claim.priority, claim.available_at) for claim in claims), all_before)
+        rows = connection.exec_driver_sql(query, where | since).fetchall()
+        if rows:
+            connection.exec_driver_sql(_CLAIM, [(now, owner, row.id) for row in rows])
+        claimed_at = from_micros(now)
+        claims = [waiting_row_to_claim(row, owner, claimed_at, from_micros) for row in rows]
+        scanned_until = claimed_at if len(claims) < request.limit else None
+        cursor.end(search, ((claim.priority, claim.available_at) for claim in claims), scanned_until)
         if claims or request.poison_candidates:
             return ClaimResult(claims=claims, next_due=0.0 if claims else None)
         return self.next_due(connection, namespace, request.queue)
@@ -184,13 +198,20 @@ class SqliteDialect(Dialect):
         self, connection: Connection, settlements: Sequence[Settlement], *, skip_locked: bool = False
     ) -> list[RunState | None]:
         rows = [settled_row(settlement, self.cipher) for settlement in settlements]
-        found = connection.exec_driver_sql(_TO_CANCEL, (orjson.dumps([*{row["owner"] for row in rows}]).decode(),))
-        asked: dict[str, str | None] = {row[0]: row[1] for row in found}
-        now, cursor, held = to_micros(self._clock.now()), _cursor(connection), list[dict[str, Any]]()
+        owners = orjson.dumps(list({row["owner"] for row in rows})).decode()
+        to_cancel = connection.exec_driver_sql(_TO_CANCEL, (owners,))
+        cancel_reasons: dict[str, str | None] = {row[0]: row[1] for row in to_cancel}
+        now = to_micros(self._clock.now())
+        cursor = _driver_cursor(connection)
+        held: list[dict[str, Any]] = []
         for row in rows:
-            if row["run_id"] in asked and row["state"] != "succeeded":
-                row |= {"state": "canceled", "is_finished": True, "reason": asked[row["run_id"]]}
-            row |= {"now": now, "delay": _micros(row["delay"]), "started_after": _micros(row["started_after"])}
+            if row["run_id"] in cancel_reasons and row["state"] != "succeeded":
+                row |= {"state": "canceled", "is_finished": True, "reason": cancel_reasons[row["run_id"]]}
+            row |= {
+                "now": now,
+                "delay": _seconds_to_micros(row["delay"]),
+                "started_after": _seconds_to_micros(row["started_after"]),
+            }
             if _changes_row(cursor, _END_ATTEMPT, row):
                 held.append(row)
             else:
@@ -199,8 +220,9 @@ class SqliteDialect(Dialect):
         return [row["state"] and RunState(row["state"]) for row in rows]
 
     def save_steps(self, connection: Connection, rows: Sequence[StepRow]) -> set[tuple[str, str]]:
-        now, cursor = to_micros(self.step_timestamp()), _cursor(connection)
-        saved = set[tuple[str, str]]()
+        now = to_micros(self.step_timestamp())
+        cursor = _driver_cursor(connection)
+        saved: set[tuple[str, str]] = set()
         for row in rows:
             due_at = None if row["due_at"] is None else to_micros(row["due_at"])
             if _changes_row(cursor, _SAVE_STEP, {**row, "due_at": due_at, "now": now}):
@@ -208,33 +230,45 @@ class SqliteDialect(Dialect):
         return saved
 
     def ensure_transaction(self, connection: Connection) -> None:
-        """Python's driver begins a transaction only at the first statement that writes. Before that, what we read may
-        change, and the end of a savepoint commits."""
+        """Force the driver to begin the caller's transaction.
+
+        Python's `sqlite3` begins a transaction only at the first write. Until then,
+        data that was read can change, and releasing a savepoint commits.
+        """
         driver: Any = connection.connection.driver_connection
         if not driver.in_transaction:
             connection.exec_driver_sql("DELETE FROM actorjobs_identity WHERE 0")
 
-    def mentions(self, column: ColumnElement[Any], words: str) -> ColumnElement[bool]:
-        return column.contains(words, autoescape=True)  # LIKE does so here, and takes half the time
+    def mentions(self, column: ColumnElement[Any], substring: str) -> ColumnElement[bool]:
+        # SQLite's LIKE already ignores ASCII case, and is twice as fast.
+        return column.contains(substring, autoescape=True)
 
     def json_text(self, column: ColumnElement[Any], path: Sequence[str]) -> ColumnElement[str]:
-        place = json_path(path)
-        column = case((func.json_valid(column), column))  # SQLite fails for what is not JSON
-        kind = func.json_type(column, place)
-        return case((kind.in_(["true", "false"]), kind), else_=cast(func.json_extract(column, place), Text))
+        sql_path = json_path(path)
+        # SQLite raises an error for invalid JSON.
+        column = case((func.json_valid(column), column))
+        kind = func.json_type(column, sql_path)
+        return case((kind.in_(["true", "false"]), kind), else_=cast(func.json_extract(column, sql_path), Text))
 
 
-def _cursor(connection: Connection) -> sqlite3.Cursor:
-    """The driver's own cursor: it says how many rows each statement changed, at a tenth of SQLAlchemy's cost."""
+def _driver_cursor(connection: Connection) -> sqlite3.Cursor:
+    """Return a driver cursor, which reports row counts more cheaply.
+
+    The cost is a tenth of the cost of going through SQLAlchemy.
+    """
     cursor: Any = connection.connection.cursor()
     return cursor  # type: ignore[no-any-return]
 
 
 def _changes_row(cursor: sqlite3.Cursor, statement: str, values: Any) -> bool:
-    """Execute it. The cursor of an async connection of the application returned None before SQLAlchemy 2.1."""
+    """Execute a statement and return whether it changed exactly one row.
+
+    The calls cannot be chained, because before SQLAlchemy 2.1, `execute` returned
+    `None` on the cursor of an application's async connection.
+    """
     cursor.execute(statement, values)
     return cursor.rowcount == 1
 
 
-def _micros(seconds: float) -> int:
+def _seconds_to_micros(seconds: float) -> int:
     return round(seconds * 1_000_000) if seconds else 0

@@ -1,4 +1,4 @@
-"""The errors of SQLite."""
+"""Classification of SQLite errors."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _SCHEMA_MISMATCH = re.compile(r"no such (table|column|index): |table \S+ has no 
 
 
 def _read_code(error: Any) -> Code:
-    # SQLite reports all of these with its generic error code.
+    # SQLite reports schema errors with its generic error code, so match the message.
     return "schema mismatch" if _SCHEMA_MISMATCH.match(str(error)) else None
 
 

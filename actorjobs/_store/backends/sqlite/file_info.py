@@ -1,4 +1,4 @@
-"""What `actorjobs doctor` says about a SQLite file."""
+"""Diagnostics of a SQLite file."""
 
 from __future__ import annotations
 
@@ -15,12 +15,16 @@ from actorjobs._store.sql.diagnostics import FileInfo
 
 
 async def read_file_info(database: Database) -> FileInfo | None:
-    """None where the store is not a file."""
+    """Inspect the database file, or return `None` for an in-memory database."""
     name = database_path(database.url)
-    return None if name is None else await database.read(lambda connection: _facts(connection, Path(name).absolute()))
+    return (
+        None
+        if name is None
+        else await database.read(lambda connection: _inspect_file(connection, Path(name).absolute()))
+    )
 
 
-def _facts(connection: Connection, path: Path) -> FileInfo:
+def _inspect_file(connection: Connection, path: Path) -> FileInfo:
     kind = file_system(path.parent)
     return FileInfo(
         path=str(path),

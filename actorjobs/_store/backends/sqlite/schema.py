@@ -27,4 +27,5 @@ class SqliteSchema(SchemaAdapter):
     )
 
     def serial_type(self) -> TypeEngine[Any]:
-        return Integer()  # only an INTEGER PRIMARY KEY is generated, and it has 64 bits
+        # SQLite generates values only for an INTEGER PRIMARY KEY, which has 64 bits.
+        return Integer()

@@ -1,4 +1,4 @@
-"""SQLite URLs."""
+"""Helpers for SQLite URLs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Alembic's entry: runs migrations on the connection handed in, or writes them out as SQL."""
+"""The Alembic environment, which runs migrations or renders them as SQL."""
 
 from alembic import context
 

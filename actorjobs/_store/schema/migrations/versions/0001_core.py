@@ -1,7 +1,8 @@
-"""The first tables."""
+"""Create the initial tables."""
 
-# Alembic logs the text above. The tables are those of `tables.py`. With the first release they are written out here:
-# after that a migration never changes.
+# Alembic logs the docstring above. The table definitions come from `tables.py` until
+# the first release. They must then be copied here, because a released migration never
+# changes.
 from actorjobs._store.schema.ddl import add_identity, create_index, create_table, tune_tables
 from actorjobs._store.schema.tables import metadata
 
@@ -12,6 +13,7 @@ depends_on = None
 
 
 def upgrade() -> None:
+    """Create the tables and their indexes."""
     for table in metadata.sorted_tables:
         create_table(table)
         for index in sorted(table.indexes, key=lambda index: str(index.name)):
