@@ -1,1 +1,1 @@
-"""Brokers: what wakes the pools."""
+"""Notifiers that wake workers when a queue has work."""

@@ -1,7 +1,10 @@
-"""Tells workers that a queue has work.
+"""Notify workers that a queue has work.
 
-Notifications may be lost, and nobody sends one when a delay is over. So workers also *look* at their queues, with one
-statement a second. On PostgreSQL most of them *rest* instead: a few watchers look for all, and notify the others.
+Notifications can be lost, and none is sent when a delay elapses, so workers also poll
+their queues with one statement per second. On PostgreSQL, most idle workers (the
+followers) skip these polls. A few leaders poll on their behalf and notify them.
+
+A notification is either a broadcast to all workers or targeted at a few workers by ID.
 """
 
 from __future__ import annotations
@@ -22,29 +25,32 @@ from actorjobs._store.sql.database import OnError
 from actorjobs._support.clock import Clock
 
 POLL_SECONDS = 1.0
-"""How often a queue is asked for runs whose notification was lost."""
+"""The interval between claims that check for runs whose notification was lost."""
 IDLE_POLL_INTERVAL = 600.0
-"""How often a queue is asked while looks are relied on to find its runs: see `tells`."""
-LOOKED_SECONDS = 3.0
-"""For so long after a look the next one is relied on."""
-REST_SECONDS = 60.0
-"""A worker that rests looks this often."""
+"""The interval that replaces `POLL_SECONDS` while `has_recent_poll` is true."""
+RECENT_POLL_SECONDS = 3.0
+"""The time for which a poll result counts as recent."""
+FOLLOWER_POLL_INTERVAL = 60.0
+"""The poll interval of an idle follower."""
 AWAKE_SECONDS = 3.0
-"""A worker does not rest for so long after news for all. Watchers repeat their news before that time is over."""
+"""The time for which a follower keeps polling after a broadcast.
+
+Leaders repeat the broadcast before this time elapses.
+"""
 REPEAT_SECONDS = 1.5
-JUST_SECONDS = 0.05
-"""A run that is due for less is no news: the worker that its dispatch has named is about to claim it."""
-SAME_SECONDS = 0.25
-"""Two looks may differ by so much about when one run is due, because their answers take time."""
+CLAIM_GRACE_SECONDS = 0.05
+"""The head start that the worker notified by a dispatch gets to claim the due run."""
+DUE_TOLERANCE_SECONDS = 0.25
+"""The tolerance for query latency when comparing due times from two polls."""
 OVERDUE_SECONDS = 0.5
-"""Nobody takes a run that is due for so long."""
+"""The time after which a due, unclaimed run is assumed to have been missed."""
 DUE_MARGIN_SECONDS = 0.001
-"""Look a little after the run is due, not just before."""
+"""A margin that makes timers fire just after a run is due instead of just before."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerInfo:
-    """The broker's version, and the parts that are missing or differ."""
+    """The broker's version and the differences from the expected topology."""
 
     version: str
     differences: Sequence[str]
@@ -52,32 +58,41 @@ class BrokerInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerStats:
-    """The state of the connection to the broker.
+    """The state of the broker connection.
 
-    `notifications` counts them since the start: `published`, `received`, `dropped` (there was no connection) and
-    `foreign` (messages from others).
+    Attributes:
+        is_connected: Whether the publishing connection is open.
+        is_blocked: Whether the broker is blocking publishers because it is low on
+            memory or disk space.
+        notifications: The message counts since startup. The keys are `published`,
+            `received`, `dropped` (too many were pending), and `foreign` (sent by
+            another application).
     """
 
     is_connected: bool
     is_blocked: bool
-    """The broker accepts nothing, because it has no memory or disk left."""
     notifications: Mapping[str, int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Listener:
-    """What a notifier needs of its worker: the id, whether a queue has a free slot, and a way to make it look now."""
+    """Callbacks to get a worker's ID, check it for a free slot, and make it poll."""
 
     owner: Callable[[], str | None] = lambda: None
-    has_room: Callable[[str], bool] = lambda _queue: True
+    has_free_slot: Callable[[str], bool] = lambda _queue: True
     poll_now: Callable[[], None] = lambda: None
 
 
 class Notifier:
-    """Wakes workers when a queue has work. Notifications may be lost, doubled or late: the store decides what runs.
+    """The component that wakes workers when a queue has work.
 
-    This class needs no broker. It wakes the workers of its own process, and the store tells it when other processes
-    commit. `RabbitNotifier` adds RabbitMQ.
+    Notifications are only hints and may be lost, duplicated, or late. The store
+    determines which runs are performed.
+
+    This base class needs no broker. It wakes the pools in its own process directly and
+    learns of commits in other processes from the store. A subclass adds RabbitMQ.
+    Applications access the notifier as `Runtime.broker`, mainly for `connection`,
+    `health`, and `stats`. The runtime calls the other methods.
     """
 
     def __init__(self, *, store: Store, clock: Clock, random: Random) -> None:
@@ -85,163 +100,240 @@ class Notifier:
         self._clock = clock
         self._random = random
         self._woken = defaultdict[str, asyncio.Event](asyncio.Event)
-        """The queues that this process serves."""
+        """The wake-up event of each queue that this process consumes."""
         self._listening = AsyncExitStack()
         self._is_listening = False
-        # under a virtual clock there are no other processes
+        # A virtual clock implies a single process, so polling is unnecessary.
         self._poll_seconds = math.inf if clock.is_virtual else POLL_SECONDS
-        self._tells_store = not clock.is_virtual
-        """Whether other processes hear of runs from the store."""
-        self._problem: OnError = lambda: None
+        self._notify_via_store = not clock.is_virtual
+        """Whether to notify other processes through the store."""
+        self._listener_error: OnError = lambda: None
         self.listener = Listener()
-        self._looked_at = self._rested_at = self._awake_until = -math.inf
-        self._heard_at = defaultdict[str, float](lambda: -math.inf)
-        """When all workers were last told of each queue."""
-        self._look: PollResult | None = None
-        self._told_at = defaultdict[str, float](lambda: -math.inf)
-        self._named_at = defaultdict[str, float](lambda: -math.inf)
-        """When the last run of each queue is due that this watcher tells only a few workers of."""
+        self._polled_at = -math.inf
+        self._skipped_poll_at = -math.inf
+        self._awake_until = -math.inf
+        self._broadcast_at = defaultdict[str, float](lambda: -math.inf)
+        """The time of the last broadcast, by queue."""
+        self._last_poll: PollResult | None = None
+        self._woken_at = defaultdict[str, float](lambda: -math.inf)
+        self._targeted_at = defaultdict[str, float](lambda: -math.inf)
+        """The due time of the last run that got a targeted notification, by queue."""
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(queues={sorted(self._woken)})"
 
     @property
     def health(self) -> Mapping[str, str]:
-        """What is wrong, by part. Empty when all is well."""
-        problem = self._problem()
-        return {} if problem is None else {"notifications": f"new runs are found by polling only: {problem}"}
+        """The current error of each unhealthy component. Empty if all are healthy."""
+        error = self._listener_error()
+        return (
+            {}
+            if error is None
+            else {"notifications": f"Notifications are unavailable, falling back to polling: {error}"}
+        )
 
     @property
     def connection(self) -> Any:
-        """The connection of the broker's driver. The application may open its own channels on it. None while
-        disconnected; each reconnect makes a new one."""
+        """The aio-pika connection, or `None` without a broker or while disconnected.
+
+        The application may open its own channels on it. Each reconnect creates a new
+        connection, so do not cache the value.
+        """
         return None
 
     @property
     def stats(self) -> BrokerStats | None:
-        """None without a broker."""
+        """The connection state and message counts, or `None` without a broker."""
         return None
 
     async def open(self) -> None:
-        """Begin to publish notifications. Does not wait for a connection."""
+        """Start publishing notifications, without waiting for a connection."""
 
     async def close(self) -> None:
-        """Stop publishing."""
+        """Stop publishing notifications."""
 
     async def listen(self, queues: Sequence[str]) -> None:
-        """Begin to listen. `BrokerUnavailable` or `TopologyMismatch` for problems that only a person can solve. A
-        broker that is down is no error."""
+        """Start listening for notifications.
+
+        A broker that is down is not an error. The notifier reconnects in the
+        background.
+
+        Args:
+            queues: The names of the queues that this process consumes.
+
+        Raises:
+            BrokerUnavailable: The broker rejected the connection.
+            TopologyMismatch: A broker queue or exchange cannot be declared or used.
+        """
         for queue in queues:
-            self._woken[queue].clear()  # from now on, a notification during the first claim is not lost
+            self._woken[queue].clear()  # Create the event now, so a notification during the first claim is kept.
         if not self._clock.is_virtual:
-            self._problem = await self._listening.enter_async_context(self._store.listen(self._heard))
+            self._listener_error = await self._listening.enter_async_context(self._store.listen(self._on_notification))
         self._is_listening = True
 
     async def stop_listening(self) -> None:
+        """Stop listening for notifications."""
         self._is_listening = False
         await self._listening.aclose()
 
-    def _heard(self, news: Notification) -> None:
-        queue, named = news
-        if queue and not named:
-            self._heard_at[queue] = self._clock.monotonic()
+    def _on_notification(self, notification: Notification) -> None:
+        queue, targets = notification
+        if queue and not targets:
+            self._broadcast_at[queue] = self._clock.monotonic()
         if queue and queue not in self._woken:
             return
-        if not named:
+        if not targets:
             self._awake_until = self._clock.monotonic() + AWAKE_SECONDS
-            if self._rested_at > self._looked_at:
+            if self._skipped_poll_at > self._polled_at:
                 self.listener.poll_now()
-        elif (owner := self.listener.owner()) not in named:
+        elif (owner := self.listener.owner()) not in targets:
             return
-        elif queue and owner in named[:-1] and not (self.listener.has_room(queue) or self.is_overdue(queue)):
-            self._store.notify(queue)  # others may have a free slot
+        elif queue and owner in targets[:-1] and not (self.listener.has_free_slot(queue) or self.is_overdue(queue)):
+            self._store.notify(queue)  # Another worker may have a free slot.
         for name, woken in self._woken.items():
             if queue in (None, name):
                 woken.set()
 
     def notify(self, queue: str, count: int = 1, delay: float = 0.0) -> None:
-        """Tell workers that `count` runs of a queue are due in `delay` seconds. Call it after the commit. Never waits
-        or raises."""
+        """Notify workers of new runs, without blocking or raising.
+
+        Call this after the runs have been committed.
+
+        Args:
+            queue: The queue name.
+            count: The number of runs.
+            delay: Seconds until the runs are due.
+        """
         woken = self._woken.get(queue)
-        if woken is not None and delay <= self._poll_seconds:  # a later one is found by the next poll
+        if woken is not None and delay <= self._poll_seconds:  # Runs with longer delays are found by polling.
             if delay <= 0:
                 woken.set()
             else:
                 self._clock.call_later(delay + DUE_MARGIN_SECONDS, woken.set)
-        if delay <= 0 and self._tells_store and self._store.has_notifications:
+        if delay <= 0 and self._notify_via_store and self._store.has_notifications:
             self._store.notify(queue, count)
 
     def can_skip_poll(self) -> bool:
-        """Whether a worker that is no watcher and has no run may leave out this look. If so, it relies on the watchers
-        until it asks again."""
-        now, store = self._clock.monotonic(), self._store
-        hears = store.has_notifications and store.is_idle and self._problem() is None  # not during a transaction
-        if not hears or now < self._awake_until or now - self._looked_at > REST_SECONDS:
+        """Check whether an idle follower can skip this poll.
+
+        Returns:
+            `True` if the worker can rely on notifications from the leaders until its
+            next call.
+        """
+        now = self._clock.monotonic()
+        store = self._store
+        # Notifications are not delivered during a transaction.
+        is_notified = store.has_notifications and store.is_idle and self._listener_error() is None
+        if not is_notified or now < self._awake_until or now - self._polled_at > FOLLOWER_POLL_INTERVAL:
             return False
-        self._rested_at = now
+        self._skipped_poll_at = now
         return True
 
-    def record_poll(self, look: PollResult, *, for_all: bool = False) -> None:
-        """The worker has looked at all its queues. Call it again and again: then nobody has to ask for each queue. Runs
-        that this worker cannot take wake it once a second. With `for_all` other workers are told what was found."""
-        before, self._look, now = self._look, look, self._clock.monotonic()
+    def record_poll(self, result: PollResult, *, for_all: bool = False) -> None:
+        """Record a poll of all the worker's queues, and wake the pools with due runs.
+
+        Regular calls spare each pool from polling its own queue. If a queue has due
+        runs that this worker cannot claim, its pool is woken about once per second.
+
+        Args:
+            result: The poll result.
+            for_all: Whether this worker is a leader and should notify other workers of
+                the result.
+        """
+        previous = self._last_poll
+        now = self._clock.monotonic()
+        self._last_poll = result
         if self._clock.is_virtual:
             return
-        self._looked_at = now
-        if for_all and before is not None and (before.queues, before.limits) != (look.queues, look.limits):
+        self._polled_at = now
+        if for_all and previous is not None and (previous.queues, previous.limits) != (result.queues, result.limits):
             self._store.notify("")
-        for queue, seconds in look.due.items():
-            if seconds >= SOON_SECONDS or (queue in look.queues and look.queues[queue].is_paused):
+        for queue, seconds in result.due.items():
+            if seconds >= SOON_SECONDS or (queue in result.queues and result.queues[queue].is_paused):
                 continue
-            if for_all and not -JUST_SECONDS < seconds < 0:
-                self._tell_others(queue, seconds, now)
+            if for_all and not -CLAIM_GRACE_SECONDS < seconds < 0:
+                self._notify_followers(queue, seconds, now)
             if queue in self._woken:
                 self._awake_until = now + AWAKE_SECONDS
-                if now - self._told_at[queue] >= 0.8 * POLL_SECONDS:
-                    self._told_at[queue] = now
+                if now - self._woken_at[queue] >= 0.8 * POLL_SECONDS:
+                    self._woken_at[queue] = now
                     self._clock.call_later(max(seconds, 0.0) + DUE_MARGIN_SECONDS, self._woken[queue].set)
 
-    def _tell_others(self, queue: str, seconds: float, now: float) -> None:
-        """The first run of this queue is due in so many seconds. In a queue that was quiet, a few workers are named at
-        that moment. A look follows at once: if the run is still there, or another one is about to be due, all hear."""
-        if seconds > 0 and abs(now + seconds - self._named_at[queue]) < SAME_SECONDS:
+    def _notify_followers(self, queue: str, seconds: float, now: float) -> None:
+        """Notify followers that the queue's next run is due in `seconds`.
+
+        If the queue has been quiet, a few workers get a targeted notification when the
+        run is due, and a poll follows shortly after. If that poll finds the run
+        unclaimed or another run almost due, the leader broadcasts.
+        """
+        if seconds > 0 and abs(now + seconds - self._targeted_at[queue]) < DUE_TOLERANCE_SECONDS:
             return
-        if seconds > 0 and now - max(self._named_at[queue], self._heard_at[queue]) > AWAKE_SECONDS:
-            self._named_at[queue] = now + seconds
-            self._clock.call_later(seconds + DUE_MARGIN_SECONDS, partial(self._name_some, queue))
-        elif now - self._heard_at[queue] > REPEAT_SECONDS:
+        if seconds > 0 and now - max(self._targeted_at[queue], self._broadcast_at[queue]) > AWAKE_SECONDS:
+            self._targeted_at[queue] = now + seconds
+            self._clock.call_later(seconds + DUE_MARGIN_SECONDS, partial(self._notify_targeted, queue))
+        elif now - self._broadcast_at[queue] > REPEAT_SECONDS:
             self._store.notify(queue)
 
-    def _name_some(self, queue: str) -> None:
+    def _notify_targeted(self, queue: str) -> None:
         if self._is_listening:
             self._store.notify(queue, 1)
-            self._clock.call_later(2 * JUST_SECONDS, self.listener.poll_now)
+            self._clock.call_later(2 * CLAIM_GRACE_SECONDS, self.listener.poll_now)
 
     def is_overdue(self, queue: str) -> bool:
-        """Whether nobody takes a run of this queue that is due, by the last look."""
-        return self._look is not None and self._look.due.get(queue, 0.0) < -OVERDUE_SECONDS
+        """Check whether the last poll found a due run that no worker is claiming.
+
+        Args:
+            queue: The queue name.
+
+        Returns:
+            `True` if a run had been due for more than half a second.
+        """
+        return self._last_poll is not None and self._last_poll.due.get(queue, 0.0) < -OVERDUE_SECONDS
 
     def may_have_limited(self, queue: str) -> bool:
-        """Whether runs with limits may wait in this queue, by the last look."""
-        return self._look is None or queue in self._look.limited or self._look.due.get(queue, 1.0) <= 0
+        """Check whether runs with limits may be waiting in a queue.
+
+        Args:
+            queue: The queue name.
+
+        Returns:
+            `False` only if the last poll ruled this out.
+        """
+        return self._last_poll is None or queue in self._last_poll.limited or self._last_poll.due.get(queue, 1.0) <= 0
 
     def has_recent_poll(self, queue: str) -> bool:
-        """Whether the looks tell all that is to know of this queue, so that a claim that finds nothing need not ask.
-        They do not while a run is due or soon will be: a look knows only the first one, and others may follow it."""
-        is_recent = self._clock.monotonic() - max(self._looked_at, self._rested_at) < LOOKED_SECONDS
-        return is_recent and self._look is not None and self._look.due.get(queue, math.inf) >= SOON_SECONDS
+        """Check whether a claim that found no runs can skip querying the next due time.
+
+        A poll reports only the queue's first run. If that run is due or almost due,
+        others may follow it, so the poll is not sufficient.
+
+        Args:
+            queue: The queue name.
+
+        Returns:
+            `True` if the last poll is recent and found no run that is due soon.
+        """
+        is_recent = self._clock.monotonic() - max(self._polled_at, self._skipped_poll_at) < RECENT_POLL_SECONDS
+        return is_recent and self._last_poll is not None and self._last_poll.due.get(queue, math.inf) >= SOON_SECONDS
 
     async def wait(self, queue: str, slots: int, timeout: float | None) -> int:
-        """Wait until the queue may have work, for at most `timeout` seconds or until the next poll.
+        """Wait for a notification, the timeout, or the next poll.
 
-        Call it when the pool has free slots; `slots` is the number of all its slots. Returns how many runs the
-        notifications named.
+        A pool calls this when it has free slots.
+
+        Args:
+            queue: The queue name.
+            slots: The total number of slots in the pool.
+            timeout: The maximum wait in seconds, or `None` to wait until the next poll.
+
+        Returns:
+            The number of runs that broker notifications announced, or 0 without a
+            broker.
         """
         if timeout == 0 and self._clock.is_virtual:
-            return 0  # waiting would be one more step of the clock
-        poll = (IDLE_POLL_INTERVAL if self.has_recent_poll(queue) else self._poll_seconds) * self._random.uniform(
-            0.8, 1.2
-        )
+            return 0  # Waiting would require the virtual clock to advance again.
+        interval = IDLE_POLL_INTERVAL if self.has_recent_poll(queue) else self._poll_seconds
+        poll = interval * self._random.uniform(0.8, 1.2)
         woken = self._woken[queue]
         seconds = poll if timeout is None else min(timeout + DUE_MARGIN_SECONDS, poll)
         timer = self._clock.call_later(seconds, woken.set)
@@ -253,11 +345,25 @@ class Notifier:
         return 0
 
     def wake(self, queue: str | None = None) -> None:
-        """End the waiting for this queue, or for all queues, in this process."""
+        """Wake waiting pools in this process.
+
+        Args:
+            queue: The queue name, or `None` for all queues.
+        """
         for name, woken in self._woken.items():
             if queue in (None, name):
                 woken.set()
 
     async def info(self, queues: Sequence[str]) -> BrokerInfo | None:
-        """What the broker has of these queues. None without a broker. `BrokerUnavailable`."""
+        """Fetch the broker's version and verify its topology.
+
+        Args:
+            queues: The names of the queues to verify.
+
+        Returns:
+            The version and any differences, or `None` without a broker.
+
+        Raises:
+            BrokerUnavailable: The broker is unreachable.
+        """
         return None

@@ -1,7 +1,16 @@
-"""The life of a run in one process, without any optional feature.
+"""The core lifecycle of a run in one process, without optional features.
 
-Read the modules in this order: `dispatch` accepts a run, `fetcher` claims it, `pool` gives
-it to an actor, `executor` performs the `attempt`, `invoke` calls the handler, `outcome`
-classifies its error, `group_commit` records the settlement and `events` announces it.
+A run passes through the modules in this order:
+
+- `dispatch` accepts the run.
+- `fetcher` claims it.
+- `pool` assigns it to an actor.
+- `executor` performs one attempt.
+- `attempt` holds the state of that attempt.
+- `invoke` calls the handler.
+- `outcome` classifies the handler's error, if any.
+- `group_commit` records the settlement.
+- `events` publishes the settlement.
+
 Features attach through the protocols in `extensions`.
 """

@@ -1,4 +1,4 @@
-"""Start an application's actor within its timeout, and track the threads it leaves."""
+"""Start an application's actor within its timeout, and track leftover threads."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ THREAD_POLL_SECONDS = 0.1
 
 
 class ActorStarter:
-    """The starts of one actor of a pool.
+    """A helper that starts one of a pool's actors and enforces its `start_timeout`.
 
-    A timeout cancels `on_start`, but cannot stop a thread that it awaits. Call
-    `wait_for_threads` before the next start, so that two loads never overlap.
+    A timeout cancels `on_start`, but cannot stop a thread that `on_start` is awaiting.
+    Call `wait_for_threads` before the next start, so that two starts never overlap.
     """
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class ActorStarter:
         return actor
 
     async def wait_for_threads(self) -> None:
-        """Wait until the threads of a start that timed out have finished their calls."""
+        """Wait until the threads left over from a timed-out start have finished."""
         while self._abandoned:
             await asyncio.sleep(THREAD_POLL_SECONDS)
             self._abandoned &= _abandoned_calls()
@@ -70,19 +70,20 @@ class ActorStarter:
 def _abandoned_calls() -> set[asyncio.Future[Any]]:
     """Return the canceled futures whose calls are still running in worker threads.
 
-    Neither asyncio nor anyio exposes these calls, so they are read from the threads' stacks.
+    Neither asyncio nor anyio exposes these calls, so they are read from the threads'
+    stacks.
     """
     return {
         future
         for innermost in sys._current_frames().values()  # pyright: ignore[reportPrivateUsage]
         for frame, _ in traceback.walk_stack(innermost)
-        for future in _futures_of(frame)
+        for future in _find_futures(frame)
         if asyncio.isfuture(future) and future.cancelled()
     }
 
 
-def _futures_of(frame: FrameType) -> Iterator[Any]:
-    """Yield the event loop's futures for the call that a worker thread runs in this frame."""
+def _find_futures(frame: FrameType) -> Iterator[Any]:
+    """Yield the asyncio futures for the call that a thread is running in this frame."""
     function = frame.f_globals.get("__name__"), frame.f_code.co_qualname
     if function == ("anyio._backends._asyncio", "WorkerThread.run"):
         yield frame.f_locals.get("future")

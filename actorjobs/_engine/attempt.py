@@ -29,43 +29,51 @@ from actorjobs.telemetry._tracing.tracer import AttemptSpan
 logger = logging.getLogger("actorjobs.worker")
 
 CANCEL_GRACE_SECONDS = 5.0
-"""The time that a canceled handler has to clean up before it loses its slot."""
+"""Seconds that a canceled handler has to clean up before it loses its slot."""
 
 
 @dataclass(slots=True)
 class SlotLoan:
-    """Lends a slot to other runs while its handler waits for at least one of them.
+    """A context manager that lends out a slot while its handler waits for other runs.
 
-    Otherwise, parents that wait for their children could occupy every slot of a queue.
+    Without it, parent runs that wait for their children could occupy every slot of a
+    queue and deadlock.
     """
 
     lend: Callable[[int], None]
-    """`lend(1)` lends a slot, `lend(-1)` takes it back."""
-    waits: int = 0
-    is_over: bool = False
-    """Whether the attempt has ended. Tasks that its handler leaked may still be waiting."""
+    """A callback: `lend(1)` lends the slot out and `lend(-1)` reclaims it."""
+    waiters: int = 0
+    is_finished: bool = False
+    """Whether the attempt has finished.
+
+    Tasks that its handler leaked may still be waiting.
+    """
 
     def __enter__(self) -> None:
-        self.waits += 1
-        if self.waits == 1 and not self.is_over:
+        self.waiters += 1
+        if self.waiters == 1 and not self.is_finished:
             self.lend(1)
 
     def __exit__(self, *_error: object) -> None:
-        self.waits -= 1
-        if self.waits == 0 and not self.is_over:
+        self.waiters -= 1
+        if self.waiters == 0 and not self.is_finished:
             self.lend(-1)
 
 
-slot_loan: ContextVar[AbstractContextManager[None]] = ContextVar("actorjobs_slot_loan", default=nullcontext())  # noqa: B039 - it keeps nothing
-"""`with slot_loan.get():` lends the slot of the current handler during the block. Does nothing outside of handlers."""
+slot_loan: ContextVar[AbstractContextManager[None]] = ContextVar("actorjobs_slot_loan", default=nullcontext())  # noqa: B039 - the default is stateless
+"""The current handler's `SlotLoan`, or a no-op outside a handler.
+
+Use `with slot_loan.get():` to lend out the slot for the duration of a block.
+"""
 
 
 @dataclass(slots=True)
 class Slot:
-    """The actor that performs an attempt, and whether it must be replaced afterwards."""
+    """The actor that performs an attempt, and whether it must be replaced afterward."""
 
     name: str
-    own: Actor | None = None
+    actor: Actor | None = None
+    """The application's actor, if the queue has one."""
     needs_restart: bool = False
     restarts_pool: bool = False
     loan: SlotLoan | None = None
@@ -79,18 +87,23 @@ class RunningAttempt:
     """
 
     ctx: JobContext[Any]
-    """Set before the handler starts."""
+    """The job context, which is set before the handler starts."""
 
-    def __init__(self, *, claim: Claim, slot: Slot, span: AttemptSpan | None, claimed: float, clock: Clock) -> None:
-        """`claimed` is when the actor got the claim, in the clock's monotonic seconds."""
+    def __init__(self, *, claim: Claim, slot: Slot, span: AttemptSpan | None, claimed_at: float, clock: Clock) -> None:
+        """Create an attempt.
+
+        `claimed_at` is the monotonic time at which the actor received the claim.
+        """
         self.claim = claim
         self.slot = slot
         self.traceparent = new_traceparent(claim.traceparent) if span is None else span.traceparent
-        self.is_cancelable = self.is_on_loop = self._survives_lease = False
+        self.is_cancelable = False
+        self.is_on_loop = False
+        self._survives_lease = False
         self._span = span
         self._clock = clock
-        self._claimed = claimed
-        self._began = clock.monotonic()
+        self._claimed_at = claimed_at
+        self._started_at = clock.monotonic()
         self._started_after = 0.0
         self._timeout: float | None = None
         self._is_isolated = False
@@ -98,17 +111,17 @@ class RunningAttempt:
         self._completion: AttemptResult | None = None
         self._task: asyncio.Task[CallResult] | None = None
         self._cancellation: Cancellation | None = None
-        self._end: asyncio.Future[CallResult] = asyncio.get_running_loop().create_future()
+        self._result: asyncio.Future[CallResult] = asyncio.get_running_loop().create_future()
         self._timers: list[Timer] = []
 
     @property
     def seconds(self) -> float:
         """The duration of the attempt so far."""
-        return self._clock.monotonic() - self._began
+        return self._clock.monotonic() - self._started_at
 
     @property
     def has_lent_slot(self) -> bool:
-        return self.slot.loan is not None and self.slot.loan.waits > 0
+        return self.slot.loan is not None and self.slot.loan.waiters > 0
 
     @property
     def coroutine(self) -> Any:
@@ -117,13 +130,14 @@ class RunningAttempt:
 
     @property
     def deadline(self) -> datetime | None:
-        """The time at which the attempt times out, by the store's clock."""
+        """The time at which the attempt times out, according to the store's clock."""
         return None if self._timeout is None else self.claim.claimed_at + timedelta(seconds=self._timeout)
 
     def configure(self, definition: Definition, *, isolated: bool) -> None:
         """Apply the job's timeout and cancellation rules.
 
-        A `def` handler in a thread cannot be interrupted. It can only be asked to stop.
+        A `def` handler in a thread cannot be interrupted, so it has to check for
+        cancellation itself.
         """
         self.is_cancelable = definition.is_async or isolated
         self.is_on_loop = definition.is_async and not isolated
@@ -132,29 +146,31 @@ class RunningAttempt:
         self._timeout = definition.timeout if self.claim.timeout is None else self.claim.timeout
 
     async def call(self, work: Coroutine[Any, Any, CallResult], variables: Context) -> CallResult:
-        """Run the handler in its own task, and wait until it ends or is abandoned.
+        """Run the handler in its own task, and wait until it finishes or is abandoned.
 
-        A result passed to `suspend` replaces whatever the handler returns or raises. A
-        result passed to `success` replaces only what it returns.
+        If `suspend` was called, its result is returned, whether the handler returns or
+        raises. If `success` was called, its result is returned unless the handler
+        raises.
         """
-        self._started_after = self._clock.monotonic() - self._claimed
+        self._started_after = self._clock.monotonic() - self._claimed_at
         if self.slot.loan is not None:
             variables.run(slot_loan.set, self.slot.loan)
         if self._span is not None:
             self._span.enter(variables)
-        self._task = task = start_task(work, name=self.claim.run_id, context=variables)
-        task.add_done_callback(self._task_ended)
+        task = start_task(work, name=self.claim.run_id, context=variables)
+        self._task = task
+        task.add_done_callback(self._on_task_done)
         if not self._is_isolated:
-            self._limit_time()
+            self._start_timeout()
         try:
-            result = await self._end
-        except asyncio.CancelledError:  # the actor was canceled: stop its handler too
+            result = await self._result
+        except asyncio.CancelledError:  # The actor was canceled, so stop its handler too.
             task.cancel()
             raise
         finally:
             for timer in self._timers:
                 timer.cancel()
-        if self._suspension is not None and self.ctx.cancel_reason is CancelReason.SLEEPING:
+        if self._suspension is not None and self.ctx.cancel_reason is CancelReason.SUSPENDED:
             return self._suspension
         if self._completion is not None and not isinstance(result, BaseException):
             return self._completion
@@ -162,22 +178,22 @@ class RunningAttempt:
 
     def child_started(self) -> None:
         """Start the timeout, now that a child process has taken the run."""
-        self._started_after = self._clock.monotonic() - self._claimed
-        self._limit_time()
+        self._started_after = self._clock.monotonic() - self._claimed_at
+        self._start_timeout()
 
-    def _limit_time(self) -> None:
+    def _start_timeout(self) -> None:
         if self._timeout is not None:
             self._timers.append(self._clock.call_later(self._timeout, partial(self.cancel, CancelReason.TIMEOUT)))
 
     def cancel(self, reason: CancelReason) -> None:
-        """Ask the handler to end. The first reason counts."""
+        """Cancel the handler. If it is already canceled, keep the first reason."""
         if reason is CancelReason.LOST and self._survives_lease:
             return
-        if self._task is None or self._end.done() or self.ctx.cancel_reason is not None:
+        if self._task is None or self._result.done() or self.ctx.cancel_reason is not None:
             return
         self.ctx.cancel_reason = reason
-        # A suspension is the handler's own request, and its `await` never returns.
-        if self.is_on_loop and reason is not CancelReason.SLEEPING:
+        # Shields do not defer a suspension, because the handler requested it and its `await` never returns.
+        if self.is_on_loop and reason is not CancelReason.SUSPENDED:
             self._cancellation = Cancellation(self._task)
             self._cancellation.request()
         elif self.is_cancelable:
@@ -185,41 +201,42 @@ class RunningAttempt:
         self._timers.append(self._clock.call_later(CANCEL_GRACE_SECONDS, self.abandon))
 
     def now(self) -> datetime:
-        """Return the current time by the store's clock."""
-        return self.claim.claimed_at + timedelta(seconds=self._clock.monotonic() - self._claimed)
+        """Return the current time according to the store's clock."""
+        return self.claim.claimed_at + timedelta(seconds=self._clock.monotonic() - self._claimed_at)
 
     def suspend(self, result: AttemptResult) -> None:
         """Interrupt the handler and end the attempt with `result`."""
         self._suspension = result
-        self.cancel(CancelReason.SLEEPING)
+        self.cancel(CancelReason.SUSPENDED)
 
     def abandon(self) -> None:
         """Stop waiting for the handler, which frees its run and its slot."""
-        if self._end.done():
+        if self._result.done():
             return
         if self._cancellation is not None:
             self._cancellation.force()
         logger.error(
-            "run %s (%s) ignores that it was canceled (%s): its slot goes to the next run",
+            "Run %s (%s) ignored its cancellation (%s). Abandoning the handler to free its slot.",
             self.claim.run_id,
             self.claim.job,
             self.ctx.cancel_reason,
         )
-        self._end.set_result(
-            IgnoredCancellation(f"the handler was canceled ({self.ctx.cancel_reason}) and went on regardless")
+        self._result.set_result(
+            IgnoredCancellation(f"The handler was canceled ({self.ctx.cancel_reason}) but kept running.")
         )
 
-    def _task_ended(self, task: asyncio.Task[CallResult]) -> None:
+    def _on_task_done(self, task: asyncio.Task[CallResult]) -> None:
         result = asyncio.CancelledError() if task.cancelled() else task.result()
-        if not self._end.done():
-            self._end.set_result(result)
+        if not self._result.done():
+            self._result.set_result(result)
         elif isinstance(result, BaseException):
-            codec.clear_frames(result)  # the handler was given up before
+            codec.clear_frames(result)  # The handler was abandoned earlier, so its error is discarded.
 
     def success(self, definition: Definition, value: Any) -> Settlement:
         """Return the settlement for a success that the handler commits itself.
 
-        The run may then finish before its handler does, so a lost lease no longer cancels it.
+        The run may then finish before its handler does, so a lost lease no longer
+        cancels the handler.
 
         Raises:
             ResultInvalid: The value cannot be stored.
@@ -229,10 +246,12 @@ class RunningAttempt:
         return self.settlement(self._completion)
 
     def settlement(self, result: AttemptResult) -> Settlement:
-        """Return the settlement for a result, with the decision about the run's next state."""
-        claim, ctx, trace_id = self.claim, getattr(self, "ctx", None), None
+        """Return the settlement for a result, including the run's next state."""
+        claim = self.claim
+        ctx = getattr(self, "ctx", None)
+        trace_id = None
         counters: AttemptCounters = claim
-        if ctx is not None and ctx.failures != claim.failures:  # progress resets the count
+        if ctx is not None and ctx.failures != claim.failures:  # Recording a step resets the failure count.
             counters = AttemptCounters(
                 failures=ctx.failures, max_attempts=claim.max_attempts, lost_attempts=claim.lost_attempts
             )
@@ -247,7 +266,7 @@ class RunningAttempt:
             error=result.error,
             actor=self.slot.name,
             started_after=self._started_after,
-            seconds=self._clock.monotonic() - self._began,
+            seconds=self._clock.monotonic() - self._started_at,
             span_id=self.traceparent[36:52],
             trace_id=trace_id,
         )

@@ -1,8 +1,8 @@
 """Cancel a handler's task once, as soon as it is outside anyio's shielded scopes.
 
-Running every handler in an `anyio.CancelScope` would honor shields too. But anyio
-repeats a cancellation at each `await`, which breaks plain asyncio cleanup code, and
-every run would pay for the scope.
+Running every handler in an `anyio.CancelScope` would also honor shields. However, anyio
+repeats a cancellation at each `await`, which breaks plain asyncio cleanup code, and the
+scope would add overhead to every run.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Cancellation:
         if not _is_shielded(self._task):
             self.force()
             return
-        # The task's own wake-up was registered first, so this check follows its next step.
+        # The task registered its wake-up callback first, so this check runs after the task's next step.
         awaited: asyncio.Future[Any] | None = getattr(self._task, "_fut_waiter", None)
         if awaited is None:
             self._task.get_loop().call_soon(self.request)
@@ -34,7 +34,7 @@ class Cancellation:
             awaited.add_done_callback(self.request)
 
     def force(self) -> None:
-        """Cancel the task even if it is shielded, unless it was canceled before."""
+        """Cancel the task even if it is shielded, unless it is already canceled."""
         if not self._is_delivered:
             self._is_delivered = True
             self._task.cancel()

@@ -1,4 +1,4 @@
-"""Takes dispatches to the store: middleware, checks, policy and trace, then the commit, then notices to workers."""
+"""The dispatch pipeline: middleware, validation, policy, tracing, and the commit."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from functools import partial
 from actorjobs._engine.extensions import Authorizer
 from actorjobs._engine.group_commit import GroupCommitWriter
 from actorjobs._engine.services import Services
-from actorjobs._jobs.dispatch.envelopes import Envelopes, map_envelopes, outline
+from actorjobs._jobs.dispatch.envelopes import Envelopes, map_envelopes, shared_views
 from actorjobs._jobs.dispatch.routing import inherited_fields
 from actorjobs._jobs.envelope_validation import validate_envelope
 from actorjobs._jobs.middleware import DispatchMiddleware, DispatchNext
 from actorjobs._jobs.registry import Registry
-from actorjobs._model.run import Accepted, Envelope, in_trace, new_traceparent
+from actorjobs._model.run import Accepted, Envelope, new_traceparent, with_inherited_trace
 from actorjobs._model.transaction import Transaction
 from actorjobs._tasks import start_task
 from actorjobs.errors import ActorJobsError, InvalidOption, StoreUnavailable
@@ -25,115 +25,154 @@ AcceptAll = Callable[[Sequence[Envelope]], Awaitable[Sequence[Accepted]]]
 
 
 class DispatchPipeline:
-    """What every dispatch goes through. It is answered when its run is committed, or, with `tx`, when its run is part
-    of the caller's transaction."""
+    """The pipeline that every dispatch passes through.
+
+    A dispatch returns once its run is committed or, with `tx`, once the run has been
+    inserted in the caller's transaction. Workers are notified after the commit.
+    """
 
     def __init__(
-        self, core: Services, *, writer: GroupCommitWriter, metrics: RunMetrics | None, authorize: Authorizer | None
+        self, services: Services, *, writer: GroupCommitWriter, metrics: RunMetrics | None, authorize: Authorizer | None
     ) -> None:
         self._authorize = authorize
-        self._context = core
-        self._middleware = core.hooks.dispatch_middleware
+        self._services = services
+        self._middleware = services.hooks.dispatch_middleware
         self._writer = writer
         self._metrics = metrics
 
     async def accept(
-        self, envelope: Envelope, tx: Transaction | None = None, *, is_replay: bool = False, is_inner: bool = False
+        self,
+        envelope: Envelope,
+        tx: Transaction | None = None,
+        *,
+        is_replay: bool = False,
+        skip_middleware: bool = False,
     ) -> Accepted:
-        """Accept one envelope. For a replay, the policy was asked about the old run already. With `is_inner`, all
-        middleware has passed it on."""
-        core = self._context
-        if self._middleware and not is_inner:
+        """Accept one envelope.
 
-            async def accept(given: Envelope) -> Accepted:
-                # What a middleware has changed is checked like an envelope made by hand.
-                sound = given if given is envelope else check_envelope(given, core.registry)
-                return await self.accept(sound, tx, is_replay=is_replay, is_inner=True)
+        `is_replay` skips the policy check, because the replay has already been
+        authorized. `skip_middleware` marks the inner call at the end of the middleware
+        chain.
+        """
+        services = self._services
+        if self._middleware and not skip_middleware:
 
-            return await _around(accept, self._middleware)(envelope)
-        envelope = complete_envelope(envelope, core.registry)
-        with core.tracer.sending([envelope]) if self._is_tracing else nullcontext([envelope]) as traced:
+            async def accept(outgoing: Envelope) -> Accepted:
+                # An envelope that middleware has replaced is validated like a hand-built envelope.
+                validated = outgoing if outgoing is envelope else check_envelope(outgoing, services.registry)
+                return await self.accept(validated, tx, is_replay=is_replay, skip_middleware=True)
+
+            return await _wrap_in_middleware(accept, self._middleware)(envelope)
+        envelope = complete_envelope(envelope, services.registry)
+        with services.tracer.trace_dispatch([envelope]) if self._is_tracing else nullcontext([envelope]) as traced:
             if self._authorize and not is_replay:
                 await self._authorize(traced[0])
             [accepted] = await self._commit(traced, tx)
             if accepted.existing:
-                core.tracer.mark_existing(accepted)
+                services.tracer.mark_existing(accepted)
             return accepted
 
     @property
     def _is_tracing(self) -> bool:
-        """Whether a dispatch from here gets a span, or goes on with the trace of the caller."""
-        tracer = self._context.tracer
+        """Whether a dispatch would get a span or continue the caller's trace."""
+        tracer = self._services.tracer
         return tracer.is_on or tracer.current_span() is not tracer.no_span
 
     async def accept_many(
         self, envelopes: Sequence[Envelope], tx: Transaction | None = None, *, commit: AcceptAll | None = None
     ) -> Sequence[Accepted]:
-        """Accept all or none, in one transaction. The error of a bad envelope names its index. `commit` stores them in
-        another way."""
-        core = self._context
-        # Does anything here treat a run by its payload, or give each run a span?
-        looks_at_each = self._middleware or self._authorize or core.registry.reads_payloads or self._is_tracing
-        if isinstance(envelopes, Envelopes) and not looks_at_each:
-            return await self._commit(map_envelopes(envelopes, partial(complete_envelope, registry=core.registry)), tx)
+        """Accept the envelopes atomically, in one transaction.
+
+        If an envelope is rejected, the error message includes its index. Pass `commit`
+        to override how the envelopes are stored.
+        """
+        services = self._services
+        # The fast path applies only if nothing inspects individual payloads or creates a span per run.
+        inspects_each = self._middleware or self._authorize or services.registry.reads_payloads or self._is_tracing
+        if isinstance(envelopes, Envelopes) and not inspects_each:
+            return await self._commit(
+                map_envelopes(envelopes, partial(complete_envelope, registry=services.registry)), tx
+            )
         envelopes = list(envelopes)
         accept_all = partial(self._accept_all, commit=commit or partial(self._commit, tx=tx))
         if self._middleware and envelopes:
-            return await _Together(self._middleware).accept(envelopes, accept_all)
+            return await _MiddlewareBarrier(self._middleware).accept(envelopes, accept_all)
         return await accept_all(envelopes)
 
     async def _accept_all(self, envelopes: Sequence[Envelope], *, commit: AcceptAll) -> Sequence[Accepted]:
         ready: list[Envelope] = []
         for index, envelope in enumerate(envelopes):
             try:
-                ready.append(prepare_envelope(envelope, self._context.registry))
+                ready.append(prepare_envelope(envelope, self._services.registry))
                 if self._authorize:
                     await self._authorize(ready[-1])
             except ActorJobsError as error:
-                raise type(error)(f"envelope {index}: {error}") from None
+                raise type(error)(f"Envelope {index}: {error}") from None
         if not ready:
             return []
-        with self._context.tracer.sending(ready, is_batch=True) as traced:
+        with self._services.tracer.trace_dispatch(ready, is_batch=True) as traced:
             return await commit(traced)
 
     async def _commit(self, envelopes: Sequence[Envelope], tx: Transaction | None = None) -> Sequence[Accepted]:
-        """Store all or none. A single one shares its commit with others that are dispatched at the same time."""
-        with self._metrics.sending(outline(envelopes)) if self._metrics else nullcontext(list[Accepted]()) as answers:
+        """Store the envelopes atomically.
+
+        A single envelope shares a group commit with concurrent dispatches.
+        """
+        with (
+            self._metrics.measure_dispatch(shared_views(envelopes))
+            if self._metrics
+            else nullcontext(list[Accepted]()) as results
+        ):
             try:
                 if tx is None and len(envelopes) == 1:
-                    answers.append(await self._writer.accept(envelopes[0]))
-                    return answers
-                answers.extend(await self._context.store.dispatches.insert_all(envelopes, tx))
+                    results.append(await self._writer.accept(envelopes[0]))
+                    return results
+                results.extend(await self._services.store.dispatches.insert_all(envelopes, tx))
             except StoreUnavailable as error:
                 raise annotate_uncertain_dispatch(error) from error
-        dispatches = list(zip(outline(envelopes), answers, strict=True))
+        dispatches = list(zip(shared_views(envelopes), results, strict=True))
         if tx is None:
-            self._context.events.accepted(dispatches)
+            self._services.events.accepted(dispatches)
         else:
-            self._context.events.accepted_in(tx, dispatches)
-        return answers
+            self._services.events.accepted_in(tx, dispatches)
+        return results
 
     def accept_in(self, envelopes: Sequence[Envelope], tx: Transaction) -> Sequence[Accepted]:
-        """Accept all or none in the caller's synchronous transaction and in the caller's thread."""
-        core = self._context
+        """Accept the envelopes atomically in the caller's synchronous transaction.
+
+        This runs in the caller's thread.
+
+        Raises:
+            InvalidOption: The runtime has a policy or dispatch middleware.
+        """
+        services = self._services
         if self._authorize or self._middleware:
-            raise InvalidOption("a policy and dispatch middleware run on the loop: use `await dispatch(..., tx=...)`")
-        with core.tracer.sending([complete_envelope(one, core.registry) for one in envelopes], is_batch=True) as traced:
-            with self._metrics.sending(traced) if self._metrics else nullcontext(list[Accepted]()) as answers:
-                answers.extend(core.store.dispatches.insert_in(traced, tx))
-            core.events.accepted_in(tx, list(zip(traced, answers, strict=True)))
-            if len(answers) == 1 and answers[0].existing:
-                core.tracer.mark_existing(answers[0])
-            return answers
+            raise InvalidOption(
+                "Cannot dispatch in a synchronous transaction, because the policy and dispatch middleware run on "
+                "the event loop. Use `await dispatch(..., tx=...)` instead."
+            )
+        completed = [complete_envelope(envelope, services.registry) for envelope in envelopes]
+        with services.tracer.trace_dispatch(completed, is_batch=True) as traced:
+            with self._metrics.measure_dispatch(traced) if self._metrics else nullcontext(list[Accepted]()) as results:
+                results.extend(services.store.dispatches.insert_in(traced, tx))
+            services.events.accepted_in(tx, list(zip(traced, results, strict=True)))
+            if len(results) == 1 and results[0].existing:
+                services.tracer.mark_existing(results[0])
+            return results
 
 
 def prepare_envelope(envelope: Envelope, registry: Registry) -> Envelope:
-    """The envelope, checked, as it will be stored."""
+    """Validate the envelope and return it as it will be stored."""
     return complete_envelope(check_envelope(envelope, registry), registry)
 
 
 def check_envelope(envelope: Envelope, registry: Registry) -> Envelope:
-    """The envelope itself. `InvalidOption` or `PayloadInvalid` for what no dispatch would have built."""
+    """Validate an envelope that may have been built by hand, and return it.
+
+    Raises:
+        InvalidOption: A field is invalid.
+        PayloadInvalid: The payload is invalid.
+    """
     job = getattr(envelope, "job", None)
     definition = registry.jobs.get(job) if isinstance(job, str) else None
     if definition is not None and envelope in definition.validated:
@@ -142,69 +181,79 @@ def check_envelope(envelope: Envelope, registry: Registry) -> Envelope:
 
 
 def complete_envelope(envelope: Envelope, registry: Registry) -> Envelope:
-    """The envelope as it will be stored. `UnknownQueue` for a registered job on a queue that was not declared."""
+    """Fill in the trace context and defaults, and return the envelope to store.
+
+    Raises:
+        UnknownQueue: The job is registered, but the queue was not declared.
+    """
     if envelope.queue not in registry.queue_names and envelope.job in registry.jobs:
         registry.check_queue(envelope.queue)
-    if envelope.traceparent is None:  # it was made by hand
-        envelope = in_trace(envelope, inherited_fields().get("traceparent") or new_traceparent())
+    if envelope.traceparent is None:  # The envelope was built by hand.
+        envelope = with_inherited_trace(envelope, inherited_fields().get("traceparent") or new_traceparent())
     return registry.complete(envelope)
 
 
 def annotate_uncertain_dispatch(error: StoreUnavailable) -> StoreUnavailable:
-    """The error, with whether the dispatch may have been accepted."""
-    known = "Nothing was accepted"
+    """Return a copy of the error that says whether the dispatch may have committed."""
+    advice = "Nothing was dispatched."
     if error.may_have_committed:
-        known = "It may have accepted the dispatch: repeat that with the same idempotency key, or the same envelope"
-    told = type(error)(f"{error}. {known}")
-    told.may_have_committed = error.may_have_committed
-    return told
+        advice = "The dispatch may have been committed. Retry it with the same idempotency key or the same envelope."
+    annotated = type(error)(f"{str(error).removesuffix('.')}. {advice}")
+    annotated.may_have_committed = error.may_have_committed
+    return annotated
 
 
-def _around(accept: DispatchNext, middleware: Sequence[DispatchMiddleware]) -> DispatchNext:
-    """`accept` with all middleware around it. The first one is outermost."""
-    for one in reversed(middleware):
-        accept = _link(one, accept)
+def _wrap_in_middleware(accept: DispatchNext, middleware: Sequence[DispatchMiddleware]) -> DispatchNext:
+    """Wrap `accept` in the middleware, with the first middleware outermost."""
+    for layer in reversed(middleware):
+        accept = _bind_middleware(layer, accept)
     return accept
 
 
-def _link(one: DispatchMiddleware, call_next: DispatchNext) -> DispatchNext:
+def _bind_middleware(middleware: DispatchMiddleware, call_next: DispatchNext) -> DispatchNext:
     async def accept(envelope: Envelope) -> Accepted:
-        return await one(envelope, call_next)
+        return await middleware(envelope, call_next)
 
     return accept
 
 
-class _Together:
-    """Runs many envelopes through the middleware at once. Each waits where it would be accepted. When all have arrived
-    there, or have failed, they are accepted in one transaction."""
+class _MiddlewareBarrier:
+    """A barrier that lets many envelopes pass through middleware and commit together.
+
+    Each envelope runs in its own task and is parked at the end of the middleware chain.
+    Once every envelope is parked or has failed, they are accepted in one transaction.
+    """
 
     def __init__(self, middleware: Sequence[DispatchMiddleware]) -> None:
         self._middleware = middleware
         self._parked: dict[int, tuple[Envelope, asyncio.Future[Accepted]]] = {}
-        self._under_way: set[int] = set()
-        self._all_there = asyncio.Event()
+        self._pending: set[int] = set()
+        self._all_arrived = asyncio.Event()
 
     async def accept(self, envelopes: Sequence[Envelope], accept_all: AcceptAll) -> list[Accepted]:
-        """The answers in order. If a middleware or `accept_all` fails, its error is raised and no envelope is
-        accepted."""
-        self._under_way.update(range(len(envelopes)))
-        tasks = [start_task(self._one(index, envelope)) for index, envelope in enumerate(envelopes)]
+        """Accept the envelopes and return the results in order.
+
+        If a middleware or `accept_all` raises, the error propagates and no envelope is
+        accepted.
+        """
+        self._pending.update(range(len(envelopes)))
+        tasks = [start_task(self._run_middleware(index, envelope)) for index, envelope in enumerate(envelopes)]
         try:
-            await self._all_there.wait()
+            await self._all_arrived.wait()
             for task in tasks:
                 if task.done():
                     task.result()
             indices = sorted(self._parked)
-            answers = await accept_all([self._parked[index][0] for index in indices])
-            for index, answer in zip(indices, answers, strict=True):
-                self._parked[index][1].set_result(answer)
+            results = await accept_all([self._parked[index][0] for index in indices])
+            for index, result in zip(indices, results, strict=True):
+                self._parked[index][1].set_result(result)
             return list(await asyncio.gather(*tasks))
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
 
-    async def _one(self, index: int, envelope: Envelope) -> Accepted:
+    async def _run_middleware(self, index: int, envelope: Envelope) -> Accepted:
         def park(envelope: Envelope) -> Awaitable[Accepted]:
             if index not in self._parked:
                 self._parked[index] = (envelope, asyncio.get_running_loop().create_future())
@@ -212,11 +261,11 @@ class _Together:
             return self._parked[index][1]
 
         try:
-            return await _around(park, self._middleware)(envelope)
+            return await _wrap_in_middleware(park, self._middleware)(envelope)
         finally:
             self._arrive(index)
 
     def _arrive(self, index: int) -> None:
-        self._under_way.discard(index)
-        if not self._under_way:
-            self._all_there.set()
+        self._pending.discard(index)
+        if not self._pending:
+            self._all_arrived.set()

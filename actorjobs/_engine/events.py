@@ -1,4 +1,4 @@
-"""React to committed changes in this process: wake workers, log failures, call subscribers."""
+"""React to committed changes: wake workers, log failures, and call subscribers."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from actorjobs._model.run import (
     Observation,
     Run,
     RunState,
+    describe_state,
     parse_trace_id,
 )
 from actorjobs._store import after_transaction
@@ -31,41 +32,49 @@ from actorjobs.errors import Cancel
 logger = logging.getLogger("actorjobs.runtime")
 
 MAX_MESSAGE_LENGTH = 300
-"""Characters of an error's message in the log; the record has all of it."""
+"""The maximum length of an error message in the log. The store has the full message."""
 
-MOST_SHOWN = 1000
-"""So many tracebacks are remembered, to log each of them once."""
+MAX_LOGGED_TRACEBACKS = 1000
+"""The number of tracebacks to remember so that each is logged only once."""
 
 TERMINAL_EVENTS = frozenset({"canceled", "dead_lettered", "expired", "deleted"})
 """The changes that finish a run without an attempt."""
 
 Dispatched: TypeAlias = tuple[Envelope, Accepted]
-"""A dispatch with its answer."""
+"""A dispatched envelope and its result."""
 
 
 class Subscriber:
-    """An extension point that observes committed changes. Override the methods you need.
+    """An extension point that observes committed changes.
 
-    The methods are called on the event loop, and must neither block nor raise.
+    Override the methods you need. They are called on the event loop, and must neither
+    block nor raise.
     """
 
     def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool) -> None:
-        """Handle dispatches that were committed together, by the caller if `in_tx`."""
+        """Handle dispatches that were committed together.
+
+        `in_tx` is true if they were committed in the caller's transaction.
+        """
 
     def started(self, claim: Claim) -> None:
-        """An attempt began here."""
+        """Handle the start of an attempt in this process."""
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
-        """An attempt ended. `state` is the run's state now, or None if another worker owned the run by then."""
+        """Handle the settlement of an attempt.
+
+        `state` is the run's new state, or `None` if another worker owns the run.
+        """
 
     def changed(self, change: Observation) -> None:
-        """An operator or the passing of time changed a run or a queue."""
+        """Handle a change to a run or queue that was not caused by an attempt."""
 
 
 class Events:
-    """Announces committed changes. Call its methods on the event loop.
+    """The publisher of committed changes in this process.
 
-    Subscribers are called last, in the order in which they subscribed.
+    Call its methods on the event loop. Subscribers are called last, in the order in
+    which they subscribed.
     """
 
     def __init__(self, *, clock: Clock, notifier: Notifier) -> None:
@@ -73,27 +82,27 @@ class Events:
         self._notifier = notifier
         self._loop: asyncio.AbstractEventLoop | None = None
         self._calls = defaultdict[str, list[Callable[..., None]]](list)
-        self._logged = set[str]()
-        """Tracebacks that are in the log."""
+        self._logged: set[str] = set()
+        """The tracebacks that have already been logged."""
 
     def start(self) -> None:
-        """Bind to the running event loop, which then reports commits made with `tx=`."""
+        """Bind to the running event loop, on which commits with `tx=` are reported."""
         self._loop = asyncio.get_running_loop()
 
     def subscribe(self, *subscribers: Subscriber) -> None:
-        """Call the methods that these subscribers override."""
-        for one in subscribers:
+        """Register the methods that these subscribers override."""
+        for subscriber in subscribers:
             for name in ("accepted", "started", "settled", "changed"):
-                if getattr(type(one), name) is not getattr(Subscriber, name):
-                    self._calls[name].append(getattr(one, name))
+                if getattr(type(subscriber), name) is not getattr(Subscriber, name):
+                    self._calls[name].append(getattr(subscriber, name))
 
     def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool = False) -> None:
         """Report committed dispatches, with one notification per queue and delay."""
         counts = defaultdict[tuple[str, float], int](int)
-        for envelope, answer in dispatches:
-            if not envelope.after and (answer.replaced or not answer.existing):
+        for envelope, result in dispatches:
+            if not envelope.after and (result.replaced or not result.existing):
                 delay = envelope.delay or 0.0
-                if envelope.run_at is not None:  # by this host's clock: a notification may be early or late
+                if envelope.run_at is not None:  # This uses the local clock, so the notification may be early or late.
                     delay = max(delay, (envelope.run_at - self._clock.now()).total_seconds())
                 counts[envelope.queue, delay] += 1
         for (queue, delay), count in counts.items():
@@ -106,79 +115,89 @@ class Events:
         self._after_commit(tx, partial(self.accepted, dispatches, in_tx=True))
 
     def due_in(self, tx: Any, queue: str) -> None:
-        """A run of this queue is due once the caller has committed."""
+        """Notify the queue of a due run once the caller's transaction has committed."""
         self._after_commit(tx, partial(self._notifier.notify, queue))
 
     def _after_commit(self, tx: Any, call: Callable[[], object]) -> None:
-        """Schedule `call` on the event loop once `tx` commits, in whichever thread.
+        """Schedule `call` on the event loop once `tx` commits, from whichever thread.
 
-        Plain connections do not report commits, and the runtime may have closed by then.
-        Workers find those runs by polling.
+        Plain connections do not report commits, and the runtime may close before the
+        commit. In both cases, workers find the runs by polling.
         """
         loop = self._loop
         if loop is None:
             return
 
-        def on_loop(is_committed: bool) -> None:
-            if is_committed:
+        def on_loop(committed: bool) -> None:
+            if committed:
                 with suppress(RuntimeError):
                     loop.call_soon_threadsafe(call)
 
         after_transaction(tx, on_loop)
 
     def started(self, claim: Claim) -> None:
-        """An attempt began here."""
+        """Report the start of an attempt in this process."""
         for call in self._calls["started"]:
             call(claim)
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
-        """An attempt ended. `state` is the run's state now, or None if another worker owned the run by then."""
+        """Report the settlement of an attempt.
+
+        `state` is the run's new state, or `None` if another worker owns the run.
+        """
         claim = settlement.claim
         if settlement.error is not None and state is not None:
             _log_failure(settlement, settlement.error, state, self._logged)
         if state in WAITING:
-            # The store may queue a run that the decision would have delayed.
+            # The store may have queued the run immediately, even though the decision included a delay.
             delay = 0.0 if state is RunState.QUEUED else settlement.decision.delay
             self._notifier.notify(claim.queue, delay=delay)
         for call in self._calls["settled"]:
             call(settlement, state)
 
     def changed(self, change: Observation) -> None:
-        """An operator or the passing of time changed a run or a queue."""
+        """Report a change to a run or queue that was not caused by an attempt."""
         for call in self._calls["changed"]:
             call(change)
 
     def run_changed(self, event: str, run: Run | RunSummary, **detail: Any) -> None:
-        """`event` is one of `Observation.event`. A detail of None is left out."""
+        """Report a change to a run, omitting details that are `None`.
+
+        `event` is one of the values of `Observation.event`.
+        """
         if isinstance(run, Run) and event in ("reopened", "rescheduled") and not run.is_blocked:
             self._notifier.notify(run.queue, delay=max((run.available_at - self._clock.now()).total_seconds(), 0.0))
-        self.changed(to_observation(run, event, self._clock.now(), _given(detail)))
+        self.changed(to_observation(run, event, self._clock.now(), _drop_none(detail)))
 
     def setting_changed(self, event: str, queue: str | None = None, **detail: Any) -> None:
-        """Report an operator's change as an `Observation`, omitting details that are `None`."""
-        self.changed(Observation(event=event, at=self._clock.now(), queue=queue, detail=_given(detail)))
+        """Report a change to a setting, omitting details that are `None`."""
+        self.changed(Observation(event=event, at=self._clock.now(), queue=queue, detail=_drop_none(detail)))
 
 
-def _given(detail: dict[str, Any]) -> dict[str, Any]:
+def _drop_none(detail: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in detail.items() if value is not None}
 
 
-def _log_failure(settlement: Settlement, error: ErrorInfo, state: RunState, shown: set[str]) -> None:
-    """A warning with the traceback for an error that is not in `shown`, for a dead letter and for a refused result;
-    else an info."""
+def _log_failure(settlement: Settlement, error: ErrorInfo, state: RunState, logged: set[str]) -> None:
+    """Log the error of an attempt.
+
+    The first occurrence of a traceback is logged in full, as a warning. Dead letters
+    and rejected results are also warnings. Everything else is logged at info level.
+    """
     claim = settlement.claim
     frames = "\n".join(line for line in error.stack.splitlines() if line.startswith(" "))
-    is_new = frames not in shown and error.name != Cancel.__name__  # which the handler has meant
+    # A handler raises `Cancel` on purpose, so its traceback is not worth logging.
+    is_new = frames not in logged and error.name != Cancel.__name__
     is_serious = is_new or state in (RunState.DEAD_LETTERED, RunState.SUCCEEDED)
     level = logging.WARNING if is_serious else logging.INFO
     if not logger.isEnabledFor(level):
         return
-    problem = f"{error.name}: {blank_unprintable(error.message[:MAX_MESSAGE_LENGTH])}"
+    description = f"{error.name}: {blank_unprintable(error.message[:MAX_MESSAGE_LENGTH])}"
     if state is RunState.SUCCEEDED:
-        ending = f"succeeded, but its result cannot be kept: {problem}"
+        summary = f"succeeded, but its result could not be stored: {description}"
     else:
-        ending = f"{settlement.outcome}: {problem}; the run is {state}"
-    text = f"run {claim.run_id} ({claim.job}): attempt {claim.attempt} {ending}"
+        summary = f"{settlement.outcome} (the run {describe_state(state)}): {description}"
+    text = f"Run {claim.run_id} ({claim.job}): attempt {claim.attempt} {summary}"
     fields = {
         "run_id": claim.run_id,
         "job": claim.job,
@@ -189,8 +208,8 @@ def _log_failure(settlement: Settlement, error: ErrorInfo, state: RunState, show
     }
     record = logger.makeRecord(logger.name, level, __file__, 0, text, (), None, extra=fields)
     if is_new:
-        if len(shown) >= MOST_SHOWN:
-            shown.clear()
-        shown.add(frames)
+        if len(logged) >= MAX_LOGGED_TRACEBACKS:
+            logged.clear()
+        logged.add(frames)
         record.exc_text = error.stack.rstrip()
     logger.handle(record)

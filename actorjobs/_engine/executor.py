@@ -1,7 +1,7 @@
-"""Performs claimed runs: one attempt from its claim to its settlement.
+"""Perform claimed runs, taking each attempt from its claim to its settlement.
 
-Each attempt has a task of its own, in a fresh copy of the context in which the runtime was opened, so that no context
-variable leaks from one run to the next.
+Each attempt runs in its own task, in a fresh copy of the context in which the runtime
+was opened, so that context variables cannot leak from one run to the next.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ from actorjobs.telemetry._tracing.tracer import AttemptSpan, Tracer
 
 logger = logging.getLogger("actorjobs.worker")
 
-LOOK_BACK_SECONDS = 1.0
+ATTEMPT_LOOKUP_TIMEOUT = 1.0
 """The timeout for reading the earlier attempts of a run."""
 
-LARGE_PAYLOAD = 20_000
-"""With more characters than this, the secrets of a payload are searched in a thread and not on the event loop."""
+LARGE_PAYLOAD_LENGTH = 20_000
+"""The payload length, in characters, at which redaction moves to a thread."""
 
 
 class Executor:
-    """Performs the runs of all pools in a process."""
+    """The executor that all pools in a process share."""
 
     def __init__(
         self,
-        core: Services,
+        services: Services,
         *,
         settle: Callable[[Settlement], asyncio.Future[RunState | None]],
         new_context: ContextFactory,
@@ -57,18 +57,18 @@ class Executor:
         """Create an executor.
 
         Args:
-            core: The services of the runtime.
-            settle: Records the end of an attempt.
+            services: The services of the runtime.
+            settle: Records the settlement of an attempt.
             new_context: Builds the context that a handler receives.
             isolated_runner: Runs the jobs that set `isolation=`. Without it, they run
                 in this process.
         """
-        self._context = core
+        self._services = services
         self.settle = settle
         self._new_context = new_context
-        self._runner: Runner = InProcessRunner(core)
+        self._runner: Runner = InProcessRunner(services)
         self._isolated_runner = isolated_runner or self._runner
-        self._tracer = core.tracer if core.tracer.is_on else None
+        self._tracer = services.tracer if services.tracer.is_on else None
         self._variables = contextvars.copy_context()
         self.running: dict[str, RunningAttempt] = {}
         """The attempts that are running or being settled, by run ID."""
@@ -78,10 +78,10 @@ class Executor:
 
         The attempt stays in `running` until the pool has recorded the settlement.
         """
-        clock = self._context.clock
-        claimed = clock.monotonic()
+        clock = self._services.clock
+        claimed_at = clock.monotonic()
         span = None if self._tracer is None else await self._start_span(self._tracer, claim, slot)
-        attempt = RunningAttempt(claim=claim, slot=slot, span=span, claimed=claimed, clock=clock)
+        attempt = RunningAttempt(claim=claim, slot=slot, span=span, claimed_at=claimed_at, clock=clock)
         try:
             definition, runner = await self._prepare(attempt)
             work = runner.run(attempt, definition)
@@ -90,7 +90,7 @@ class Executor:
             if isinstance(result, BaseException):
                 result = await self._classify(result, attempt, definition)
         except Exception as error:
-            result = _cannot_perform(claim, error)
+            result = _classify_internal_error(claim, error)
         if result.error is not None:
             result = replace(result, error=await self._redact(claim, result.error))
         settlement = attempt.settlement(result)
@@ -99,7 +99,7 @@ class Executor:
         return settlement
 
     async def _prepare(self, attempt: RunningAttempt) -> tuple[Definition, Runner]:
-        """Look up the job, select its runner and give the attempt its context.
+        """Look up the job, select its runner, and build the attempt's context.
 
         Raises:
             EncryptionKeyMissing: The store could not decrypt the claim.
@@ -107,7 +107,7 @@ class Executor:
         """
         claim = attempt.claim
         check_decrypted(claim.payload, claim.checkpoint, claim.constructor_args, claim.meta)
-        definition = self._context.registry.jobs[claim.job]
+        definition = self._services.registry.jobs[claim.job]
         runner = self._runner if definition.isolation is None else self._isolated_runner
         attempt.configure(definition, isolated=runner.is_isolated)
         attempt.ctx = await self._new_context(attempt, definition)
@@ -119,49 +119,54 @@ class Executor:
             # The run was rescued and claimed again, so the earlier attempt is stale.
             self.running[run_id].cancel(CancelReason.LOST)
         self.running[run_id] = attempt
-        self._context.events.started(attempt.claim)
+        self._services.events.started(attempt.claim)
 
     async def _classify(self, error: BaseException, attempt: RunningAttempt, definition: Definition) -> AttemptResult:
         """Turn the error that the handler raised into the result of the attempt."""
         internals = ContextInternals(attempt.ctx)
-        claim, slot, retry = attempt.claim, attempt.slot, definition.retry
+        claim = attempt.claim
+        slot = attempt.slot
+        retry = definition.retry
         slot.restarts_pool = isinstance(sole_error(error), RestartActor)
-        # It was interrupted while it used its actor, whose connection may still get the answer.
-        slot.needs_restart = slot.restarts_pool or (slot.own is not None and attempt.ctx.cancel_reason is not None)
+        # A canceled handler may leave a response pending on its actor's connection, so replace the actor.
+        slot.needs_restart = slot.restarts_pool or (slot.actor is not None and attempt.ctx.cancel_reason is not None)
         if claim.retry is not None:
             retry = retry.overridden_by(orjson.loads(claim.retry))
         budget = RetryBudget(
             retry=retry,
-            own_delay=lambda failures, error: definition.backoff_override(failures, error, claim.constructor_args),
-            random=self._context.random.random,
+            backoff_override=lambda failures, error: definition.backoff_override(
+                failures, error, claim.constructor_args
+            ),
+            random=self._services.random.random,
             failures=attempt.ctx.failures,
             elapsed=(attempt.now() - (internals.last_progress_at or claim.inserted_at)).total_seconds(),
-            may_restart_actor=slot.restarts_pool and not await has_restarted_actor(self._context.store, claim),
+            may_restart_actor=slot.restarts_pool and not await has_restarted_actor(self._services.store, claim),
         )
         return internals.redact(classify(error, attempt.ctx.cancel_reason, budget))
 
     async def _redact(self, claim: Claim, error: ErrorInfo) -> ErrorInfo:
         """Redact the payload's secrets, which the error may quote."""
 
-        def work() -> ErrorInfo:
-            names, contents = frozenset[str](), list[Any]()
-            with suppress(UnknownJob, PayloadInvalid):  # the error says so
-                names = self._context.registry.jobs[claim.job].hidden_fields
+        def redact() -> ErrorInfo:
+            names: frozenset[str] = frozenset()
+            contents: list[Any] = []
+            with suppress(UnknownJob, PayloadInvalid):  # The attempt's own error already covers both cases.
+                names = self._services.registry.jobs[claim.job].hidden_fields
                 contents = [codec.decode(text) for text in (claim.payload, claim.constructor_args) if text]
             return Redactor(names, *contents).recorded_error(error)
 
-        return work() if len(claim.payload) < LARGE_PAYLOAD else await asyncio.to_thread(work)
+        return redact() if len(claim.payload) < LARGE_PAYLOAD_LENGTH else await asyncio.to_thread(redact)
 
     async def _start_span(self, tracer: Tracer, claim: Claim, slot: Slot) -> AttemptSpan | None:
         try:
-            previous = await previous_attempt(self._context.store, claim)
+            previous = await previous_attempt(self._services.store, claim)
             return tracer.attempt(claim, actor=slot.name, previous=previous)
-        except Exception:  # a corrupt row, which will also fail the attempt itself
-            logger.exception("run %s (%s) cannot be traced", claim.run_id, claim.job)
+        except Exception:  # The row is corrupt, which will also fail the attempt itself.
+            logger.exception("Failed to start a span for run %s (%s)", claim.run_id, claim.job)
             return None
 
     def cancel(self, run_id: str, reason: CancelReason) -> None:
-        """Ask the handler of this run to end, if it runs here."""
+        """Cancel the run's handler if it is running in this process."""
         if run_id in self.running:
             self.running[run_id].cancel(reason)
 
@@ -170,26 +175,26 @@ class Executor:
             attempt.cancel(reason)
 
     def abandon_all(self, reason: CancelReason) -> None:
-        """Give up the handlers that ignored their cancellation."""
+        """Abandon the handlers that have ignored their cancellation."""
         for attempt in list(self.running.values()):
             if attempt.ctx.cancel_reason is not None or reason is not CancelReason.LOST:
                 attempt.abandon()
 
 
-def _cannot_perform(claim: Claim, error: Exception) -> AttemptResult:
+def _classify_internal_error(claim: Claim, error: Exception) -> AttemptResult:
     """Return the result of an attempt that failed outside its handler."""
-    if isinstance(error, EncryptionKeyMissing):  # during a deploy, other workers may have the key
-        logger.error("run %s (%s) is put off: %s", claim.run_id, claim.job, error)
+    if isinstance(error, EncryptionKeyMissing):  # During a deploy, other workers may have the key.
+        logger.error("Postponing run %s (%s): %s", claim.run_id, claim.job, error)
         return replace(failed(error), outcome=Outcome.SNOOZED, delay=MISSING_KEY_DELAY)
     if not isinstance(error, UnknownJob | PayloadInvalid):
         # An internal error or a corrupt row. Fail the run: releasing it would retry forever.
-        logger.error("run %s (%s) cannot be performed", claim.run_id, claim.job, exc_info=error)
+        logger.error("Failed to perform run %s (%s)", claim.run_id, claim.job, exc_info=error)
     return failed(error)
 
 
 async def previous_attempt(store: Store, claim: Claim) -> Attempt | None:
-    """Return the previous attempt, or `None` if there is none or the store is unavailable."""
-    return next(iter(await _attempts_before(store, claim)), None)
+    """Return the previous attempt, or `None` if there is none or it cannot be read."""
+    return next(iter(await _load_earlier_attempts(store, claim)), None)
 
 
 async def has_restarted_actor(store: Store, claim: Claim) -> bool:
@@ -197,17 +202,19 @@ async def has_restarted_actor(store: Store, claim: Claim) -> bool:
 
     Return `False` if the store is unavailable.
     """
-    before = await _attempts_before(store, claim)
-    began = (one for one in before if one.outcome is not Outcome.INTERRUPTED or one.error is not None)
-    last = next(began, None)
+    earlier = await _load_earlier_attempts(store, claim)
+    started = (
+        attempt for attempt in earlier if attempt.outcome is not Outcome.INTERRUPTED or attempt.error is not None
+    )
+    last = next(started, None)
     return last is not None and last.outcome is Outcome.INTERRUPTED
 
 
-async def _attempts_before(store: Store, claim: Claim) -> Sequence[Attempt]:
-    """Newest first."""
+async def _load_earlier_attempts(store: Store, claim: Claim) -> Sequence[Attempt]:
+    """Return the run's earlier attempts, newest first."""
     if claim.attempt > 1:
         with suppress(ActorJobsError, TimeoutError):
-            async with asyncio.timeout(LOOK_BACK_SECONDS):
-                known = await store.runs.attempts(claim.run_id)
-                return [one for one in reversed(known) if one.number < claim.attempt]
+            async with asyncio.timeout(ATTEMPT_LOOKUP_TIMEOUT):
+                attempts = await store.runs.attempts(claim.run_id)
+                return [attempt for attempt in reversed(attempts) if attempt.number < claim.attempt]
     return ()

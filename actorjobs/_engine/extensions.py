@@ -1,8 +1,8 @@
 """The extension points through which features attach to the engine.
 
-They are listed in the order in which a run meets them. The fifth is `Subscriber` in
-`events.py`, which observes changes after they are committed. `_runtime/session.py` and
-`_worker/factory.py` connect the implementations.
+The four protocols are listed in the order in which a run reaches them. A fifth
+extension point, `Subscriber` in `events.py`, observes changes after they are committed.
+`_runtime/session.py` and `_worker/factory.py` wire up the implementations.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from actorjobs._model.run import Envelope
 
 
 class Authorizer(Protocol):
-    """Decides whether an envelope may be dispatched."""
+    """A check of whether an envelope may be dispatched."""
 
     async def __call__(self, envelope: Envelope, /) -> None:
         """Raise `PolicyDenied` to reject the envelope."""
@@ -27,7 +27,7 @@ class Authorizer(Protocol):
 
 
 class ClaimStrategy(Protocol):
-    """Decides which requests a fetcher sends to claim runs from its queue."""
+    """A strategy for the claim requests that a fetcher sends for its queue."""
 
     @property
     def is_expensive(self) -> bool:
@@ -35,28 +35,31 @@ class ClaimStrategy(Protocol):
         ...
 
     async def claim(self, request: ClaimRequest, send: Callable[[ClaimRequest], Awaitable[ClaimResult]]) -> ClaimResult:
-        """Claim up to `request.limit` runs by passing one or more requests to `send`."""
+        """Claim up to `request.limit` runs with one or more calls to `send`."""
         ...
 
     def settled(self, claim: Claim) -> None:
-        """Handle the end of a claim that this strategy returned."""
+        """Handle the settlement of a claim that this strategy returned."""
         ...
 
 
 class ContextFactory(Protocol):
-    """Builds the `JobContext` through which a handler uses features."""
+    """A factory for the `JobContext` through which a handler uses features."""
 
     async def __call__(self, attempt: RunningAttempt, definition: Definition, /) -> JobContext[Any]: ...
 
 
 class Runner(Protocol):
-    """Calls a handler, either in this process or in another."""
+    """A way to call a handler, either in this process or in a child process."""
 
     is_isolated: bool
-    """Whether the handler runs elsewhere. If so, call `attempt.child_started()` once it has started."""
+    """Whether the handler runs in another process.
+
+    If so, the runner must call `attempt.child_started()` once the handler has started.
+    """
 
     def run(self, attempt: RunningAttempt, definition: Definition) -> Coroutine[Any, Any, CallResult]:
-        """Return a coroutine that calls the handler and returns its result or its error.
+        """Return a coroutine that calls the handler and returns its result or error.
 
         Raises:
             PayloadInvalid: The payload does not match this version of the job.

@@ -1,4 +1,4 @@
-"""Claims due runs for the free slots of a pool."""
+"""Claim due runs for the free slots of a pool."""
 
 from __future__ import annotations
 
@@ -15,41 +15,46 @@ from actorjobs._tasks import Background, ErrorLog
 
 logger = logging.getLogger("actorjobs.worker")
 
-NO_LEASE_SECONDS = 0.25
-STORE_DOWN_SECONDS = 1.0
+NO_LEASE_RETRY_DELAY = 0.25
+CLAIM_RETRY_DELAY = 1.0
 
 QUICK_SECONDS = 0.05
-"""If runs take less than this on average, the pool claims twice as many as it has actors. Otherwise each actor would
-wait for a commit after every run."""
+"""The average run duration below which a pool prefetches one run per actor.
+
+Without prefetching, each actor would wait for a commit after every run.
+"""
 VERY_QUICK_SECONDS = 0.005
-"""If runs take less than this and claims are expensive, the pool claims seven times as many."""
+"""The average run duration below which a pool prefetches six runs per actor.
+
+This applies only if the pool's claims are expensive.
+"""
 
 SLOW_SECONDS = 1.0
-"""The expected duration before any run has ended."""
+"""The average run duration to assume until the first run has finished."""
 
 ClaimDue = Callable[[tuple[ClaimRequest, str]], Awaitable[ClaimResult]]
-"""Claims due runs for an owner. `StoreUnavailable`."""
+"""A function that claims due runs for an owner. It may raise `StoreUnavailable`."""
 
 
 class Load:
-    """Counts the runs and the ready actors of a pool. Set `changed` after each change."""
+    """The run and actor counters of a pool. Set `changed` after every update."""
 
     def __init__(self, concurrency: int) -> None:
         self.concurrency = concurrency
         self.lent = 0
-        """Further slots, for runs that handlers wait for."""
+        """The number of slots freed by handlers that are waiting for other runs."""
         self.is_paused = False
         self.has_expensive_claims = False
         """See `ClaimStrategy.is_expensive`."""
         self.ready = 0
-        """Actors that can perform runs."""
+        """The number of actors that can perform runs."""
         self.busy = 0
-        """Runs that are performed, or will be soon."""
+        """The number of runs that are running or waiting for an actor."""
         self.settling = 0
-        """Runs whose handler has ended, but whose result is not on record yet."""
+        """The number of finished attempts that are not settled yet."""
         self.settled = 0
         self.failed = 0
-        """Of these, attempts that ended with an error."""
+        """The number of attempts that finished with an error."""
         self.average_seconds = SLOW_SECONDS
         """The moving average of a run's duration."""
         self.changed = asyncio.Event()
@@ -59,14 +64,17 @@ class Load:
         return self.busy >= self.concurrency + self.lent
 
     async def free_slots(self) -> int:
-        """Wait until the pool may claim more runs, and return how many. It claims less while more results wait for the
-        store than there are actors."""
+        """Wait until the pool may claim more runs, and return how many.
+
+        As backpressure, the number shrinks while there are more pending settlements
+        than actors.
+        """
         while True:
             actors = min(self.concurrency + self.lent, self.ready)
-            ahead = actors if self.average_seconds < QUICK_SECONDS else 0
+            prefetch = actors if self.average_seconds < QUICK_SECONDS else 0
             if self.has_expensive_claims and self.average_seconds < VERY_QUICK_SECONDS:
-                ahead = 6 * actors
-            free = actors + ahead - self.busy - max(self.settling - self.concurrency, 0)
+                prefetch = 6 * actors
+            free = actors + prefetch - self.busy - max(self.settling - self.concurrency, 0)
             if free > 0 and not self.is_paused:
                 return free
             self.changed.clear()
@@ -74,40 +82,52 @@ class Load:
 
 
 class PoisonCandidates:
-    """Claims runs that were lost twice, one at a time for all pools of a process. Such a run may kill this process too,
-    and must not take another one with it."""
+    """A guard that lets a process claim only one poison candidate at a time.
+
+    A poison candidate is a run that has lost its worker twice, and it may crash this
+    process too. All pools of a process share the guard, so that such a crash is not
+    also counted against another candidate.
+    """
 
     def __init__(self, *, claim_due: ClaimDue, wake: Callable[[], None]) -> None:
-        """`wake()` makes all pools look for work again."""
+        """Create the guard. `wake()` must make all pools check for work."""
         self._claim_due = claim_due
         self._wake = wake
         self._candidate: str | None = None
-        self._asking = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def claim(self, request: ClaimRequest, owner: str) -> ClaimResult | None:
-        """Claim one. None if this process has one, or if other workers were faster."""
-        async with self._asking:
+        """Claim one poison candidate.
+
+        Return `None` if this process already has a candidate, or if other workers
+        claimed the candidates first.
+        """
+        async with self._lock:
             if self._candidate is not None:
                 return None
-            found = await self._claim_due((replace(request, limit=1, poison_candidates=True), owner))
-            if not found.claims:
+            result = await self._claim_due((replace(request, limit=1, poison_candidates=True), owner))
+            if not result.claims:
                 return None
-            self._candidate = found.claims[0].run_id
-            return found
+            self._candidate = result.claims[0].run_id
+            return result
 
     def ended(self, claim: Claim) -> None:
-        """The result of the attempt is on record."""
+        """Allow a new candidate to be claimed once the current one is settled."""
         if self._candidate == claim.run_id:
             self._candidate = None
             self._wake()
 
 
 class Fetcher:
-    """Claims as many runs as there are free slots. If there are fewer, it waits for a notification."""
+    """The task that claims runs for a pool's free slots.
+
+    When a claim returns fewer runs than requested, the fetcher waits for a
+    notification.
+    """
 
     def __init__(
         self,
-        core: Services,
+        services: Services,
         *,
         queue: str,
         jobs: Mapping[str, int],
@@ -118,8 +138,12 @@ class Fetcher:
         candidates: PoisonCandidates,
         owner: Callable[[], str | None],
     ) -> None:
-        """`jobs` maps each known job to its newest version. `owner()` is None while this worker has no valid lease."""
-        self._context = core
+        """Create a fetcher.
+
+        `jobs` maps each registered job to its latest version. `owner()` returns `None`
+        while this worker has no valid lease.
+        """
+        self._services = services
         self._strategy = strategy
         self._queue = queue
         self._jobs = jobs
@@ -128,17 +152,17 @@ class Fetcher:
         self._claim_due = claim_due
         self._candidates = candidates
         self._owner = owner
-        self._background = Background(name=f"fetcher of {queue}", work=self._fetch)
+        self._background = Background(name=f"fetcher for {queue}", work=self._fetch)
         self._log = ErrorLog(
             logger,
-            failed=f"queue {queue}: no run can be claimed",
-            recovered=f"queue {queue}: runs can be claimed again",
+            failed=f"Queue {queue}: cannot claim runs",
+            recovered=f"Queue {queue}: claiming runs again",
         )
 
     @property
     def last_error(self) -> str | None:
-        """Why no run can be claimed at present."""
-        return None if self._log.last_error is None else f"no run can be claimed: {self._log.last_error}"
+        """The reason that claims are currently failing, or `None`."""
+        return None if self._log.last_error is None else f"Cannot claim runs: {self._log.last_error}"
 
     @property
     def is_running(self) -> bool:
@@ -148,35 +172,37 @@ class Fetcher:
         self._background.start()
 
     async def stop(self) -> None:
-        """Claim nothing more. Runs that are being claimed right now still go to the pool."""
+        """Stop claiming. Runs from a claim that is in flight still go to the pool."""
         self._background.retire()
-        await self._background.ended()
+        await self._background.wait_stopped()
 
     async def _fetch(self) -> None:
-        notifier, named = self._context.notifier, 0
+        notifier = self._services.notifier
+        notified = 0
         while True:
             slots = await self._background.idle(self._load.free_slots)
             result = await self._claim(slots)
             self._start_runs(result.claims)
-            left, named = named - slots, 0
+            surplus = notified - slots
+            notified = 0
             if len(result.claims) < slots:
                 wait = partial(notifier.wait, self._queue, self._load.concurrency, result.next_due)
-                named = await self._background.idle(wait)
-            elif left > 0:
-                notifier.notify(self._queue, left)  # other workers may have free slots
+                notified = await self._background.idle(wait)
+            elif surplus > 0:
+                notifier.notify(self._queue, surplus)  # Pass the surplus on, because other workers may have free slots.
 
     async def _claim(self, slots: int) -> ClaimResult:
-        """Claim up to `slots` runs. On failure, return no claims and a delay before the retry."""
+        """Claim up to `slots` runs. On failure, return no claims and a retry delay."""
         owner = self._owner()
         if owner is None:
-            return ClaimResult(claims=(), next_due=NO_LEASE_SECONDS)
-        include_next_due = not self._context.notifier.has_recent_poll(self._queue)
+            return ClaimResult(claims=(), next_due=NO_LEASE_RETRY_DELAY)
+        include_next_due = not self._services.notifier.has_recent_poll(self._queue)
         request = ClaimRequest(queue=self._queue, jobs=self._jobs, limit=slots, include_next_due=include_next_due)
         try:
             result = await self._strategy.claim(request, partial(self._send, owner))
-        except Exception as error:  # whatever the error, the pool must keep trying
+        except Exception as error:  # The pool must keep trying after any error.
             self._log.record(error)
-            return ClaimResult(claims=(), next_due=STORE_DOWN_SECONDS)
+            return ClaimResult(claims=(), next_due=CLAIM_RETRY_DELAY)
         self._load.has_expensive_claims = self._strategy.is_expensive
         if self._log.last_error is not None:
             self._log.clear()

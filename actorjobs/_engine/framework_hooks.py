@@ -1,5 +1,7 @@
-"""What the framework of an application, such as Django, needs around handlers. It is the same for all runtimes of a
-process."""
+"""Hooks that a framework such as Django needs around application code.
+
+The hooks are shared by all runtimes in a process.
+"""
 
 from __future__ import annotations
 
@@ -10,19 +12,22 @@ from typing import TypeVar
 T = TypeVar("T")
 
 around_calls: list[Callable[[], AbstractAsyncContextManager[object]]] = []
-"""Async context managers to enter around each run with its middleware, each start and stop of the application's own
-actors, and each call of an async observer."""
+"""Factories for async context managers that wrap application code.
+
+The context managers wrap each handler together with its middleware, each start and stop
+of an application's actor, and each call to an async observer.
+"""
 
 around_threads: list[Callable[[], AbstractContextManager[object]]] = []
-"""Context managers to enter around each plain handler, in its thread."""
+"""Factories for context managers that wrap each `def` handler in its thread."""
 
 first_imports: list[str] = []
-"""Modules that a child process imports before those with handlers."""
+"""The modules that a child process imports before it imports any handler."""
 
 
 async def call_with_hooks(work: Callable[[], Awaitable[T]]) -> T:
-    """Await the application's `work` within `around_calls`."""
-    async with AsyncExitStack() as surroundings:
-        for around in around_calls:
-            await surroundings.enter_async_context(around())
+    """Await `work()` inside the context managers from `around_calls`."""
+    async with AsyncExitStack() as stack:
+        for hook in around_calls:
+            await stack.enter_async_context(hook())
         return await work()

@@ -1,12 +1,12 @@
-"""Group commit: write many dispatches, claims or settlements in one transaction.
+"""Group commit: write many dispatches, claims, or settlements in one transaction.
 
-The next group collects while the current one commits. There is no timer, so a lone item
-is written immediately. Each kind of write has its own groups, so that a dispatch that
-waits for a lock does not delay settlements. A settlement is retried until it succeeds,
-without any value that the database can never store.
+The next group accumulates while the current group commits. There is no timer, so a lone
+item is written immediately. Each kind of write has its own groups, so that a dispatch
+that waits for a lock does not delay settlements. A settlement is retried until it
+succeeds. If the database rejects its result or error, that value is dropped.
 
-No write blocks on a run that another transaction has locked. It is retried with each
-following group, or after a growing pause if there is none.
+Writes never block on a run that another transaction has locked. Such a write is retried
+with each later group, or after a growing delay if no group follows.
 """
 
 from __future__ import annotations
@@ -37,27 +37,30 @@ I = TypeVar("I")  # noqa: E741
 O = TypeVar("O")  # noqa: E741
 
 _Entry: TypeAlias = tuple[I, asyncio.Future[O], float]
-"""An item, its answer, and when it was put, in monotonic seconds."""
+"""An item, the future for its result, and the monotonic time at which it was queued."""
 
 MAX_GROUP_SIZE = 500
-AGAIN_SECONDS = 0.5
+RETRY_DELAY = 0.5
 LOCKED_SECONDS = 30.0
-"""The time limit for retrying a handler's write to a locked run. The handler itself may hold the lock."""
-LAST_CHANCE_SECONDS = 5.0
-LATE_ANSWER_SECONDS = 5.0
-"""A claim that was answered later than this is checked again before its runs start."""
+"""The time limit for retrying a handler's write to a locked run.
+
+A limit is needed because the handler itself may hold the lock.
+"""
+DRAIN_TIMEOUT = 5.0
+SLOW_CLAIM_SECONDS = 5.0
+"""The claim latency above which ownership is checked again before the runs start."""
 
 
 class RetryItem(Exception):
-    """The answer for an item that has to be sent again after `AGAIN_SECONDS`."""
+    """The result for an item that must be resent after `RETRY_DELAY` seconds."""
 
 
 class SplitGroup(Exception):
-    """Raised by a commit that fails because of some items: each half of the group is then tried alone."""
+    """A commit failure caused by some of the items. Each half is retried separately."""
 
 
 class GroupCommit(Generic[I, O]):
-    """Commits one group at a time."""
+    """A queue of writes that are committed one group at a time."""
 
     def __init__(
         self, name: str, commit: Callable[[Sequence[I]], Awaitable[Sequence[O | Exception]]], timeout: float = math.inf
@@ -65,118 +68,128 @@ class GroupCommit(Generic[I, O]):
         self._name = name
         self._commit = commit
         self.timeout = timeout
-        """For how many seconds an item is tried again while `commit` answers it with `RowLocked`."""
+        """Seconds to keep retrying an item for which `commit` returns `RowLocked`."""
         self._waiting: deque[_Entry[I, O]] = deque()
         self._locked: list[_Entry[I, O]] = []
-        """They go first in the next group, so the items of a run stay in order."""
-        self._in_flight = self._resting = 0
+        """Items whose run was locked. They go first in the next group to keep order."""
+        self._in_flight = 0
+        self._retrying = 0
         self._task: asyncio.Task[None] | None = None
-        self._pause: asyncio.TimerHandle | None = None
+        self._backoff: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
-        """The number of items without an answer."""
-        return len(self._waiting) + len(self._locked) + self._in_flight + self._resting
+        """Return the number of items that have no result yet."""
+        return len(self._waiting) + len(self._locked) + self._in_flight + self._retrying
 
     def put(self, item: I) -> asyncio.Future[O]:
-        """Send `item` with the next group. The future holds its answer."""
-        answer: asyncio.Future[O] = asyncio.get_running_loop().create_future()
-        self._waiting.append((item, answer, time.monotonic()))
+        """Add `item` to the next group, and return a future for its result."""
+        future: asyncio.Future[O] = asyncio.get_running_loop().create_future()
+        self._waiting.append((item, future, time.monotonic()))
         if self._task is None:
             self._start()
-        return answer
+        return future
 
-    def _start(self, _ended: object = None) -> None:
-        """Start a task if items wait. Each task that ends calls this too, because it may have been canceled."""
-        self._task, self._in_flight = None, 0
+    def _start(self, _finished_task: object = None) -> None:
+        """Start a task if any items are waiting.
+
+        This is also the task's done callback, because a canceled task leaves items
+        behind.
+        """
+        self._task = None
+        self._in_flight = 0
         if self._waiting:
-            # Its own context: the task outlives the dispatch or attempt that starts it.
+            # Use an empty context, because the task outlives the dispatch or attempt that starts it.
             self._task = start_task(self._run(), name=self._name, context=Context())
             self._task.add_done_callback(self._start)
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         while self._waiting:
-            if self._pause is not None:
-                self._pause.cancel()
+            if self._backoff is not None:
+                self._backoff.cancel()
             group = self._locked + [self._waiting.popleft() for _ in range(min(MAX_GROUP_SIZE, len(self._waiting)))]
-            self._locked, self._in_flight = [], len(group)
+            self._locked = []
+            self._in_flight = len(group)
             items = [item for item, _, _ in group]
             try:
                 try:
-                    answers = await self._commit(items)
+                    results = await self._commit(items)
                 except Exception as error:
-                    answers = await self._commit_apart(items, error)
+                    results = await self._commit_halves(items, error)
             except BaseException:
                 self._waiting.extendleft(reversed(group))
                 raise
-            for entry, answer in zip(group, answers, strict=True):
-                _, future, put_at = entry
-                if isinstance(answer, RetryItem):
-                    self._resting += 1
-                    loop.call_later(AGAIN_SECONDS, self._send_again, entry)
-                elif isinstance(answer, RowLocked) and time.monotonic() - put_at < self.timeout:
+            for entry, result in zip(group, results, strict=True):
+                _, future, queued_at = entry
+                if isinstance(result, RetryItem):
+                    self._retrying += 1
+                    loop.call_later(RETRY_DELAY, self._requeue, entry)
+                elif isinstance(result, RowLocked) and time.monotonic() - queued_at < self.timeout:
                     self._locked.append(entry)
                 elif future.done():
                     continue
-                elif isinstance(answer, RowLocked):
-                    future.set_exception(LockTimeout("another open transaction has locked the run: commit that first"))
-                elif isinstance(answer, Exception):
-                    future.set_exception(answer)
+                elif isinstance(result, RowLocked):
+                    future.set_exception(
+                        LockTimeout("The run is locked by another open transaction. Commit that transaction first.")
+                    )
+                elif isinstance(result, Exception):
+                    future.set_exception(result)
                 else:
-                    future.set_result(answer)
+                    future.set_result(result)
             self._in_flight = 0
-            if self._locked:  # pause for as long as the newest of them has waited
+            if self._locked:  # Back off for as long as the newest locked item has already waited.
                 waited = time.monotonic() - self._locked[-1][2]
-                self._pause = loop.call_later(min(waited, AGAIN_SECONDS), self._end_pause)
+                self._backoff = loop.call_later(min(waited, RETRY_DELAY), self._end_backoff)
 
-    async def _commit_apart(self, items: Sequence[I], error: Exception) -> Sequence[O | Exception]:
-        """The answers to items whose commit has failed. One of them may be to blame: each half is tried alone."""
+    async def _commit_halves(self, items: Sequence[I], error: Exception) -> Sequence[O | Exception]:
+        """Retry each half of a failed group separately, to isolate the bad items."""
         if isinstance(error, StoreUnavailable) or len(items) == 1:
             return [error] * len(items)
-        answers: list[O | Exception] = []
+        results: list[O | Exception] = []
         for half in (items[: len(items) // 2], items[len(items) // 2 :]):
             try:
-                answers += await self._commit(half)
+                results += await self._commit(half)
             except Exception as failure:
-                answers += await self._commit_apart(half, failure)
-        return answers
+                results += await self._commit_halves(half, failure)
+        return results
 
-    def _send_again(self, entry: _Entry[I, O]) -> None:
-        self._resting -= 1
+    def _requeue(self, entry: _Entry[I, O]) -> None:
+        self._retrying -= 1
         self._waiting.append(entry)
         if self._task is None:
             self._start()
 
-    def _end_pause(self) -> None:
-        self._waiting.appendleft(self._locked.pop())  # it begins a group, which takes the others along
+    def _end_backoff(self) -> None:
+        # One waiting item is enough to start a group, which picks up the other locked items.
+        self._waiting.appendleft(self._locked.pop())
         if self._task is None:
             self._start()
 
-    async def drained(self) -> None:
-        """Return when everything sent so far is answered."""
+    async def drain(self) -> None:
+        """Wait until every queued item has a result."""
         while len(self):
             if self._task is not None:
                 await asyncio.wait({self._task})
             else:
-                await asyncio.sleep(AGAIN_SECONDS / 10)
+                await asyncio.sleep(RETRY_DELAY / 10)
 
 
 class GroupCommitWriter:
     """The group commits of one process."""
 
-    def __init__(self, core: Services) -> None:
-        self._store = core.store
-        self._clock = core.clock
-        self._events = core.events
+    def __init__(self, services: Services) -> None:
+        self._store = services.store
+        self._clock = services.clock
+        self._events = services.events
         self._is_stopping = False
         self.is_abandoned = False
-        """Whether shutdown has stopped waiting for the store. Failed writes are no longer retried."""
-        self._kept: set[Fence] = set()
-        """Results that could not be written yet."""
+        """Whether shutdown has stopped waiting for the store and retrying writes."""
+        self._unsettled: set[Fence] = set()
+        """The fencing tokens of the settlements that are waiting to be retried."""
         self._log = ErrorLog(
             logger,
-            failed="outcomes cannot be written, they are kept",
-            recovered="every outcome that was kept has been written",
+            failed="Failed to record settlements, will retry",
+            recovered="All pending settlements have been recorded",
         )
         self._dispatches = GroupCommit[Envelope, Accepted]("dispatches", self._accept)
         self._keyed = GroupCommit[Envelope, Accepted]("keyed dispatches", self._accept_keyed)
@@ -184,37 +197,41 @@ class GroupCommitWriter:
         self._blocking_claims = defaultdict[str, GroupCommit[tuple[ClaimRequest, str], ClaimResult]](
             lambda: GroupCommit("blocking claims", self._claim)
         )
-        """By queue, so that a claim that waits for a lock delays no other queue."""
+        """One group commit per queue, so that a lock wait delays no other queue."""
         self.settlements = GroupCommit[Settlement, RunState | None]("settlements", self._settle)
-        """Records the ends of attempts. The answer is the run's new state, or None if another worker owns the run by
-        then."""
+        """The group commit for settlements.
+
+        Each result is the run's new state, or `None` if another worker owns the run.
+        """
         self.progress_updates = GroupCommit[ProgressUpdate, bool](
             "checkpoints", self._store.attempts.save_progress_updates, LOCKED_SECONDS
         )
-        """Saves the progress and the checkpoints of running attempts."""
+        """The group commit for the progress and checkpoints of running attempts."""
         self._registered: list[GroupCommit[Any, Any]] = []
 
     @property
     def last_error(self) -> str | None:
-        """Why results cannot be written at present."""
+        """The reason that settlements are currently failing, or `None`."""
         return self._log.last_error
 
     async def stop(self) -> None:
-        """Take no more dispatches, and wait a few seconds for what is being written. Runs whose result cannot be
-        written are rescued later."""
+        """Reject new dispatches, and wait a few seconds for pending writes.
+
+        Runs whose settlement cannot be written are rescued later.
+        """
         self._is_stopping = True
         with suppress(TimeoutError):
-            async with asyncio.timeout(LAST_CHANCE_SECONDS):
-                await self.drained()
+            async with asyncio.timeout(DRAIN_TIMEOUT):
+                await self.drain()
         self.is_abandoned = True
         for group in self._groups:
             group.timeout = 0
-        await self.drained()
+        await self.drain()
 
-    async def drained(self) -> None:
-        """Return when all that was given so far is written."""
+    async def drain(self) -> None:
+        """Wait until all pending writes have finished."""
         for group in self._groups:
-            await group.drained()
+            await group.drain()
 
     @property
     def is_idle(self) -> bool:
@@ -229,56 +246,70 @@ class GroupCommitWriter:
         """Drain and stop a feature's group commits together with the engine's."""
         self._registered += groups
 
-    def claim(self, asked: tuple[ClaimRequest, str]) -> asyncio.Future[ClaimResult]:
-        """Claim due runs for an owner. Claims that take locks do not delay the others."""
-        return (self._blocking_claims[asked[0].queue] if asked[0].may_block else self._claims).put(asked)
+    def claim(self, item: tuple[ClaimRequest, str]) -> asyncio.Future[ClaimResult]:
+        """Claim due runs for an owner.
+
+        Claims that may block on a lock are grouped separately, so that they do not
+        delay other claims.
+        """
+        return (self._blocking_claims[item[0].queue] if item[0].may_block else self._claims).put(item)
 
     def accept(self, envelope: Envelope) -> asyncio.Future[Accepted]:
-        """Accept one dispatch. The answer comes after its commit. `NoRuntime` while the runtime closes."""
+        """Queue a dispatch, and return a future that resolves after its commit.
+
+        Raises:
+            NoRuntime: The runtime is closing.
+        """
         if self._is_stopping:
-            raise NoRuntime("this runtime is being closed: it takes no more dispatches")
+            raise NoRuntime("The runtime is closing and no longer accepts dispatches.")
         return (self._keyed if has_exclusive_key(envelope) else self._dispatches).put(envelope)
 
     async def _accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted | Exception]:
         try:
-            answers = await self._store.dispatches.insert(envelopes)
+            results = await self._store.dispatches.insert(envelopes)
         except StoreUnavailable as error:
-            answers = await self._accept_again(envelopes, error)
-        both = zip(envelopes, answers, strict=True)
-        self._events.accepted([(envelope, answer) for envelope, answer in both if isinstance(answer, Accepted)])
-        return answers
+            results = await self._retry_accept(envelopes, error)
+        pairs = zip(envelopes, results, strict=True)
+        self._events.accepted([(envelope, result) for envelope, result in pairs if isinstance(result, Accepted)])
+        return results
 
-    async def _accept_again(
-        self, envelopes: Sequence[Envelope], first: StoreUnavailable
+    async def _retry_accept(
+        self, envelopes: Sequence[Envelope], first_error: StoreUnavailable
     ) -> Sequence[Accepted | Exception]:
-        """Try once more: only one connection may have died. If the first commit succeeded after all, the second finds
-        the ids of this group, which are ours."""
+        """Retry an insert once, in case only a single connection was lost.
+
+        If the first commit did succeed, the retry finds this group's own run IDs. Those
+        runs are reported as new rather than as existing.
+        """
         try:
-            answers = await self._store.dispatches.insert(envelopes)
+            results = await self._store.dispatches.insert(envelopes)
         except StoreUnavailable as error:
-            error.may_have_committed |= first.may_have_committed
+            error.may_have_committed |= first_error.may_have_committed
             return [error] * len(envelopes)
-        for answer in answers:
-            if isinstance(answer, StoreUnavailable):
-                answer.may_have_committed |= first.may_have_committed
+        for result in results:
+            if isinstance(result, StoreUnavailable):
+                result.may_have_committed |= first_error.may_have_committed
         return [
-            replace(answer, existing=False) if isinstance(answer, Accepted) and answer.run_id == envelope.id else answer
-            for answer, envelope in zip(answers, envelopes, strict=True)
+            replace(result, existing=False) if isinstance(result, Accepted) and result.run_id == envelope.id else result
+            for result, envelope in zip(results, envelopes, strict=True)
         ]
 
     async def _accept_keyed(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted | Exception]:
         order = sorted(range(len(envelopes)), key=lambda index: envelopes[index].idempotency_key or "")
-        answers = dict(zip(order, await self._accept([envelopes[index] for index in order]), strict=True))
-        return [answers[index] for index in range(len(envelopes))]
+        results = dict(zip(order, await self._accept([envelopes[index] for index in order]), strict=True))
+        return [results[index] for index in range(len(envelopes))]
 
-    async def _claim(self, asked: Sequence[tuple[ClaimRequest, str]]) -> Sequence[ClaimResult]:
-        owner, sent_at = asked[-1][1], self._clock.monotonic()  # a new lease replaces the one before
-        results = await self._store.attempts.claim_due([request for request, _ in asked], owner)
-        if self._clock.monotonic() - sent_at <= LATE_ANSWER_SECONDS:
+    async def _claim(self, items: Sequence[tuple[ClaimRequest, str]]) -> Sequence[ClaimResult]:
+        owner = items[-1][1]
+        sent_at = self._clock.monotonic()  # A newer lease supersedes an older lease.
+        results = await self._store.attempts.claim_due([request for request, _ in items], owner)
+        if self._clock.monotonic() - sent_at <= SLOW_CLAIM_SECONDS:
             return results
-        # After such a late answer, others may have taken the runs.
-        ours = {claim.fence for claim in await self._store.attempts.running(owner)}
-        return [replace(one, claims=[claim for claim in one.claims if claim.fence in ours]) for one in results]
+        # The response was so late that other workers may have rescued the runs.
+        owned = {claim.fence for claim in await self._store.attempts.running(owner)}
+        return [
+            replace(result, claims=[claim for claim in result.claims if claim.fence in owned]) for result in results
+        ]
 
     async def _settle(self, settlements: Sequence[Settlement]) -> Sequence[RunState | Exception | None]:
         try:
@@ -291,21 +322,21 @@ class GroupCommitWriter:
                 states = [await self._settle_without_content(settlements[0])]
         except Exception as error:
             if len(settlements) > 1 and await self._is_store_alive():
-                raise SplitGroup from error  # one bad result must not delay the others
-            return self._not_recorded(settlements, error)
+                raise SplitGroup from error  # One bad settlement must not delay the rest of the group.
+            return self._handle_settle_failure(settlements, error)
         for settlement, state in zip(settlements, states, strict=True):
             if not isinstance(state, RowLocked):
                 self._events.settled(settlement, state)
-        if self._kept:
-            self._kept.difference_update(settlement.fence for settlement in settlements)
-            if not self._kept:
+        if self._unsettled:
+            self._unsettled.difference_update(settlement.fence for settlement in settlements)
+            if not self._unsettled:
                 self._log.clear()
         return states
 
     async def _settle_without_content(self, settlement: Settlement) -> RunState | RowLocked | None:
         try:
             [state] = await self._store.attempts.settle([settlement], skip_locked=True)
-        except ValueRejected as error:  # it is the row of the run
+        except ValueRejected as error:  # The rejected value must be in the run's own row.
             return await self._store.attempts.quarantine(settlement.fence, str(error))
         return state
 
@@ -316,17 +347,20 @@ class GroupCommitWriter:
             return False
         return True
 
-    def _not_recorded(self, settlements: Sequence[Settlement], error: Exception) -> list[Exception]:
-        """Keep the results to write them later. If the runtime closes first, other workers rescue the runs."""
+    def _handle_settle_failure(self, settlements: Sequence[Settlement], error: Exception) -> list[Exception]:
+        """Mark the settlements for a retry, unless shutdown has abandoned the writer.
+
+        If the runtime closes before they are written, other workers rescue the runs.
+        """
         if self.is_abandoned:
             return [error] * len(settlements)
         self._log.record(error)
-        self._kept.update(settlement.fence for settlement in settlements)
+        self._unsettled.update(settlement.fence for settlement in settlements)
         return [RetryItem()] * len(settlements)
 
 
 def _without_content(settlement: Settlement, error: ValueRejected) -> Settlement:
-    """The same end of an attempt without the result or error that the database cannot store."""
-    refused = ErrorInfo(name="ResultInvalid", message=str(error))
+    """Return the settlement without the result or error that the database rejected."""
+    rejection = ErrorInfo(name="ResultInvalid", message=str(error))
     decision = replace(settlement.decision, reason=settlement.decision.reason or RESULT_REJECTED)
-    return replace(settlement, decision=decision, result=None, error=refused, span_id=None)
+    return replace(settlement, decision=decision, result=None, error=rejection, span_id=None)

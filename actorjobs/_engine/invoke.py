@@ -1,4 +1,7 @@
-"""Calls a handler with its tenant, dispatcher and context. Coroutines run on the event loop, functions in a thread."""
+"""Call a handler with its tenant, dispatcher, and context.
+
+Coroutine functions run on the event loop, and plain functions run in a thread.
+"""
 
 from __future__ import annotations
 
@@ -33,14 +36,15 @@ from actorjobs.errors import Fail, ResultInvalid
 
 
 class InProcessRunner:
-    """Runs `async def` handlers on the event loop and `def` handlers in threads."""
+    """A runner for `async def` handlers on the loop and `def` handlers in threads."""
 
     is_isolated = False
 
-    def __init__(self, core: Services) -> None:
-        self._dispatcher = core.dispatcher
-        self._middleware = core.hooks.middleware
-        # The actors limit concurrency. A thread that ignores its cancellation must not hold a token.
+    def __init__(self, services: Services) -> None:
+        self._dispatcher = services.dispatcher
+        self._middleware = services.hooks.middleware
+        # The actors already limit concurrency. If threads were limited too, a thread that ignores its cancellation
+        # would permanently use up part of that limit.
         self._threads = CapacityLimiter(math.inf)
 
     def run(self, attempt: RunningAttempt, definition: Definition) -> Coroutine[Any, Any, CallResult]:
@@ -66,15 +70,17 @@ async def handle(
     threads: CapacityLimiter | Executor,
     middleware: Sequence[Middleware] = (),
 ) -> CallResult:
-    """Call the handler. Run this in a task of its own: it sets context variables.
+    """Call the handler, and return its result or its error.
 
-    Never raises: `SystemExit` and `KeyboardInterrupt` from a handler end its attempt, not the worker.
+    Run this in its own task, because it sets context variables. It never raises, so a
+    `SystemExit` or `KeyboardInterrupt` from a handler ends only the attempt, not the
+    worker.
     """
     internals = ContextInternals(ctx)
     bind_handler(internals, dispatcher)
     call: Callable[[], Awaitable[Any]] = partial(definition.invoke, bound, constructor_args, ctx)
     if not definition.is_async:
-        call = partial(_in_thread, call, threads)
+        call = partial(_run_in_thread, call, threads)
     if middleware:
         call = with_middleware(call, ctx, middleware)
     try:
@@ -91,7 +97,8 @@ async def handle(
 def build_result(definition: Definition, value: Any) -> CallResult:
     """Return the result of a handler that returned `value`.
 
-    A value that cannot be stored does not fail the run, because a retry would repeat the work.
+    A value that cannot be stored does not fail the run, because a retry would repeat
+    the work.
     """
     try:
         return AttemptResult(outcome=Outcome.SUCCEEDED, value=definition.encode_result(value))
@@ -99,61 +106,63 @@ def build_result(definition: Definition, value: Any) -> CallResult:
         if inspect.isawaitable(value) or inspect.isgenerator(value) or inspect.isasyncgen(value):
             kind = type(value).__name__
             if inspect.iscoroutine(value):
-                value.close()  # without a warning that it was never awaited
-            return Fail(f"the handler returned a {kind}, so its work was not done: await it there")
+                value.close()  # This prevents the "never awaited" warning.
+            return Fail(
+                f"The handler returned an object of type {kind}, so its work was not done. Await it in the handler."
+            )
         return AttemptResult(outcome=Outcome.SUCCEEDED, error=codec.truncate_error(error))
 
 
-async def _in_thread(work: Callable[[], Any], threads: CapacityLimiter | Executor) -> Any:
+async def _run_in_thread(work: Callable[[], Any], threads: CapacityLimiter | Executor) -> Any:
     if isinstance(threads, Executor):
-        return _unwrapped(*await asyncio.wrap_future(threads.submit(copy_context().run, _result_of, work)))
-    return _unwrapped(*await anyio.to_thread.run_sync(_result_of, work, limiter=threads))
+        return _unwrap_result(*await asyncio.wrap_future(threads.submit(copy_context().run, _capture_result, work)))
+    return _unwrap_result(*await anyio.to_thread.run_sync(_capture_result, work, limiter=threads))
 
 
-def _result_of(work: Callable[[], Any]) -> tuple[Any, BaseException | None]:
-    """Return the function's result and its error as a pair.
+def _capture_result(work: Callable[[], Any]) -> tuple[Any, BaseException | None]:
+    """Call the function, and return its result and its error as a pair.
 
     An error raised in the thread would form a reference cycle with its future.
     """
     try:
-        with ExitStack() as surroundings:
-            for around in around_threads:
-                surroundings.enter_context(around())
+        with ExitStack() as stack:
+            for hook in around_threads:
+                stack.enter_context(hook())
             return work(), None
     except BaseException as error:
         return None, error
 
 
 def frames_in_thread(ctx: JobContext[Any]) -> list[FrameType]:
-    """Return the stack of a `def` handler, innermost frame last. Empty for other handlers."""
-    for frame in sys._current_frames().values():  # pyright: ignore[reportPrivateUsage]
-        frames = [one for one, _ in traceback.walk_stack(frame)]
-        for depth, one in enumerate(frames):
-            if one.f_code is _result_of.__code__ and one.f_locals["work"].args[-1] is ctx:
+    """Return a `def` handler's stack, innermost last, or `[]` for other handlers."""
+    for innermost in sys._current_frames().values():  # pyright: ignore[reportPrivateUsage]
+        frames = [frame for frame, _ in traceback.walk_stack(innermost)]
+        for depth, frame in enumerate(frames):
+            if frame.f_code is _capture_result.__code__ and frame.f_locals["work"].args[-1] is ctx:
                 return frames[:depth][::-1]
     return []
 
 
-def _unwrapped(value: Any, error: BaseException | None) -> Any:
+def _unwrap_result(value: Any, error: BaseException | None) -> Any:
     """Return the value, or raise the error."""
     try:
         if error is not None:
             raise error
         return value
     finally:
-        del error  # its traceback has this frame
+        del error  # The traceback refers to this frame, so break the reference cycle.
 
 
 def with_middleware(
     call: Callable[[], Awaitable[Any]], ctx: JobContext[Any], middleware: Sequence[Middleware]
 ) -> Callable[[], Awaitable[Any]]:
-    """The call with all middleware around it, the first one outermost."""
-    for one in reversed(middleware):
-        call = partial(one, ctx, _next(call))
+    """Wrap the call in the middleware, with the first middleware outermost."""
+    for layer in reversed(middleware):
+        call = partial(layer, ctx, _make_call_next(call))
     return call
 
 
-def _next(call: Callable[[], Awaitable[Any]]) -> CallNext:
+def _make_call_next(call: Callable[[], Awaitable[Any]]) -> CallNext:
     async def call_next(_ctx: JobContext[Any] | None = None) -> Any:
         return await call()
 

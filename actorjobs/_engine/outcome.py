@@ -1,4 +1,7 @@
-"""Classifies the errors of handlers. Pure, except for the random part of a retry delay."""
+"""Classify the errors that handlers raise.
+
+Classification is pure, except for the jitter in a retry delay.
+"""
 
 from __future__ import annotations
 
@@ -26,48 +29,58 @@ from actorjobs.errors import (
 )
 
 CallResult: TypeAlias = AttemptResult | BaseException
-"""The result of a handler that came to its end, or what it raised. A child process classifies that itself, because it
-knows the exceptions."""
+"""The result of an attempt, or an exception that still has to be classified.
+
+A child process classifies its own errors, because only the child has the exception
+objects.
+"""
 
 
 @frozen
 class RetryBudget:
-    """What decides whether and when an attempt is retried.
+    """The inputs that decide whether and when a failed attempt is retried.
 
-    `own_delay(failures, error)` is the job's own backoff in seconds, or None. `elapsed` is seconds since the run was
-    accepted. With `may_restart_actor`, a `RestartActor` is no failure.
+    Attributes:
+        retry: The retry policy.
+        backoff_override: A function of the failure count and the error that returns the
+            job's custom delay in seconds, or `None` to use the policy.
+        random: The source of jitter.
+        failures: The number of failures before this attempt.
+        elapsed: Seconds since the dispatch, or since the last recorded step.
+        may_restart_actor: Whether `RestartActor` is exempt from counting as a failure.
     """
 
     retry: Retry
-    own_delay: Callable[[int, BaseException], float | None]
+    backoff_override: Callable[[int, BaseException], float | None]
     random: Callable[[], float]
     failures: int
     elapsed: float
     may_restart_actor: bool = False
 
     def after(self, error: BaseException, outcome: Outcome = Outcome.FAILED) -> AttemptResult:
-        """The result of an attempt that failed with `error`: retried after a delay, or a permanent failure."""
+        """Return the result for `error`: a delayed retry or a permanent failure."""
         failures = self.failures + 1
         if not self.retry.allows(error):
             return failed(error, outcome)
-        own = self.own_delay(failures, error)
-        delay = self.retry.delay(failures, error, self.random) if own is None else own
-        is_over = self.retry.exceeds_max_elapsed(self.elapsed, delay)
-        return AttemptResult(outcome=outcome, delay=delay, permanent=is_over, error=truncate_error(error))
+        override = self.backoff_override(failures, error)
+        delay = self.retry.delay(failures, error, self.random) if override is None else override
+        is_exhausted = self.retry.exceeds_max_elapsed(self.elapsed, delay)
+        return AttemptResult(outcome=outcome, delay=delay, permanent=is_exhausted, error=truncate_error(error))
 
 
 def failed(error: BaseException, outcome: Outcome = Outcome.FAILED) -> AttemptResult:
-    """The result of an attempt that no retry can help."""
+    """Return the result for a permanent failure."""
     return AttemptResult(outcome=outcome, permanent=True, error=truncate_error(error))
 
 
 def classify(error: BaseException, reason: CancelReason | None, budget: RetryBudget) -> AttemptResult:
-    """How the attempt ended, given what its handler raised, and why it was canceled, if it was.
+    """Return an attempt's result, given its error and any cancellation reason.
 
-    An exception that ends the run (`Cancel`, `Fail`) wins over a cancellation that came meanwhile. Drops the traceback.
+    An exception that finishes the run (`Cancel` or `Fail`) takes precedence over a
+    concurrent cancellation. The error's traceback is dropped afterward.
     """
     try:
-        return _classify(_flow_control(error), reason, budget)
+        return _classify(_unwrap_flow_control(error), reason, budget)
     finally:
         clear_frames(error)
 
@@ -81,38 +94,42 @@ def _classify(error: BaseException, reason: CancelReason | None, budget: RetryBu
         case Snooze() if reason is not CancelReason.CANCELED:
             return AttemptResult(outcome=Outcome.SNOOZED, delay=error.delay)
         case _ if reason is not None:
-            return _canceled(reason, error, budget)
+            return _classify_canceled(reason, error, budget)
         case RestartActor() if budget.may_restart_actor:
             return AttemptResult(outcome=Outcome.INTERRUPTED, error=truncate_error(error))
         case RetryLater():
-            is_over = budget.retry.exceeds_max_elapsed(budget.elapsed, error.delay)
+            is_exhausted = budget.retry.exceeds_max_elapsed(budget.elapsed, error.delay)
             return AttemptResult(
-                outcome=Outcome.FAILED, delay=error.delay, permanent=is_over, error=truncate_error(error)
+                outcome=Outcome.FAILED, delay=error.delay, permanent=is_exhausted, error=truncate_error(error)
             )
         case asyncio.CancelledError():
-            return budget.after(UnexpectedCancellation("the handler raised CancelledError, but was not canceled"))
+            return budget.after(UnexpectedCancellation("The handler raised CancelledError but was not canceled."))
         case _:
             return budget.after(error)
 
 
-def _canceled(reason: CancelReason, error: BaseException, budget: RetryBudget) -> AttemptResult:
-    """The result of a canceled handler: the reason decides, and what the handler raised while it ended is kept."""
-    own = None if isinstance(error, asyncio.CancelledError | AttemptCanceled) else error
-    kept = None if own is None else truncate_error(own)
+def _classify_canceled(reason: CancelReason, error: BaseException, budget: RetryBudget) -> AttemptResult:
+    """Return the result for a canceled handler.
+
+    The reason determines the outcome. Any error that the handler raised while it was
+    stopping is recorded too.
+    """
+    handler_error = None if isinstance(error, asyncio.CancelledError | AttemptCanceled) else error
+    error_info = None if handler_error is None else truncate_error(handler_error)
     match reason:
         case CancelReason.CANCELED:
-            return AttemptResult(outcome=Outcome.CANCELED, error=kept)
-        case CancelReason.SHUTDOWN | CancelReason.SLEEPING:
-            return AttemptResult(outcome=Outcome.INTERRUPTED, error=kept)
+            return AttemptResult(outcome=Outcome.CANCELED, error=error_info)
+        case CancelReason.SHUTDOWN | CancelReason.SUSPENDED:
+            return AttemptResult(outcome=Outcome.INTERRUPTED, error=error_info)
         case CancelReason.LOST:
-            lost = LeaseLost("the worker could not renew its lease: its work was canceled and handed back")
-            return AttemptResult(outcome=Outcome.INTERRUPTED, error=kept or truncate_error(lost))
+            lost = LeaseLost("The worker could not renew its lease, so it canceled the attempt and released the run.")
+            return AttemptResult(outcome=Outcome.INTERRUPTED, error=error_info or truncate_error(lost))
         case CancelReason.TIMEOUT:
-            late = own or AttemptTimedOut("the attempt took longer than its time-out allows")
-            return budget.after(late, Outcome.TIMED_OUT)
+            timeout_error = handler_error or AttemptTimedOut("The attempt exceeded its timeout.")
+            return budget.after(timeout_error, Outcome.TIMED_OUT)
 
 
-def _flow_control(error: BaseException) -> BaseException:
-    """`Snooze`, `Cancel` and the like also where an exception group holds nothing else; other errors as they are."""
+def _unwrap_flow_control(error: BaseException) -> BaseException:
+    """Unwrap a flow control exception that is alone in an exception group."""
     inner = sole_error(error)
     return inner if isinstance(inner, FlowControl | RestartActor) else error

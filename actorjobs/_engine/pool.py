@@ -1,4 +1,8 @@
-"""A pool serves one queue: a fetcher claims runs for its free actors, and each actor performs one run at a time."""
+"""The actor pool that serves a queue.
+
+A fetcher claims runs for the pool's free actors, and each actor performs one run at a
+time.
+"""
 
 from __future__ import annotations
 
@@ -25,58 +29,69 @@ from actorjobs._model.retry import Exponential
 from actorjobs._model.run import RunState
 from actorjobs._store.records import QueueInfo
 from actorjobs._support.clock import Clock, Timer
-from actorjobs._tasks import Background, ErrorLog, uncanceled
+from actorjobs._tasks import Background, ErrorLog, guard_cancellation
 
 logger = logging.getLogger("actorjobs.worker")
 
-LONGEST_HOLD = 500
+MAX_REASON_LENGTH = 500
 
 PREFETCH_SECONDS = 1.0
-"""If no actor takes a run for one to two seconds, the runs before it have become slow. Then it is handed back for other
-workers."""
+"""The interval between checks for stalled prefetched runs.
 
-MOST_FAILED_STARTS = 5
-"""After more failed starts of an actor in a row, the queue counts as failing."""
+If no actor takes a run for a whole interval, the running handlers have become slow, and
+the prefetched runs are released to other workers.
+"""
+
+MAX_FAILED_STARTS = 5
+"""The number of consecutive failed starts above which a queue counts as failing."""
 
 IDLE_SECONDS = 1.0
-"""The application's own actor is asked whether it is alive only after a longer pause between two runs. So a new actor
-always performs at least one run."""
+"""The idle time after which an actor's `is_alive` is called before its next run.
 
-ALIVE_SECONDS = 5.0
-"""How long its answer may take."""
+Back-to-back runs skip the check, so a new actor with work waiting always performs at
+least one run.
+"""
 
-START_AGAIN = Exponential(0.1, cap=5)
-"""The pauses after failed starts. They stay short, because what the actor connects to may be back at any moment."""
+IS_ALIVE_TIMEOUT = 5.0
+"""The timeout for `Actor.is_alive`, in seconds."""
 
-MakeOwn = Callable[[], Actor]
-"""Makes the application's own actor."""
+START_BACKOFF = Exponential(0.1, cap=5)
+"""The backoff between failed starts.
+
+The cap is low because the service that the actor connects to may recover at any time.
+"""
+
+ActorFactory = Callable[[], Actor]
+"""A factory for the application's actor."""
 
 Perform = Callable[[Claim, Slot], Awaitable[None]]
-"""Performs one run until its handler has ended."""
+"""A function that performs one run and returns when its handler has finished."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PoolStatistics:
-    """The present state of a pool."""
+    """A snapshot of a pool's state."""
 
     queue: str
     concurrency: int
     busy: int
     settling: int
-    """Runs whose handler has ended, but whose result is not on record yet."""
+    """The number of finished attempts that are not settled yet."""
     mailbox: int
-    """Claimed runs that wait for an actor. `busy` includes them."""
+    """The number of claimed runs that are waiting for an actor, included in `busy`."""
     performed: int
     failed: int
-    """Of these, attempts that ended with an error."""
+    """The number of attempts that finished with an error."""
     is_paused: bool
     unavailable_reason: str | None
-    """Why the pool performs nothing."""
+    """The reason that the pool cannot perform runs, or `None`."""
 
 
 class PoolActor:
-    """A task that takes runs from `claims` and performs one after the other. It keeps the application's own actor in
-    between."""
+    """A task that takes runs from `claims` and performs them one at a time.
+
+    It keeps the application's `Actor` instance alive between runs.
+    """
 
     def __init__(
         self,
@@ -86,25 +101,29 @@ class PoolActor:
         perform: Perform,
         release: Callable[[Claim], None],
         load: Load,
-        make: MakeOwn | None,
+        make: ActorFactory | None,
         start_error: ErrorLog,
         clock: Clock,
     ) -> None:
-        """`release` takes a run that this actor cannot perform. `start_error` is shared by the actors of a pool."""
+        """Create a pool actor.
+
+        `release` is called with any claim that this actor cannot perform. `start_error`
+        is shared by all actors in a pool.
+        """
         self.name = name
         self._claims = claims
         self._perform = perform
-        self._put_back = release
+        self._release = release
         self._load = load
         self._make = make
-        self._start_problem = start_error
+        self._start_error = start_error
         self._clock = clock
         self._background = Background(name=name, work=self._work)
-        self._is_stopping_own = False
+        self._is_stopping_actor = False
         self._starter = ActorStarter()
         self.is_starting = False
         self.failed_starts = 0
-        """Failed starts of the application's own actor since the last successful one."""
+        """The number of consecutive failed starts of the application's actor."""
 
     @property
     def is_running(self) -> bool:
@@ -114,84 +133,84 @@ class PoolActor:
         self._background.start()
 
     def retire(self) -> None:
-        """End after the present run. Does not wait for that."""
+        """Stop after the current run, without waiting for it."""
         self._background.retire()
 
     def cancel(self) -> None:
-        """Cancel the present run and end. Does not wait for that."""
-        if self._is_stopping_own:
-            self._background.retire()  # do not interrupt the application's `on_stop`
+        """Cancel the current run and stop, without waiting."""
+        if self._is_stopping_actor:
+            self._background.retire()  # Do not interrupt the application's `on_stop`.
         else:
             self._background.cancel()
 
-    async def ended(self) -> None:
-        """Wait for its end."""
-        await self._background.ended()
+    async def wait_stopped(self) -> None:
+        """Wait until the actor has stopped."""
+        await self._background.wait_stopped()
 
     async def _work(self) -> None:
         while True:
-            # `retire` may interrupt a start, because a connection can take long to open.
-            own = None if self._make is None else await self._background.idle(partial(self._own_started, self._make))
-            slot = Slot(self.name, own)
+            # `retire` may interrupt a start, because a connection can be slow to open.
+            actor = None if self._make is None else await self._background.idle(partial(self._start_actor, self._make))
+            slot = Slot(self.name, actor)
             self._load.ready += 1
             self._load.changed.set()
             try:
                 while not slot.needs_restart:
-                    free_since = self._clock.monotonic()
+                    idle_since = self._clock.monotonic()
                     claim = await self._background.idle(self._claims.get)
-                    was_idle = self._clock.monotonic() - free_since >= IDLE_SECONDS
-                    if own is not None and was_idle and not await self._is_alive(own, claim):
+                    was_idle = self._clock.monotonic() - idle_since >= IDLE_SECONDS
+                    if actor is not None and was_idle and not await self._is_alive(actor, claim):
                         break
                     await self._perform(claim, slot)
             finally:
                 self._load.ready -= 1
-                if own is not None:
-                    await self._stop_own(own)
+                if actor is not None:
+                    await self._stop_actor(actor)
 
-    async def _is_alive(self, own: Actor, claim: Claim) -> bool:
-        """Whether the application's own actor is there for this run. If not, another one gets the run."""
+    async def _is_alive(self, actor: Actor, claim: Claim) -> bool:
+        """Check that the application's actor is alive, and requeue the claim if not."""
         is_alive = False
         try:
-            async with asyncio.timeout(ALIVE_SECONDS):
-                is_alive = await uncanceled(own.is_alive())
+            async with asyncio.timeout(IS_ALIVE_TIMEOUT):
+                is_alive = await guard_cancellation(actor.is_alive())
         except asyncio.CancelledError:
             raise
-        except BaseException:  # such as that of a ping
-            logger.debug("%s: is_alive of %s failed", self.name, type(own).__name__, exc_info=True)
+        except BaseException:  # Any error, such as a failed ping, means that the actor is not alive.
+            logger.debug("Actor %s: %s.is_alive() failed", self.name, type(actor).__name__, exc_info=True)
         finally:
             if not is_alive:
-                self._put_back(claim)
+                self._release(claim)
         return is_alive
 
-    async def _own_started(self, make: MakeOwn) -> Actor:
-        """A new, started instance. Tries until one starts."""
+    async def _start_actor(self, make: ActorFactory) -> Actor:
+        """Create and start the application's actor, retrying until it starts."""
         self.is_starting = True
         while True:
             try:
-                own = await uncanceled(self._starter.start(make()))
+                actor = await guard_cancellation(self._starter.start(make()))
             except asyncio.CancelledError:
                 raise
-            except BaseException as error:  # `exit()` in the application's code must not end the worker
+            except BaseException as error:  # A call to `exit()` in application code must not stop the worker.
                 self.failed_starts += 1
-                self._start_problem.record(error)
+                self._start_error.record(error)
             else:
                 self.failed_starts = 0
                 self.is_starting = False
-                self._start_problem.clear()
-                return own
+                self._start_error.clear()
+                return actor
             await self._starter.wait_for_threads()
-            await self._clock.sleep(START_AGAIN.after(self.failed_starts, random.random))
+            await self._clock.sleep(START_BACKOFF.after(self.failed_starts, random.random))
 
-    async def _stop_own(self, own: Actor) -> None:
-        self._is_stopping_own = True
+    async def _stop_actor(self, actor: Actor) -> None:
+        self._is_stopping_actor = True
         try:
-            await uncanceled(call_with_hooks(own.on_stop))
+            await guard_cancellation(call_with_hooks(actor.on_stop))
         except asyncio.CancelledError:
             raise
         except BaseException:
-            logger.exception("%s: on_stop of %s failed", self.name, type(own).__name__)
+            logger.exception("Actor %s: %s.on_stop() failed", self.name, type(actor).__name__)
         finally:
-            self._is_stopping_own = False
+            self._is_stopping_actor = False
 
 
 class Pool:
@@ -199,7 +218,7 @@ class Pool:
 
     def __init__(
         self,
-        core: Services,
+        services: Services,
         *,
         name: str,
         options: Queue,
@@ -211,18 +230,18 @@ class Pool:
         candidates: PoisonCandidates,
         owner: Callable[[], str | None],
     ) -> None:
-        """`name` is that of the queue."""
+        """Create the pool for the queue called `name`."""
         self.queue = name
         self._app = app
         self._strategy = strategy
         self.load = Load(options.concurrency)
         self._default_concurrency = options.concurrency
         self._executor = executor
-        self._clock = core.clock
+        self._clock = services.clock
         self._actor = options.actor
         self._candidates = candidates
         self.fetcher = Fetcher(
-            core,
+            services,
             queue=name,
             jobs=jobs,
             load=self.load,
@@ -232,12 +251,12 @@ class Pool:
             candidates=candidates,
             owner=owner,
         )
-        self._claims = asyncio.Queue[Claim]()
-        self._claims_timer: Timer | None = None
-        self._begun = 0
-        """Runs that an actor has taken."""
-        self._start_problem = ErrorLog(
-            logger, failed=f"queue {name}: an actor cannot start", recovered=f"queue {name}: an actor has started"
+        self._claims: asyncio.Queue[Claim] = asyncio.Queue()
+        self._mailbox_timer: Timer | None = None
+        self._runs_taken = 0
+        """The total number of runs that actors have taken."""
+        self._start_error = ErrorLog(
+            logger, failed=f"Queue {name}: an actor failed to start", recovered=f"Queue {name}: an actor has started"
         )
         self._numbers = itertools.count(1)
         self._actors = [self._new_actor() for _ in range(options.concurrency)]
@@ -248,36 +267,35 @@ class Pool:
             name=f"{self.queue}/{next(self._numbers)}",
             claims=self._claims,
             perform=self._perform,
-            release=self._put_back,
+            release=self._requeue,
             load=self.load,
-            make=None if self._actor is None else partial(self._new_own, self._actor),
-            start_error=self._start_problem,
+            make=None if self._actor is None else partial(self._create_app_actor, self._actor),
+            start_error=self._start_error,
             clock=self._clock,
         )
 
-    def _new_own(self, kind: type[Actor]) -> Actor:
-        """An instance of the application's own actor."""
-        own = kind()
-        own.app = self._app
-        return own
+    def _create_app_actor(self, actor_class: type[Actor]) -> Actor:
+        actor = actor_class()
+        actor.app = self._app
+        return actor
 
     @property
     def unavailable_reason(self) -> str | None:
-        """Why the pool performs nothing: no actor can start, or no runs can be claimed."""
-        if self.load.ready == 0 and self._start_problem.last_error is not None:
-            return clip(f"an actor cannot start: {self._start_problem.last_error}", LONGEST_HOLD)
+        """The reason that no actor can start or no run can be claimed, or `None`."""
+        if self.load.ready == 0 and self._start_error.last_error is not None:
+            return clip(f"An actor failed to start: {self._start_error.last_error}", MAX_REASON_LENGTH)
         return self.fetcher.last_error
 
     @property
     def is_starting(self) -> bool:
-        """Whether the application's own actors have not started yet."""
-        has_tried = self.load.ready > 0 or self._start_problem.last_error is not None
+        """Whether the application's actors are still starting for the first time."""
+        has_tried = self.load.ready > 0 or self._start_error.last_error is not None
         return self._actor is not None and self.fetcher.is_running and not has_tried
 
     @property
     def is_failing(self) -> bool:
         """Whether the actors keep failing to start."""
-        return self.load.ready == 0 and any(one.failed_starts > MOST_FAILED_STARTS for one in self._actors)
+        return self.load.ready == 0 and any(actor.failed_starts > MAX_FAILED_STARTS for actor in self._actors)
 
     @property
     def is_idle(self) -> bool:
@@ -302,8 +320,10 @@ class Pool:
         self.fetcher.start()
 
     async def stop(self) -> None:
-        """Cancel running handlers and wait until every actor has ended. To let handlers finish, stop the fetcher and
-        wait for `idle` first."""
+        """Cancel running handlers, and wait until every actor has stopped.
+
+        For a graceful shutdown, stop the fetcher and await `wait_until_idle` first.
+        """
         try:
             await self.fetcher.stop()
         finally:
@@ -311,32 +331,32 @@ class Pool:
             for actor in actors:
                 actor.cancel()
             for actor in actors:
-                await actor.ended()
+                await actor.wait_stopped()
             self.release_unstarted()
 
-    async def idle(self) -> None:
-        """Return when no run is in hand."""
+    async def wait_until_idle(self) -> None:
+        """Wait until no run is in flight."""
         while not self.is_idle:
             self.load.changed.clear()
             await self.load.changed.wait()
 
     def _start_runs(self, claims: Sequence[Claim]) -> None:
-        """Give runs to the actors. Each goes to the first one that is free."""
+        """Put the claims in the mailbox, where free actors pick them up."""
         self.load.busy += len(claims)
         for claim in claims:
             self._claims.put_nowait(claim)
-        if self._claims_timer is None and self.load.busy > self.load.concurrency:
-            self._watch_claims()
+        if self._mailbox_timer is None and self.load.busy > self.load.concurrency:
+            self._schedule_mailbox_check()
 
-    def _put_back(self, claim: Claim) -> None:
-        """Give a run to the next free actor. If there is none soon, it is handed back."""
+    def _requeue(self, claim: Claim) -> None:
+        """Return a claim to the mailbox. It is released if no actor takes it soon."""
         self._claims.put_nowait(claim)
-        if self._claims_timer is None:
-            self._watch_claims()
+        if self._mailbox_timer is None:
+            self._schedule_mailbox_check()
 
     async def _perform(self, claim: Claim, slot: Slot) -> None:
-        self._begun += 1
-        began = self._clock.monotonic()
+        self._runs_taken += 1
+        started_at = self._clock.monotonic()
         slot.loan = SlotLoan(self._lend)
         try:
             settlement = await self._executor.perform(claim, slot)
@@ -346,26 +366,30 @@ class Pool:
             self._settled(claim)
             raise
         finally:
-            if slot.loan.waits:
+            if slot.loan.waiters:
                 self._lend(-1)
-            slot.loan.is_over = True
-        self.load.average_seconds += 0.1 * (self._clock.monotonic() - began - self.load.average_seconds)
+            slot.loan.is_finished = True
+        self.load.average_seconds += 0.1 * (self._clock.monotonic() - started_at - self.load.average_seconds)
         if slot.restarts_pool and self.fetcher.is_running:
-            self._renew_others(slot.name)
+            self._replace_other_actors(slot.name)
         self._settle(settlement)
 
-    def _renew_others(self, name: str) -> None:
-        """Replace the other actors of the queue too. This one has lost something, such as its connection to a server
-        that restarted, and the others will have lost the same. Does nothing if this actor was replaced meanwhile."""
+    def _replace_other_actors(self, name: str) -> None:
+        """Replace every actor in the pool except the named actor.
+
+        The named actor has lost a resource, such as its connection to a server that
+        restarted, and the other actors have probably lost it too. Do nothing if the
+        named actor has itself been replaced in the meantime.
+        """
         if any(actor.name == name for actor in self._actors):
-            # Replacing an actor that is starting would begin a second load next to the first.
+            # Replacing an actor that is still starting would make two starts overlap.
             others = [actor for actor in self._actors if actor.name != name and not actor.is_starting]
             self._actors = [actor for actor in self._actors if actor.name == name or actor.is_starting]
             self._retire(others)
             self._scale(self.load.concurrency)
 
     def _settle(self, settlement: Settlement) -> None:
-        """Record the end of a run. Its actor takes the next run while this is being committed."""
+        """Submit a settlement without making the actor wait for the commit."""
         self.load.busy -= 1
         self.load.settling += 1
         self.load.failed += settlement.error is not None
@@ -373,12 +397,12 @@ class Pool:
         self._executor.settle(settlement).add_done_callback(partial(self._settled, settlement.claim))
 
     def _settled(self, claim: Claim, settled: asyncio.Future[RunState | None] | None = None) -> None:
-        """The end is on record, or cannot be recorded."""
+        """Clean up after a settlement was recorded or has failed for good."""
         attempt = self._executor.running.get(claim.run_id)
         if attempt is not None and attempt.claim is claim:
             del self._executor.running[claim.run_id]
         if settled is not None and not settled.cancelled() and settled.exception() is not None:
-            logger.warning("run %s has ended, but its outcome was not recorded: the run will be rescued", claim.run_id)
+            logger.warning("Failed to record the outcome of run %s. The run will be rescued.", claim.run_id)
         if claim.lost_attempts:
             self._candidates.ended(claim)
         self._strategy.settled(claim)
@@ -386,28 +410,28 @@ class Pool:
         self.load.settled += 1
         self.load.changed.set()
 
-    def _watch_claims(self) -> None:
-        look = partial(self._look_after_claims, self._begun)
-        self._claims_timer = self._clock.call_later(PREFETCH_SECONDS, look)
+    def _schedule_mailbox_check(self) -> None:
+        check = partial(self._check_mailbox, self._runs_taken)
+        self._mailbox_timer = self._clock.call_later(PREFETCH_SECONDS, check)
 
-    def _look_after_claims(self, begun: int) -> None:
-        """Hand waiting runs back if no actor has taken one since `begun` was counted."""
-        self._claims_timer = None
+    def _check_mailbox(self, runs_taken: int) -> None:
+        """Release the waiting runs if no actor has taken a run since the last check."""
+        self._mailbox_timer = None
         if self._claims.empty():
             return
-        if self._begun > begun:
-            self._watch_claims()
+        if self._runs_taken > runs_taken:
+            self._schedule_mailbox_check()
             return
         self.load.average_seconds = SLOW_SECONDS
         self.release_unstarted()
 
     def release_unstarted(self) -> None:
-        """Hand back the runs that no actor has taken yet."""
+        """Release the runs that no actor has taken yet."""
         while not self._claims.empty():
             self._settle(release_claim(self._claims.get_nowait()))
 
     def apply_settings(self, settings: QueueInfo | None) -> None:
-        """Apply what operators have set for the queue, if anything."""
+        """Apply the operator's settings for the queue, falling back to the defaults."""
         self.load.is_paused = settings is not None and settings.is_paused
         if self.fetcher.is_running:
             scaled = None if settings is None else settings.concurrency
@@ -420,13 +444,17 @@ class Pool:
             self._scale(self.load.concurrency)
 
     def _scale(self, concurrency: int) -> None:
-        """Start actors, or let some end after their present run, which may take hours."""
+        """Start or retire actors to match `concurrency`.
+
+        A retired actor first finishes its current run, which may take hours.
+        """
         self.load.concurrency = concurrency
-        wanted = concurrency + self.load.lent
-        while len(self._actors) < wanted:
+        target = concurrency + self.load.lent
+        while len(self._actors) < target:
             self._actors.append(self._new_actor())
             self._actors[-1].start()
-        surplus, self._actors = self._actors[wanted:], self._actors[:wanted]
+        surplus = self._actors[target:]
+        self._actors = self._actors[:target]
         self._retire(surplus)
 
     def _retire(self, actors: Sequence[PoolActor]) -> None:

@@ -1,4 +1,4 @@
-"""What all parts of an open runtime share."""
+"""The services that all components of an open runtime share."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from actorjobs.telemetry._tracing.tracer import Tracer
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Services:
-    """The application's jobs and hooks, and what they are dispatched and performed with."""
+    """The application's jobs and hooks, and the services that dispatch and run them."""
 
     registry: Registry
     hooks: Hooks

@@ -1,12 +1,20 @@
-"""Handlers in child processes, for jobs with `isolation=`. A child can be killed without harm to other runs.
+"""Run the handlers of jobs with `isolation=` in child processes.
 
-In the worker:  process_pool     starts, reuses and ends children
-                process          one child
-                request_handler  does what a handler in a child asks for: progress, checkpoints, dispatches
-In the child:   child            its program
-                main_thread      where `def` handlers run
-                pipe             its connection to the worker
-In both:        messages, protocol, places, logs
+A child process can be killed without affecting other runs.
 
-This file imports nothing, so that a child starts without the store.
+In the worker:
+    parent.runner: The engine's runner for isolated jobs.
+    parent.pool: Starts, reuses, and stops child processes.
+    parent.process: The handle for one child process.
+    bootstrap: Builds the setup message for a new child.
+    request_handler: Handles a child's requests, such as checkpoints and dispatches.
+
+In the child:
+    child.main: The entry point.
+    child.main_thread: Runs `def` handlers.
+    child.pipe: The connection to the worker.
+    child.resource_limits: Limits memory, CPU time, and open files.
+
+The remaining modules are used on both sides. This file imports nothing, so that a
+child can start without importing the store.
 """

@@ -1,4 +1,4 @@
-"""What each child process is told when it starts. It is checked before the pools start."""
+"""Build the setup message for child processes, and validate it before pools start."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 from actorjobs import _codec as codec
 from actorjobs._engine.framework_hooks import first_imports
-from actorjobs._isolation.import_names import find, get_import_name, main_script
+from actorjobs._isolation.import_names import get_import_name, import_object, locate_main_script
 from actorjobs._isolation.logs import MAX_TEXT_LENGTH, levels
 from actorjobs._isolation.messages import Message
 from actorjobs._jobs import Definition, get_definition
@@ -19,8 +19,14 @@ from actorjobs.telemetry.setup import current_service_name
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChildSetup:
-    """How a child finds the application: the names of its handlers and of the function that makes the context, and how
-    to import the main script, if that is needed. `jobs` are the names that the runtime knows."""
+    """The information that a child process needs to import the application.
+
+    Attributes:
+        jobs: The names of all jobs registered with the runtime.
+        handlers: The import paths of the isolated handlers.
+        context: The import path of the application's context factory, if any.
+        main: The module name or path of the main script, if the child needs it.
+    """
 
     jobs: tuple[str, ...]
     handlers: tuple[str, ...]
@@ -29,94 +35,105 @@ class ChildSetup:
 
     def message(self) -> Message:
         return {
-            "say": "setup",
+            "kind": "setup",
             "argv": [codec.clip(argument, MAX_TEXT_LENGTH) for argument in sys.argv],
             "jobs": self.jobs,
-            "first": first_imports,
+            "first_imports": first_imports,
             "handlers": self.handlers,
             "context": self.context,
             "main": self.main,
             "levels": levels(),
-            "telemetry": current_service_name(),
+            "service_name": current_service_name(),
         }
 
 
 def build_child_setup(
     definitions: Iterable[Definition], context: Callable[..., Any] | None, names: tuple[str, ...]
 ) -> ChildSetup | None:
-    """What child processes need to know. None when no job needs a child process that can perform it."""
-    isolated = [one for one in definitions if one.isolation is not None and find_isolation_error(one, context) is None]
+    """Return the setup for child processes, or `None` if no job can run in one."""
+    isolated = [
+        definition
+        for definition in definitions
+        if definition.isolation is not None and find_isolation_error(definition, context) is None
+    ]
     if not isolated:
         return None
     return ChildSetup(
         jobs=names,
-        handlers=tuple(_place_of_job(one) for one in isolated),
-        context=None if context is None else _place_of_context(context),
-        main=main_script() if any(_needs_main(one, context) for one in isolated) else None,
+        handlers=tuple(_get_job_path(definition) for definition in isolated),
+        context=None if context is None else _get_context_path(context),
+        main=locate_main_script() if any(_needs_main(definition, context) for definition in isolated) else None,
     )
 
 
 def find_isolation_error(definition: Definition, context: Callable[..., Any] | None) -> str | None:
-    """Why child processes cannot perform this job. None if they can, or if it needs none."""
+    """Return the reason that an isolated job cannot run in a child process, if any."""
     try:
         if definition.isolation is not None and _needs_main(definition, context):
-            main_script()
+            locate_main_script()
     except InvalidOption as error:
         return str(error)
     return None
 
 
 def _needs_main(definition: Definition, context: Callable[..., Any] | None) -> bool:
-    """Whether something that a child needs for this job is in the main script. `InvalidOption` for what a child could
-    not import."""
-    places = [_place_of_job(definition), "" if context is None else _place_of_context(context)]
-    places += [place for kinds in exception_paths(definition).values() for place in kinds or ()]
-    return any(place.startswith("__main__:") for place in places)
+    """Return whether a child needs the main script in order to run this job.
+
+    Raises:
+        InvalidOption: A child could not import something that the job needs.
+    """
+    paths = [_get_job_path(definition), "" if context is None else _get_context_path(context)]
+    paths += [path for error_classes in exception_paths(definition).values() for path in error_classes or ()]
+    return any(path.startswith("__main__:") for path in paths)
 
 
 def exception_paths(definition: Definition) -> dict[str, list[str] | None]:
-    """The exception classes of a retry policy from the runtime's defaults. A child knows those of the job itself."""
+    """Return the import paths of the exception classes in a default retry policy.
+
+    The result is empty if the job declares its own policy, which the child gets by
+    importing the job.
+    """
     if "retry" in definition.declared:
         return {}
     retry = definition.retry
     return {
-        "on": None if retry.on is None else [_place_of_error(kind) for kind in _classes(retry.on)],
-        "never": [_place_of_error(kind) for kind in _classes(retry.never)],
+        "on": None if retry.on is None else [_get_error_path(error_class) for error_class in _to_tuple(retry.on)],
+        "never": [_get_error_path(error_class) for error_class in _to_tuple(retry.never)],
     }
 
 
-def _place_of_job(definition: Definition) -> str:
-    place = definition.script or ""
+def _get_job_path(definition: Definition) -> str:
+    path = definition.script or ""
     try:
-        if get_definition(find(place)).name == definition.name:
-            return place
+        if get_definition(import_object(path)).name == definition.name:
+            return path
     except (ImportError, AttributeError, ValueError):
         pass
     raise InvalidOption(
-        f"a child process has to import it as {place}, and it is not found there: define it at the top of its "
-        "module, under its function's own name"
+        f"A child process must import the job as {path}, but it was not found there. Define the job at module "
+        "level, under its function's name."
     )
 
 
-def _place_of_context(factory: Callable[..., Any]) -> str:
-    place = get_import_name(factory)
-    if place is None:
+def _get_context_path(factory: Callable[..., Any]) -> str:
+    path = get_import_name(factory)
+    if path is None:
         raise InvalidOption(
-            "context= is entered in child processes too, which have to import it: make it a function or class at the "
-            "top of a module, no lambda, local function, partial or method of an object"
+            "context= must be importable, because child processes enter it too. Use a module-level function or "
+            "class, not a lambda, local function, partial, or bound method."
         )
-    return place
+    return path
 
 
-def _place_of_error(kind: type[BaseException]) -> str:
-    place = get_import_name(kind)
-    if place is None:
+def _get_error_path(error_class: type[BaseException]) -> str:
+    path = get_import_name(error_class)
+    if path is None:
         raise InvalidOption(
-            f"defaults: retry= names {kind.__qualname__}, which a child process cannot import: define it at the top "
-            "of a module"
+            f"The default retry= policy refers to {error_class.__qualname__}, which a child process cannot import. "
+            "Define the exception class at module level."
         )
-    return place
+    return path
 
 
-def _classes(kinds: type[BaseException] | tuple[type[BaseException], ...]) -> tuple[type[BaseException], ...]:
-    return kinds if isinstance(kinds, tuple) else (kinds,)
+def _to_tuple(error_classes: type[BaseException] | tuple[type[BaseException], ...]) -> tuple[type[BaseException], ...]:
+    return error_classes if isinstance(error_classes, tuple) else (error_classes,)

@@ -1,4 +1,4 @@
-"""Whether this process is a child of a worker, and what it must not do then."""
+"""Track whether this is a worker's child process, and restrict runtimes in it."""
 
 from __future__ import annotations
 
@@ -10,21 +10,26 @@ _is_importing = False
 
 def enter_child() -> None:
     global _is_child, _is_importing
-    _is_child = _is_importing = True
+    _is_child = True
+    _is_importing = True
 
 
-def has_imported() -> None:
+def finish_imports() -> None:
     global _is_importing
     _is_importing = False
 
 
 def forbid_runtime_in_child(*, pools: bool) -> None:
-    """`InvalidOption` for a runtime that every child would open again: one with pools always, a client while the child
-    imports the application."""
+    """Prevent a child process from opening its own copy of the worker's runtime.
+
+    Raises:
+        InvalidOption: This is a child process, and either the runtime has pools or the
+            child is still importing the application.
+    """
     if _is_child and _is_importing:
         raise InvalidOption(
-            "a child process imports the main script to find its handlers, and the script opens a runtime as it is "
-            'imported: guard that with `if __name__ == "__main__":`'
+            "The main script opened a runtime while a child process was importing it to find its handlers. "
+            'Guard that code with `if __name__ == "__main__":`.'
         )
     if _is_child and pools:
-        raise InvalidOption("a child process performs one run for its worker: it cannot start pools of its own")
+        raise InvalidOption("A child process cannot start its own pools, because it only performs runs for its worker.")

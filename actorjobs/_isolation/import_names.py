@@ -1,4 +1,7 @@
-"""Names functions and classes so that another process can import them, also from the main script."""
+"""Name functions and classes so that another process can import them.
+
+This also works for objects that are defined in the main script.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,13 @@ from typing import Any, cast
 from actorjobs.errors import InvalidOption
 
 
-def find(name: str) -> Any:
-    """The object with the name `module:qualname`. `ImportError`, `AttributeError`."""
+def import_object(name: str) -> Any:
+    """Import and return the object named `module:qualname`.
+
+    Raises:
+        ImportError: The module cannot be imported.
+        AttributeError: The module has no such object.
+    """
     module, _, path = name.partition(":")
     value: Any = importlib.import_module(module)
     for part in path.split("."):
@@ -21,18 +29,21 @@ def find(name: str) -> Any:
     return value
 
 
-def get_import_name(thing: Any) -> str | None:
-    """The name `module:qualname`. None if importing it does not give this very object."""
-    name = f"{getattr(thing, '__module__', None)}:{getattr(thing, '__qualname__', None)}"
+def get_import_name(target: Any) -> str | None:
+    """Return the object's `module:qualname`, or `None` if it is not importable."""
+    name = f"{getattr(target, '__module__', None)}:{getattr(target, '__qualname__', None)}"
     try:
-        return name if find(name) == thing else None
+        return name if import_object(name) == target else None
     except (ImportError, AttributeError, ValueError):
         return None
 
 
-def main_script() -> dict[str, str]:
-    """How to import this process's main module: by its name (`python -m`) or its path. `InvalidOption` if it has
-    neither."""
+def locate_main_script() -> dict[str, str]:
+    """Return the main module's name (with `python -m`) or else its path.
+
+    Raises:
+        InvalidOption: The main module has neither a name nor a file.
+    """
     main = sys.modules["__main__"]
     spec = getattr(main, "__spec__", None)
     if spec is not None:
@@ -40,31 +51,35 @@ def main_script() -> dict[str, str]:
     path = getattr(main, "__file__", None)
     if path is None or not os.path.exists(path):
         raise InvalidOption(
-            "a child process has to import the main module, and this one has no file: put the jobs into a module"
+            "A child process must import the main module, but the main module has no file. Move the jobs to a module."
         )
     return {"path": os.path.abspath(path)}
 
 
 def load_main(script: dict[str, str]) -> None:
-    """Import the worker's main script as `__mp_main__`, so that code behind `if __name__ == "__main__":` does not
-    run."""
+    """Import the worker's main script as `__mp_main__`.
+
+    The different name keeps code under `if __name__ == "__main__":` from running.
+    """
     module = ModuleType("__mp_main__")
-    del module.__spec__  # it is None, of which tracebacks warn from Python 3.15 on
-    code = _code_of_module(script["module"], module) if "module" in script else _code_of_file(script["path"], module)
-    # both names, because annotations and "__main__:handler" are looked up later
-    sys.modules["__main__"] = sys.modules["__mp_main__"] = module
+    del module.__spec__  # From Python 3.15, tracebacks warn if `__spec__` is `None`.
+    code = _compile_module(script["module"], module) if "module" in script else _compile_file(script["path"], module)
+    # Register both names, because annotations and "__main__:handler" are resolved later.
+    sys.modules["__main__"] = module
+    sys.modules["__mp_main__"] = module
     exec(code, vars(module))
 
 
-def _code_of_module(name: str, module: ModuleType) -> CodeType:
+def _compile_module(name: str, module: ModuleType) -> CodeType:
     spec = importlib.util.find_spec(name)
     if spec is None or spec.loader is None:
-        raise ImportError(f"no module named {name!r}", name=name)
-    module.__package__, module.__file__ = spec.parent, spec.origin
+        raise ImportError(f"No module named {name!r}", name=name)
+    module.__package__ = spec.parent
+    module.__file__ = spec.origin
     return cast("CodeType", cast("Any", spec.loader).get_code(name))
 
 
-def _code_of_file(path: str, module: ModuleType) -> CodeType:
+def _compile_file(path: str, module: ModuleType) -> CodeType:
     module.__file__ = path
     with open(path, "rb") as file:
         return compile(file.read(), path, "exec", dont_inherit=True)

@@ -1,4 +1,4 @@
-"""Sends the log records of a child to its worker, which writes them."""
+"""Forward the log records of a child process to its worker, which emits them."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ from actorjobs import _codec as codec
 logger = logging.getLogger("actorjobs.worker")
 
 MAX_TEXT_LENGTH: Final = 64 * 1024
-_SPELLED_OUT: Final = frozenset({"args", "exc_info", "exc_text", "message", "msg"})
+_FORMATTED_FIELDS: Final = frozenset({"args", "exc_info", "exc_text", "message", "msg"})
 
 
 class ForwardingHandler(logging.Handler):
-    """Sends records to the worker. A process that a handler forked has no pipe and writes to stderr."""
+    """A logging handler that sends records to the worker.
+
+    A process forked by a job handler has no pipe, so it writes to stderr instead.
+    """
 
     def __init__(self, send: Callable[[Mapping[str, Any]], bool]) -> None:
         super().__init__()
@@ -24,20 +27,20 @@ class ForwardingHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            if not self._send(self._fields(record)) and logging.lastResort is not None:
+            if not self._send(self._serialize(record)) and logging.lastResort is not None:
                 logging.lastResort.handle(record)
         except Exception:
             self.handleError(record)
 
-    def _fields(self, record: logging.LogRecord) -> dict[str, Any]:
-        fields = {name: _sound(value) for name, value in vars(record).items() if name not in _SPELLED_OUT}
+    def _serialize(self, record: logging.LogRecord) -> dict[str, Any]:
+        fields = {name: _to_json_value(value) for name, value in vars(record).items() if name not in _FORMATTED_FIELDS}
         fields["msg"] = codec.clip(record.getMessage(), MAX_TEXT_LENGTH)
         if record.exc_info:
             fields["exc_text"] = codec.clip(self._formatter.formatException(record.exc_info), MAX_TEXT_LENGTH)
         return fields
 
 
-def _sound(value: object) -> object:
+def _to_json_value(value: object) -> object:
     if value is None or isinstance(value, bool | float):
         return value
     if isinstance(value, int):
@@ -46,28 +49,28 @@ def _sound(value: object) -> object:
         return codec.clip(value, MAX_TEXT_LENGTH)
     try:
         return codec.decode(codec.encode(value, limit=MAX_TEXT_LENGTH))
-    except Exception:  # `extra` may hold anything
+    except Exception:  # `extra` can contain arbitrary objects.
         return codec.clip(repr(value), MAX_TEXT_LENGTH)
 
 
 def replay_record(fields: Mapping[str, Any]) -> None:
-    """Write a child's record, if this process logs its level."""
+    """Emit a child's log record if its level is enabled in this process."""
     record = logging.makeLogRecord(dict(fields))
     try:
         target = logging.getLogger(record.name)
         if target.isEnabledFor(record.levelno):
             target.handle(record)
-    except Exception:  # an error in the application's filter or handler must not end its child
-        logger.warning("a log record of a child process cannot be written", exc_info=True)
+    except Exception:  # An error in the application's log filter or handler must not kill the child.
+        logger.warning("Failed to emit a log record from a child process", exc_info=True)
 
 
 def levels() -> dict[str, int]:
-    """The levels that are set in this process, by logger. The root logger is ''."""
-    known = logging.root.manager.loggerDict.items()
-    own = {name: logger.level for name, logger in known if isinstance(logger, logging.Logger) and logger.level}
-    return {"": logging.root.level, **own}
+    """Return the configured log levels by logger name. The root's name is empty."""
+    loggers = logging.root.manager.loggerDict.items()
+    configured = {name: logger.level for name, logger in loggers if isinstance(logger, logging.Logger) and logger.level}
+    return {"": logging.root.level, **configured}
 
 
-def set_levels(wanted: Mapping[str, int]) -> None:
-    for name, level in wanted.items():
+def set_levels(logger_levels: Mapping[str, int]) -> None:
+    for name, level in logger_levels.items():
         logging.getLogger(name or None).setLevel(level)

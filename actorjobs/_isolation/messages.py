@@ -1,5 +1,7 @@
-"""The messages between worker and child: JSON objects, each after its length. No pickle, so a message cannot run
-code."""
+"""The wire format between a worker and a child process: length-prefixed JSON.
+
+Pickle is not used, so a message cannot execute code.
+"""
 
 from __future__ import annotations
 
@@ -14,27 +16,31 @@ from actorjobs import errors
 from actorjobs.errors import ActorJobsError
 
 Message: TypeAlias = dict[str, Any]
-"""`say` holds the kind of the message."""
+"""A JSON object whose `kind` key holds the kind of message."""
 
 HEADER: Final = struct.Struct(">I")
-LARGEST_BYTES: Final = 16 * 1024 * 1024
+MAX_MESSAGE_BYTES: Final = 16 * 1024 * 1024
 
 
-class ProtocolError(Exception):  # never leaves this package
+class ProtocolError(Exception):  # This error never leaves the `_isolation` package.
     """The data is not a valid message."""
 
 
 def pack(message: Mapping[str, Any]) -> bytes:
-    """The bytes of a message. Values that JSON does not know are written as their `repr`."""
+    """Serialize a message, using `repr` for values that JSON cannot represent."""
     body = orjson.dumps(message, default=repr, option=orjson.OPT_NON_STR_KEYS)
     return HEADER.pack(len(body)) + body
 
 
 def read_size(header: bytes) -> int:
-    """The size of the message that follows. `ProtocolError` if it is too large."""
+    """Return the size in bytes of the message that follows the header.
+
+    Raises:
+        ProtocolError: The message is too large.
+    """
     (size,) = HEADER.unpack(header)
-    if size > LARGEST_BYTES:
-        raise ProtocolError("it sent an invalid message")
+    if size > MAX_MESSAGE_BYTES:
+        raise ProtocolError("Received an invalid message.")
     return int(size)
 
 
@@ -42,30 +48,35 @@ def unpack(body: bytes) -> Message:
     try:
         message: object = orjson.loads(body)
     except orjson.JSONDecodeError:
-        raise ProtocolError("it sent an invalid message") from None
-    if not isinstance(message, dict) or not isinstance(cast("Message", message).get("say"), str):
-        raise ProtocolError("it sent an invalid message")
+        raise ProtocolError("Received an invalid message.") from None
+    if not isinstance(message, dict) or not isinstance(cast("Message", message).get("kind"), str):
+        raise ProtocolError("Received an invalid message.")
     return cast("Message", message)
 
 
 async def read(reader: asyncio.StreamReader) -> Message:
-    """The next message. `IncompleteReadError` at the end, `ProtocolError` for invalid data."""
+    """Read the next message.
+
+    Raises:
+        IncompleteReadError: The stream has ended.
+        ProtocolError: The data is not a valid message.
+    """
     size = read_size(await reader.readexactly(HEADER.size))
     return unpack(await reader.readexactly(size))
 
 
 def encode_error(error: BaseException) -> Message:
-    """An error as a message."""
-    facts = {name: value for name, value in vars(error).items() if isinstance(value, str)}
-    return {"type": type(error).__name__, "message": str(error), "facts": facts}
+    """Serialize an error's type, message, and string attributes."""
+    attributes = {name: value for name, value in vars(error).items() if isinstance(value, str)}
+    return {"type": type(error).__name__, "message": str(error), "attributes": attributes}
 
 
-def decode_error(failure: Mapping[str, Any]) -> Exception:
-    """The error from a message, with its own type if it is one of this library."""
-    kind = getattr(errors, failure["type"], None)
-    if isinstance(kind, type) and issubclass(kind, ActorJobsError):
+def decode_error(data: Mapping[str, Any]) -> Exception:
+    """Rebuild an error, preserving its type if it is an `ActorJobsError`."""
+    error_class = getattr(errors, data["type"], None)
+    if isinstance(error_class, type) and issubclass(error_class, ActorJobsError):
         try:
-            return kind(failure["message"], **failure["facts"])
+            return error_class(data["message"], **data["attributes"])
         except TypeError:
             pass
-    return ActorJobsError(f"{failure['type']}: {failure['message']}")
+    return ActorJobsError(f"{data['type']}: {data['message']}")

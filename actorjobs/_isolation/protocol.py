@@ -1,4 +1,4 @@
-"""The messages for an attempt and for its result."""
+"""Encode and decode the messages that start an attempt and report its result."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import orjson
 
 from actorjobs import _codec as codec
 from actorjobs._isolation.bootstrap import exception_paths
-from actorjobs._isolation.import_names import find
+from actorjobs._isolation.import_names import import_object
 from actorjobs._isolation.messages import Message, ProtocolError
 from actorjobs._jobs import Batch, Definition, JobContext
 from actorjobs._jobs.context import AttemptBackend
@@ -22,7 +22,7 @@ from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.retry import Retry
 from actorjobs._model.run import Outcome
 
-_CONTEXT = (
+_CONTEXT_FIELDS = (
     "run_id",
     "job",
     "queue",
@@ -40,43 +40,46 @@ def encode_attempt_message(
     claim: Claim,
     ctx: JobContext[Any],
     *,
-    dice: float,
+    jitter: float,
     trace: Mapping[str, str] | None = None,
 ) -> Message:
-    """Everything that a child needs for one attempt. `dice` is the random number for its retry delay. `trace` is the
-    parent of its spans, or None without tracing."""
+    """Build the message with everything that a child needs for one attempt.
+
+    `jitter` is the random number for the retry delay. `trace` is the parent context for
+    the child's spans, or `None` if tracing is off.
+    """
     retry = definition.retry if claim.retry is None else definition.retry.overridden_by(orjson.loads(claim.retry))
     return {
-        "say": "run",
+        "kind": "run",
         "script": definition.script,
         "payload": claim.payload,
         "version": claim.version,
         "constructor_args": claim.constructor_args,
-        "context": {name: getattr(ctx, name) for name in _CONTEXT},
+        "context": {name: getattr(ctx, name) for name in _CONTEXT_FIELDS},
         "deadline": None if ctx.deadline is None else ctx.deadline.isoformat(),
         "meta": claim.meta,
         "checkpoint": claim.checkpoint,
         "retry": replace(retry, on=None, never=()).to_json(),
-        "errors": exception_paths(definition),
+        "exception_paths": exception_paths(definition),
         "claimed_at": claim.claimed_at.isoformat(),
         "inserted_at": claim.inserted_at.isoformat(),
         "is_replay": claim.replay_of is not None,
-        "dice": dice,
+        "jitter": jitter,
         "trace": trace,
         "batch": None if ctx.batch is None else ctx.batch.id,
     }
 
 
 def build_context(
-    message: Message, definition: Definition, *, app: Any, link: AttemptBackend, dispatcher: BatchDispatcher
+    message: Message, definition: Definition, *, app: Any, backend: AttemptBackend, dispatcher: BatchDispatcher
 ) -> JobContext[Any]:
-    """The handler's context, created in the child."""
+    """Build the handler's context in the child process."""
     deadline = message["deadline"]
     return JobContext(
         **message["context"],
         deadline=None if deadline is None else datetime.fromisoformat(deadline),
         app=app,
-        _link=link,
+        _backend=backend,
         _meta=message["meta"],
         _checkpoint=message["checkpoint"],
         _messages=definition.messages,
@@ -85,19 +88,23 @@ def build_context(
 
 
 def decode_retry(message: Message, definition: Definition) -> Retry:
-    """The retry policy of the run: numbers from the worker, exception classes from the job or the defaults."""
-    places: Mapping[str, Any] = message["errors"]
-    if places:
-        on = None if places["on"] is None else tuple(map(find, places["on"]))
-        kinds = Retry(on=on, never=tuple(map(find, places["never"])))
+    """Return the run's retry policy.
+
+    The numeric settings come from the worker. The exception classes come from the job
+    or from the runtime's defaults.
+    """
+    paths: Mapping[str, Any] = message["exception_paths"]
+    if paths:
+        on = None if paths["on"] is None else tuple(map(import_object, paths["on"]))
+        policy = Retry(on=on, never=tuple(map(import_object, paths["never"])))
     else:
-        kinds = definition.retry
-    return kinds.overridden_by(message["retry"])
+        policy = definition.retry
+    return policy.overridden_by(message["retry"])
 
 
 def encode_result_message(result: AttemptResult) -> Message:
     return {
-        "say": "ended",
+        "kind": "result",
         "outcome": result.outcome.value,
         "delay": result.delay,
         "permanent": result.permanent,
@@ -108,10 +115,17 @@ def encode_result_message(result: AttemptResult) -> Message:
 
 
 def decode_result_message(message: Message) -> AttemptResult:
-    """The result that the child sent. `ProtocolError` if it is invalid."""
+    """Decode the result that a child sent.
+
+    Raises:
+        ProtocolError: The message is invalid.
+    """
     try:
-        outcome, delay, error = Outcome(message["outcome"]), float(message["delay"]), message["error"]
-        value, permanent = message["value"], message["permanent"] is True
+        outcome = Outcome(message["outcome"])
+        delay = float(message["delay"])
+        error = message["error"]
+        value = message["value"]
+        permanent = message["permanent"] is True
         if outcome not in (Outcome.SUCCEEDED, Outcome.FAILED, Outcome.SNOOZED, Outcome.SUSPENDED, Outcome.CANCELED):
             raise ValueError
         if not 0 <= delay < math.inf or not (value is None or isinstance(value, str)):
@@ -125,4 +139,4 @@ def decode_result_message(message: Message) -> AttemptResult:
             awaits=tuple(map(str, message["awaits"])),
         )
     except (KeyError, TypeError, ValueError):
-        raise ProtocolError("it sent an invalid message") from None
+        raise ProtocolError("Received an invalid message.") from None

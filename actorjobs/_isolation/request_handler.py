@@ -1,4 +1,4 @@
-"""Does in the worker what a handler in a child process asks for."""
+"""Serve the requests that a handler in a child process sends to its worker."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from actorjobs._isolation.messages import Message
-from actorjobs._isolation.steps import handle_step_request as answer_step
+from actorjobs._isolation.steps import handle_step_request
 from actorjobs._jobs import JobContext
 from actorjobs._jobs.context import ContextInternals
 from actorjobs._jobs.dispatch.batch import BatchDispatcher
@@ -19,9 +19,11 @@ from actorjobs.telemetry._tracing.tracer import Tracer
 
 
 class RequestHandler:
-    """Answers the requests of one attempt, with the context and the dispatcher that it would have in this process.
+    """The worker's handler for the requests of one attempt.
 
-    `variables` are the context variables of the attempt, so that its requests have its tenant.
+    It uses the same context and dispatcher that the attempt would have in this process.
+    `variables` holds the attempt's context variables, so that requests run under its
+    tenant.
     """
 
     def __init__(
@@ -38,66 +40,75 @@ class RequestHandler:
         self._tracer = tracer
         self._steps = cache(ContextInternals(ctx).new_step_backend)
 
-    async def handle(self, ask: Message) -> Any:
-        """The answer as a JSON value. Raises what the same call would raise here, and `KeyError` for an unknown
-        request."""
-        match ask["what"]:
+    async def handle(self, request: Message) -> Any:
+        """Perform a request, and return its result as a JSON value.
+
+        Errors from the underlying call propagate unchanged.
+
+        Raises:
+            KeyError: The request's method is unknown.
+        """
+        match request["method"]:
             case "progress":
-                return await self._ctx.progress(ask["fraction"], ask["message"])
+                return await self._ctx.progress(request["fraction"], request["message"])
             case "checkpoint":
-                return await self._ctx.checkpoint(**ask["state"])
-            case "steps" | "save_step":
-                return await answer_step(self._steps(), ask)
+                return await self._ctx.checkpoint(**request["state"])
+            case "load_steps" | "save_step":
+                return await handle_step_request(self._steps(), request)
             case "accept":
-                if self._tracer is not None and ask["trace"] is not None:
-                    self._tracer.attach_context(ask["trace"])
-                envelopes, own = [Envelope.model_validate(one) for one in ask["envelopes"]], self._ctx.batch
-                if own is not None and all(one.batch == own.id for one in envelopes):
-                    accepted = await own.accept_many(envelopes)
+                if self._tracer is not None and request["trace"] is not None:
+                    self._tracer.attach_context(request["trace"])
+                envelopes = [Envelope.model_validate(data) for data in request["envelopes"]]
+                batch = self._ctx.batch
+                if batch is not None and all(envelope.batch == batch.id for envelope in envelopes):
+                    accepted = await batch.accept_many(envelopes)
                 elif len(envelopes) == 1:
                     accepted = [await self._dispatcher.accept(envelopes[0])]
                 else:
                     accepted = await self._dispatcher.accept_many(envelopes)
-                return [{"run_id": one.run_id, "existing": one.existing} for one in accepted]
+                return [{"run_id": result.run_id, "existing": result.existing} for result in accepted]
             case "batch":
-                return _batches().dump_python(await self._dispatcher.batches.get(ask["batch_id"]), mode="json")
+                return _batch_adapter().dump_python(
+                    await self._dispatcher.batches.get(request["batch_id"]), mode="json"
+                )
             case "page":
-                given = (ask["batch_id"], RunState(ask["state"]))
-                found, cursor = await self._dispatcher.batches.page(*given, limit=ask["limit"], cursor=ask["cursor"])
-                return {"runs": [encode_run(run) for run in found], "cursor": cursor}
+                page, cursor = await self._dispatcher.batches.page(
+                    request["batch_id"], RunState(request["state"]), limit=request["limit"], cursor=request["cursor"]
+                )
+                return {"runs": [encode_run(run) for run in page], "cursor": cursor}
             case "get":
-                return encode_run(await self._dispatcher.runs.get(ask["run_id"]))
+                return encode_run(await self._dispatcher.runs.get(request["run_id"]))
             case "wait":
-                return encode_run(await self._dispatcher.runs.wait(ask["run_id"], ask["timeout"]))
+                return encode_run(await self._dispatcher.runs.wait(request["run_id"], request["timeout"]))
             case "cancel":
-                return encode_run(await self._dispatcher.runs.cancel(ask["run_id"], reason=ask["reason"]))
+                return encode_run(await self._dispatcher.runs.cancel(request["run_id"], reason=request["reason"]))
             case "replay":
                 runs = self._dispatcher.runs
-                return await runs.replay_run(ask["run_id"], delay=ask["delay"], reason=ask["reason"])
+                return await runs.replay_run(request["run_id"], delay=request["delay"], reason=request["reason"])
             case _:
-                raise KeyError(ask["what"])
+                raise KeyError(request["method"])
 
 
 def encode_run(run: Run) -> Any:
-    """A run as JSON."""
-    return _runs().dump_python(run, mode="json")
+    """Serialize a run as a JSON value."""
+    return _run_adapter().dump_python(run, mode="json")
 
 
 def decode_run(value: Any) -> Run:
-    """The run from what `shown` returned."""
-    return _runs().validate_python(value)
+    """Deserialize the output of `encode_run`."""
+    return _run_adapter().validate_python(value)
 
 
 def decode_batch(value: Any) -> BatchInfo:
-    """The batch in an answer."""
-    return _batches().validate_python(value)
+    """Deserialize the response to a `batch` request."""
+    return _batch_adapter().validate_python(value)
 
 
 @cache
-def _runs() -> TypeAdapter[Run]:
+def _run_adapter() -> TypeAdapter[Run]:
     return TypeAdapter(Run)
 
 
 @cache
-def _batches() -> TypeAdapter[BatchInfo]:
+def _batch_adapter() -> TypeAdapter[BatchInfo]:
     return TypeAdapter(BatchInfo)

@@ -1,4 +1,4 @@
-"""The runtime: registry, client, and what `async with` starts and stops."""
+"""The `Runtime` class and the session that connects its components."""
 
 from actorjobs._admin.bulk import BulkResult
 from actorjobs._admin.diagnostics.doctor import Finding

@@ -1,4 +1,4 @@
-"""The application's own context manager, open for as long as the runtime."""
+"""Keep the application's context manager open for the lifetime of the runtime."""
 
 from __future__ import annotations
 
@@ -11,74 +11,83 @@ from contextvars import copy_context
 from typing import Any, cast
 
 from actorjobs._support.annotations import get_signature
-from actorjobs._tasks import start_task, uncanceled
+from actorjobs._tasks import guard_cancellation, start_task
 from actorjobs.errors import InvalidOption
 
 logger = logging.getLogger("actorjobs.runtime")
 
 AppFactory = Callable[[], AbstractAsyncContextManager[Any]]
+"""A function that takes no arguments and returns the context manager for `ctx.app`."""
 
-WANTED = "context= takes a function without parameters that has @asynccontextmanager, as in context=services"
+_EXPECTED = "Expected context to be an @asynccontextmanager function that takes no arguments"
 
 
 def check_context(factory: object) -> None:
-    """`InvalidOption` for what cannot make a context manager. Calls nothing."""
+    """Validate a context factory without calling it.
+
+    Raises:
+        InvalidOption: `factory` cannot be called without arguments.
+    """
     if isinstance(factory, AbstractAsyncContextManager):
-        raise InvalidOption(f"{WANTED}: the function itself, not what it returns")
+        raise InvalidOption(f"{_EXPECTED}, got a context manager. Pass the function without calling it.")
     if not callable(factory):
-        raise InvalidOption(f"{WANTED}; not a value of type {type(factory).__name__}")
+        raise InvalidOption(f"{_EXPECTED}, got a value of type {type(factory).__name__}.")
     try:
         signature = get_signature(factory)
-    except (TypeError, ValueError):  # some callables have none
+    except (TypeError, ValueError):  # Some callables have no signature.
         return
     try:
         signature.bind()
     except TypeError as error:
-        raise InvalidOption(f"{WANTED}: {error}") from None
+        raise InvalidOption(f"{_EXPECTED}, got a function that requires some: {error}.") from None
 
 
 class AppContext:
-    """Enters and leaves the context manager in one task, also if `start` and `stop` are called from different ones."""
+    """A wrapper that enters and exits a context manager in one dedicated task.
+
+    This allows `start` and `stop` to be called from different tasks.
+    """
 
     def __init__(self, factory: AppFactory) -> None:
         self._factory = factory
-        self._is_over = asyncio.Event()
+        self._stop_requested = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self.value: Any = None
-        """What the context manager gave."""
+        """The value that the context manager yielded."""
 
     async def start(self) -> None:
-        """Enter it. Raises what entering it raises."""
+        """Enter the context manager, propagating its exceptions."""
         entered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._task = task = start_task(self._stay(entered), name="app context", context=copy_context())
+        self._task = task = start_task(self._hold_open(entered), name="app context", context=copy_context())
         try:
             await asyncio.wait({task, entered}, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
-            task.cancel()  # `stop` waits for its end
+            task.cancel()  # `stop` waits for the task to finish.
             raise
         if not entered.done():
             self._task = None
-            await uncanceled(task)
+            await guard_cancellation(task)
 
     async def stop(self) -> None:
-        """Leave it. Raises what leaving it raises."""
-        task, self._task = self._task, None
-        self._is_over.set()
+        """Exit the context manager, propagating its exceptions."""
+        task = self._task
+        self._task = None
+        self._stop_requested.set()
         if task is not None:
             await asyncio.wait({task})
             if not task.cancelled():
                 task.result()
 
-    async def _stay(self, entered: asyncio.Future[None]) -> None:
+    async def _hold_open(self, entered: asyncio.Future[None]) -> None:
         manager = cast("object", self._factory())
         if not isinstance(manager, AbstractAsyncContextManager):
             if inspect.iscoroutine(manager):
-                manager.close()  # else Python warns that nobody awaited it
-            raise InvalidOption(f"{WANTED}; this one returned a value of type {type(manager).__name__}")
+                manager.close()  # Avoid the "never awaited" warning.
+            raise InvalidOption(f"{_EXPECTED}, but it returned a value of type {type(manager).__name__}.")
         async with manager as self.value:
             entered.set_result(None)
             try:
-                await self._is_over.wait()
+                await self._stop_requested.wait()
             except asyncio.CancelledError:
-                logger.error("the task of the application's context was canceled: the context ends now")
+                logger.error("The application context's task was canceled. Exiting the context.")
                 raise

@@ -1,4 +1,4 @@
-"""Validate the shape of the arguments that `Runtime` receives."""
+"""Validate the shape of `Runtime` arguments. Each check raises `InvalidOption`."""
 
 from __future__ import annotations
 
@@ -6,40 +6,50 @@ from collections.abc import Collection, Mapping, Sequence
 
 from actorjobs._jobs import Schedule
 from actorjobs._model.run import Envelope
-from actorjobs.errors import InvalidOption
+from actorjobs.errors import InvalidOption, describe
 
 
 def check_envelope_list(envelopes: object) -> None:
-    """`InvalidOption` for one envelope instead of a list."""
+    """Reject a single envelope where a list is expected."""
     if isinstance(envelopes, Envelope):
-        raise InvalidOption("dispatch_many takes a list of envelopes, as in [envelope]")
+        raise InvalidOption("Expected a list of envelopes, got a single envelope. Use dispatch_many([envelope]).")
 
 
 def check_list(name: str, value: object) -> None:
-    """`InvalidOption` unless it is a list or a tuple."""
+    """Require a list or a tuple."""
     if not isinstance(value, list | tuple):
-        raise InvalidOption(f"{name}= takes a list, as in {name}=[...], not a value of type {type(value).__name__}")
+        raise InvalidOption(
+            f"Expected {name} to be a list, got a value of type {type(value).__name__}. Use {name}=[...]."
+        )
 
 
 def check_names(name: str, value: Collection[object]) -> None:
-    """`InvalidOption` unless it holds names. A single string would be read as its letters."""
-    if isinstance(value, str) or not all(isinstance(one, str) for one in value):
-        raise InvalidOption(f"{name}= takes names, as in {name}={{'acme'}}")
+    """Require a collection of strings, rejecting a bare string."""
+    expected = f"Expected {name} to be a collection of strings, such as {{'acme'}}"
+    if isinstance(value, str):
+        raise InvalidOption(f"{expected}, got a single string.")
+    for item in value:
+        if not isinstance(item, str):
+            raise InvalidOption(f"{expected}, got one that contains {describe(item)}.")
 
 
 def check_mapping(name: str, value: object) -> None:
-    """`InvalidOption` unless it is a mapping."""
+    """Require a mapping."""
     if not isinstance(value, Mapping):
-        raise InvalidOption(f"{name}= takes a dict, as in {name}={{'emails': 10}}, not a {type(value).__name__}")
+        raise InvalidOption(
+            f"Expected {name} to be a dict such as {{'emails': 10}}, got a value of type {type(value).__name__}."
+        )
 
 
 def check_schedules(schedules: Sequence[object]) -> None:
-    """`InvalidOption` unless it is a list of schedules with different names."""
+    """Require a list of schedules with unique names."""
     check_list("schedules", schedules)
-    names = set[str]()
-    for one in schedules:
-        if not isinstance(one, Schedule):
-            raise InvalidOption(f"schedules= takes Schedule(...), not a value of type {type(one).__name__}")
-        if one.name in names:
-            raise InvalidOption(f"two schedules are called {one.name!r}: rename one of them")
-        names.add(one.name)
+    names: set[str] = set()
+    for schedule in schedules:
+        if not isinstance(schedule, Schedule):
+            raise InvalidOption(
+                f"Expected each schedule to be a Schedule, got a value of type {type(schedule).__name__}."
+            )
+        if schedule.name in names:
+            raise InvalidOption(f"Two schedules are named {schedule.name!r}. Rename one of them.")
+        names.add(schedule.name)

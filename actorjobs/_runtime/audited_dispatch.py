@@ -13,21 +13,32 @@ from actorjobs.errors import DuplicateRun, IdempotencyConflict
 
 
 async def dispatch_with_audit(runtime: Runtime, envelopes: Sequence[Envelope]) -> Sequence[RunHandle[Any]]:
-    """Dispatch runs of one job and tenant for the dashboard, its API or the command line. Dispatches by code get no
-    entry, and do not come this way."""
-    is_one = len(envelopes) == 1
+    """Dispatch runs of one job and tenant, and record the action in the audit log.
+
+    The dashboard, the admin API, and the CLI use this function. Dispatches from
+    application code are not audited.
+
+    Returns:
+        A handle for each run.
+
+    Raises:
+        DuplicateRun: Another run holds the unique key.
+        IdempotencyConflict: The idempotency key was used with a different payload.
+    """
+    is_single = len(envelopes) == 1
     job = envelopes[0].job
     tenant = envelopes[0].tenant
-    # A conflict or a match shows whether a payload equals that of an existing run, so it can test a guess at a secret.
-    # `begins` raises if the entry cannot be written, which withholds the result.
+    # A conflict or a duplicate reveals whether a payload equals that of an existing run, which could confirm a guessed
+    # secret. `record_start` raises if the audit entry cannot be written, so the result is never revealed unaudited.
     try:
-        handles = [await runtime.dispatch(envelopes[0])] if is_one else await runtime.dispatch_many(envelopes)
+        handles = [await runtime.dispatch(envelopes[0])] if is_single else await runtime.dispatch_many(envelopes)
     except (IdempotencyConflict, DuplicateRun) as error:
         await runtime.audit.record_start("dispatch conflict", f"run {error.run_id} of {job}", tenant=tenant)
         raise
-    if new := [handle.id for handle in handles if not handle.existing or may_replace(envelopes[0])]:
-        which = f"run {new[0]}" if len(new) == 1 else f"runs {new[0]} to {new[-1]}"
-        await runtime.audit.record_done("dispatch", f"{which} of {job}", runs=len(new), tenant=tenant)
-    elif is_one:
+    run_ids = [handle.id for handle in handles if not handle.existing or may_replace(envelopes[0])]
+    if run_ids:
+        subject = f"run {run_ids[0]}" if len(run_ids) == 1 else f"runs {run_ids[0]} to {run_ids[-1]}"
+        await runtime.audit.record_done("dispatch", f"{subject} of {job}", runs=len(run_ids), tenant=tenant)
+    elif is_single:
         await runtime.audit.record_start("dispatch duplicate", f"run {handles[0].id} of {job}", tenant=tenant)
     return handles

@@ -9,15 +9,15 @@ from actorjobs._engine.services import Services
 from actorjobs._model.run import Envelope, Run, parse_batch_id
 
 
-def new_authorizer(core: Services) -> Authorizer | None:
+def new_authorizer(services: Services) -> Authorizer | None:
     """Return the engine's `Authorizer`, or `None` if the runtime has no policy."""
-    return partial(_authorize, core) if core.guard.is_on else None
+    return partial(_authorize, services) if services.guard.is_enabled else None
 
 
-async def _authorize(core: Services, envelope: Envelope) -> None:
-    """Require permission to dispatch the envelope and to read the runs and batches it names."""
-    guard = core.guard
-    store = core.store
+async def _authorize(services: Services, envelope: Envelope) -> None:
+    """Authorize the dispatch, and read access to any runs and batches it refers to."""
+    guard = services.guard
+    store = services.store
     await guard.enqueue(envelope)
     ids = [dependency.id for dependency in envelope.after]
     if ids:
@@ -29,5 +29,5 @@ async def _authorize(core: Services, envelope: Envelope) -> None:
     if ids:
         for tenant in (await store.batches.tenants(ids)).values():
             await guard.runs(tenant=tenant)
-    if envelope.replay_of is not None:  # a hand-built replay marks the original run as replayed
+    if envelope.replay_of is not None:  # Even a hand-built replay marks the original run as replayed.
         await guard.run("replay", await store.runs.get(envelope.replay_of), envelope)

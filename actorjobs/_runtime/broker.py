@@ -1,4 +1,4 @@
-"""Makes the notifier that the settings name. The RabbitMQ driver is imported only when it is needed."""
+"""Create the configured notifier, importing the RabbitMQ driver only when needed."""
 
 from __future__ import annotations
 
@@ -19,81 +19,108 @@ from actorjobs.telemetry._conventions import Destination
 if TYPE_CHECKING:
     from actorjobs._brokers.rabbitmq import Difference
 
-MISSING_DRIVER = "RabbitMQ needs a driver: install actorjobs[rabbitmq]"
-OTHER_BROKER = (
-    "broker address: RabbitMQ is the only broker, as in amqp://user:password@host:5672/vhost; 'embedded' means none"
+MISSING_DRIVER = "The RabbitMQ driver is not installed. Install actorjobs[rabbitmq]."
+UNSUPPORTED_BROKER = (
+    "Unsupported broker URL. Expected a RabbitMQ URL such as amqp://user:password@host:5672/vhost, "
+    "or 'embedded' for no broker."
 )
 
 
 class OpenTopology:
-    """The parts that RabbitMQ needs for some queues of a namespace. Shows them, declares them, or compares them with
-    what exists. `InvalidOption` for settings without RabbitMQ's driver or with a wrong address."""
+    """The RabbitMQ exchanges, queues, and bindings for a set of job queues.
+
+    The constructor raises `InvalidOption` if the driver is missing, or if the broker
+    URL or a queue name is invalid. Methods that connect raise `BrokerUnavailable` if
+    RabbitMQ is unreachable.
+    """
 
     def __init__(self, settings: Settings, queues: Sequence[str]) -> None:
         for queue in queues:
             check_queue_name(queue)
-        self._rabbitmq = _driver(settings)
-        self._address = self._rabbitmq.parse_broker_url(settings.broker_url)
+        self._rabbitmq = _import_rabbitmq(settings)
+        self._url = self._rabbitmq.parse_broker_url(settings.broker_url)
         self.queues = list(queues)
         self._topology = self._rabbitmq.Topology(settings.namespace)
-        self._may_declare = settings.broker_declare
+        self._declare_missing = settings.broker_declare
         self.namespace = settings.namespace
 
-    def parts(self) -> list[str]:
-        """Each part in one line."""
-        parts = [self._topology.ladder(), *map(self._topology.queue, self.queues)]
-        return [self._rabbitmq.described(part) for some in parts for part in some]
+    def describe(self) -> list[str]:
+        """Return a one-line description of each resource."""
+        groups = [self._topology.ladder(), *map(self._topology.queue, self.queues)]
+        return [self._rabbitmq.describe_resource(resource) for group in groups for resource in group]
 
     async def apply(self) -> None:
-        """Declare what is missing. `TopologyMismatch` for a part that exists with other arguments,
-        `BrokerUnavailable`."""
-        async with self._rabbitmq.connected(self._address, name="actorjobs:topology") as link:
+        """Declare the missing resources.
+
+        Raises:
+            TopologyMismatch: A resource exists with different arguments.
+        """
+        async with self._rabbitmq.connect_first(self._url, name="actorjobs:topology") as connection:
             declarer = self._rabbitmq.Declarer(self._topology, on_mismatch="error")
-            await declarer.ladder(link)
+            await declarer.ladder(connection)
             for queue in self.queues:
-                await declarer.queue(link, queue)
+                await declarer.queue(connection, queue)
 
     async def delete(self) -> None:
-        """Delete them, with the notifications in them. `BrokerUnavailable`."""
-        async with self._rabbitmq.connected(self._address, name="actorjobs:topology") as link:
-            await self._rabbitmq.Declarer(self._topology).delete(link, self.queues)
+        """Delete the resources, including any pending notifications."""
+        async with self._rabbitmq.connect_first(self._url, name="actorjobs:topology") as connection:
+            await self._rabbitmq.Declarer(self._topology).delete(connection, self.queues)
 
     async def verify(self) -> list[Difference]:
-        """What is missing or has other arguments. Changes nothing. `BrokerUnavailable`."""
-        async with self._rabbitmq.connected(self._address, name="actorjobs:topology") as link:
-            declarer = self._rabbitmq.Declarer(self._topology, declare_missing=self._may_declare)
-            found: list[Difference] = await declarer.verify(link, self.queues)
-            return found
+        """Return the resources that are missing or differ, without changing anything."""
+        async with self._rabbitmq.connect_first(self._url, name="actorjobs:topology") as connection:
+            declarer = self._rabbitmq.Declarer(self._topology, declare_missing=self._declare_missing)
+            differences: list[Difference] = await declarer.verify(connection, self.queues)
+            return differences
 
 
-def _driver(settings: Settings) -> ModuleType:
-    """The package for RabbitMQ. `InvalidOption` if its driver is not installed, or not what the address needs."""
+def _import_rabbitmq(settings: Settings) -> ModuleType:
+    """Import the RabbitMQ package.
+
+    Returns:
+        The imported package.
+
+    Raises:
+        InvalidOption: The driver is not installed.
+        ModuleNotFoundError: A module other than the driver is missing.
+    """
     try:
         from actorjobs._brokers import rabbitmq
     except ModuleNotFoundError as error:
         if error.name not in ("aio_pika", "aiormq", "pamqp"):
             raise
-        raise InvalidOption(MISSING_DRIVER if settings.broker_url.startswith("amqp") else OTHER_BROKER) from None
+        raise InvalidOption(MISSING_DRIVER if settings.broker_url.startswith("amqp") else UNSUPPORTED_BROKER) from None
     return rabbitmq
 
 
 def get_destination(settings: Settings) -> Destination:
-    """Where the runs of these settings go, as traces show it. For a cluster, the first host. `InvalidOption`."""
+    """Return the messaging destination for telemetry, using a cluster's first host.
+
+    Raises:
+        InvalidOption: The broker URL is invalid, or the driver is not installed.
+    """
     if settings.broker_url == EMBEDDED:
         return Destination(system=conventions.EMBEDDED, name=str)
-    rabbitmq = _driver(settings)
+    rabbitmq = _import_rabbitmq(settings)
     host, port = rabbitmq.parse_broker_url(settings.broker_url).hosts[0]
     name = rabbitmq.Topology(settings.namespace).work_queue
     return Destination(system=conventions.RABBITMQ, name=name, host=host, port=port)
 
 
 def open_notifier(settings: Settings, *, store: Store, clock: Clock, random: Random) -> Notifier:
-    """The notifier for the broker in the settings, not yet connected. `InvalidOption`."""
+    """Create the notifier for the configured broker, without connecting.
+
+    Returns:
+        The notifier.
+
+    Raises:
+        InvalidOption: The broker URL is invalid, or the driver is not installed.
+    """
     if settings.broker_url == EMBEDDED:
         return Notifier(store=store, clock=clock, random=random)
-    rabbitmq = _driver(settings)
+    rabbitmq = _import_rabbitmq(settings)
     notifier: Notifier = rabbitmq.RabbitNotifier(
-        address=rabbitmq.parse_broker_url(settings.broker_url),
+        url=rabbitmq.parse_broker_url(settings.broker_url),
         namespace=settings.namespace,
         store=store,
         clock=clock,

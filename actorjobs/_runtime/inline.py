@@ -1,7 +1,7 @@
 """Run a handler in the calling process, without a worker or a store.
 
-`Runtime.perform_envelope` and `InlineDispatcher` call `perform_inline`. A `FakeContext`
-shares its in-memory link, but the test calls the handler itself.
+`Runtime.perform_envelope` and `InlineDispatcher` call `perform_inline`. `FakeContext`
+uses the same in-memory backend, but the test calls the handler itself.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from actorjobs._jobs import Definition, JobContext
 from actorjobs._jobs.dispatch.routing import Dispatcher
 from actorjobs._jobs.middleware import Middleware
 from actorjobs._jobs.steps.names import ABANDONED, numbered_names, run_message, shift_messages, wait_key
-from actorjobs._jobs.steps.values import message_text
+from actorjobs._jobs.steps.values import encode_message
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Envelope, StepRecord, new_traceparent
 from actorjobs._model.transaction import Transaction
@@ -35,7 +35,10 @@ from actorjobs.errors import AttemptTimedOut, ContextMissing, IgnoredCancellatio
 
 
 class LocalSteps:
-    """Steps without a record. Sleeping takes no time. `messages` has those that the handler gets, by name."""
+    """An in-memory step backend in which sleeps return immediately.
+
+    `messages` contains the messages that the handler will receive, by name.
+    """
 
     is_cancelable = True
     is_replay = False
@@ -45,15 +48,13 @@ class LocalSteps:
         self._time = datetime.now(UTC)
         for name, values in (messages or {}).items():
             for key, value in zip(numbered_names(wait_key(name)), values, strict=False):
-                self.done[key] = StepRecord(name=key, result=message_text(value), at=self._time)
+                self.done[key] = StepRecord(name=key, result=encode_message(value), at=self._time)
 
     def report_success(self, run_id: str, result: Any) -> None:
-        """Another run has succeeded with this result."""
-        key, end = (
-            wait_key(run_message(run_id)),
-            {"state": "succeeded", "result": result, "reason": None, "replayed_as": None},
-        )
-        self.done[key] = StepRecord(name=key, result=codec.encode(end), at=self._time)
+        """Record that another run succeeded, so that waiting for it returns `result`."""
+        key = wait_key(run_message(run_id))
+        message = {"state": "succeeded", "result": result, "reason": None, "replayed_as": None}
+        self.done[key] = StepRecord(name=key, result=codec.encode(message), at=self._time)
 
     async def load_steps(self) -> Mapping[str, StepRecord]:
         return self.done
@@ -61,10 +62,10 @@ class LocalSteps:
     async def save_step(self, step: StepRecord) -> bool:
         for old, new in shift_messages(self.done, step.name) if step.error == ABANDONED else ():
             self.done[new] = replace(self.done.pop(old), name=new)
-        is_free = step.name not in self.done or self.done[step.name].result is None
-        if is_free:
+        can_save = step.name not in self.done or self.done[step.name].result is None
+        if can_save:
             self.done[step.name] = step
-        return is_free
+        return can_save
 
     async def save_step_in(self, step: StepRecord, _tx: Any) -> bool:
         return await self.save_step(step)
@@ -84,11 +85,11 @@ class LocalSteps:
     def suspend(self, delay: float | None, awaits: tuple[str, ...]) -> None:
         if delay is None:
             names = ", ".join(awaits)
-            raise ContextMissing(f"the handler waits for ever at {names}: give it a message, or a timeout")
+            raise ContextMissing(f"The handler would wait forever for {names}. Provide the message, or set a timeout.")
         self._time += timedelta(seconds=delay)
 
     def lost(self) -> None:
-        """There is no other attempt."""
+        """Do nothing, because no other attempt can take over an inline run."""
 
 
 class LocalBackend:
@@ -128,33 +129,44 @@ async def perform_inline(
     app: Any,
     middleware: Sequence[Middleware] = (),
 ) -> Any:
-    """Return what the handler returns. Raises what the handler raises, `PayloadInvalid`, `ResultInvalid`, or
-    `TimeoutError` after the envelope's time-out. Ignores `isolation=`."""
+    """Call the handler once, ignoring `isolation=`.
+
+    Exceptions from the handler propagate.
+
+    Returns:
+        The handler's result.
+
+    Raises:
+        PayloadInvalid: The payload is invalid.
+        ResultInvalid: The result is invalid.
+        AttemptTimedOut: The handler exceeded the envelope's timeout.
+        IgnoredCancellation: The handler kept running after its timeout.
+    """
     constructor_args = codec.encode(envelope.constructor_args) if envelope.constructor_args else None
     bound = definition.decode_payload(codec.encode(envelope.payload), constructor_args, version=envelope.version)
-    ctx = _context(envelope, app)
+    ctx = _build_context(envelope, app)
     threads = CapacityLimiter(math.inf)
     work = handle(
         definition, bound, constructor_args, ctx, dispatcher=dispatcher, threads=threads, middleware=middleware
     )
     task = start_task(work, name=envelope.id, context=copy_context())
-    is_late = not (await _wait(task, definition, envelope.timeout))[0]
-    if is_late:
+    timed_out = not (await _wait(task, definition, envelope.timeout))[0]
+    if timed_out:
         ctx.cancel_reason = CancelReason.TIMEOUT
         _cancel(task, definition)
         if not (await asyncio.wait({task}, timeout=CANCEL_GRACE_SECONDS))[0]:
-            raise IgnoredCancellation("the handler was canceled after its time-out and went on regardless")
-    ended = await task
+            raise IgnoredCancellation("The handler was canceled after its timeout but kept running.")
+    outcome = await task
     try:
-        if isinstance(ended, AttemptResult):
-            if ended.error is not None:
-                raise ResultInvalid(ended.error.message)
-            return None if ended.value is None else definition.decode_result(orjson.loads(ended.value))
-        if is_late and isinstance(ended, asyncio.CancelledError):
-            raise AttemptTimedOut(f"the attempt took longer than its time-out of {envelope.timeout:g} s")
-        raise ended
+        if isinstance(outcome, AttemptResult):
+            if outcome.error is not None:
+                raise ResultInvalid(outcome.error.message)
+            return None if outcome.value is None else definition.decode_result(orjson.loads(outcome.value))
+        if timed_out and isinstance(outcome, asyncio.CancelledError):
+            raise AttemptTimedOut(f"The attempt exceeded its timeout of {envelope.timeout:g} s.")
+        raise outcome
     finally:
-        del task, ended  # they hold the error, whose traceback holds this frame
+        del task, outcome  # Break the reference cycle from the error's traceback through this frame.
 
 
 async def _wait(task: asyncio.Task[Any], definition: Definition, timeout: float | None) -> tuple[set[Any], set[Any]]:
@@ -168,7 +180,7 @@ async def _wait(task: asyncio.Task[Any], definition: Definition, timeout: float 
 
 def _cancel(task: asyncio.Task[Any], definition: Definition) -> None:
     """Cancel the handler, honoring its shielded scopes for the grace period."""
-    if not definition.is_async:  # anyio shields the wait for the handler's thread
+    if not definition.is_async:  # anyio shields the wait for the handler's thread.
         task.cancel()
         return
     cancellation = Cancellation(task)
@@ -177,7 +189,7 @@ def _cancel(task: asyncio.Task[Any], definition: Definition) -> None:
     task.add_done_callback(lambda _task: timer.cancel())
 
 
-def _context(envelope: Envelope, app: Any) -> JobContext[Any]:
+def _build_context(envelope: Envelope, app: Any) -> JobContext[Any]:
     deadline = None if envelope.timeout is None else datetime.now(UTC) + timedelta(seconds=envelope.timeout)
     return JobContext(
         run_id=envelope.id,
@@ -191,6 +203,6 @@ def _context(envelope: Envelope, app: Any) -> JobContext[Any]:
         deadline=deadline,
         app=app,
         _idempotency_key=envelope.deduplication_key or envelope.idempotency_key or envelope.id,
-        _link=LocalBackend(LocalSteps(), portal_loop()),
+        _backend=LocalBackend(LocalSteps(), portal_loop()),
         _meta=codec.encode(envelope.meta),
     )

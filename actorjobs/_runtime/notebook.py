@@ -1,4 +1,8 @@
-"""In a notebook, a cell that is run again makes a new runtime, and nobody can reach the old one to close it."""
+"""Find runtimes that were orphaned by rerunning a notebook cell.
+
+Rerunning a cell rebinds its variable to a new runtime, which leaves the user no way to
+close the previous runtime.
+"""
 
 from __future__ import annotations
 
@@ -9,18 +13,20 @@ from weakref import WeakValueDictionary
 T = TypeVar("T")
 
 _opened_as = WeakValueDictionary[str, Any]()
-"""What each variable of the notebook held when that was opened."""
+"""The most recently opened runtime, by the name of its notebook variable."""
 
 
-def replaced_by(runtime: T) -> list[T]:
-    """The runtimes that were opened under the same variable as this one, and have no variable any more. Empty outside
-    of IPython."""
+def find_orphaned_runtimes(runtime: T) -> list[T]:
+    """Return the unreferenced runtimes that this runtime's variable used to hold.
+
+    The result is empty outside IPython.
+    """
     shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
     if shell is None:
         return []
-    # Names with an underscore are the outputs of cells.
+    # IPython stores cell outputs under names with a leading underscore.
     variables: dict[str, Any] = {name: value for name, value in shell.user_ns.items() if not name.startswith("_")}
     names = [name for name, value in variables.items() if value is runtime]
-    before = [_opened_as[name] for name in names if name in _opened_as]
+    previous = [_opened_as[name] for name in names if name in _opened_as]
     _opened_as.update(dict.fromkeys(names, runtime))
-    return [old for old in before if not any(value is old for value in variables.values())]
+    return [candidate for candidate in previous if not any(value is candidate for value in variables.values())]

@@ -1,4 +1,4 @@
-"""Knows which fields of each job are secret."""
+"""Track the secret fields of each job."""
 
 from __future__ import annotations
 
@@ -15,54 +15,67 @@ if TYPE_CHECKING:
 
 
 class RedactorRegistry:
-    """The code of the application says what is secret, and so do the workers that know the job. If they differ, because
-    one is older, everything is hidden that any of them hides."""
+    """The secret fields of each job, from local definitions and worker metadata.
+
+    The sources can disagree during a deploy, so a field is redacted if any of them
+    marks it as secret.
+    """
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._known: dict[str, frozenset[str]] = {}
+        self._worker_fields: dict[str, frozenset[str]] = {}
 
     async def refresh(self) -> RedactorRegistry:
-        """Ask the workers."""
+        """Load the workers' metadata from the store and return this registry."""
         self.update(await self._runtime.store.workers.list())
         return self
 
     def update(self, workers: Sequence[WorkerInfo]) -> None:
-        """Note what the workers say."""
+        """Add the secret fields that the workers report."""
         for metadata in [worker.metadata for worker in workers if worker.metadata]:
             for job in metadata.jobs:
-                self._known[job] = self._known.get(job, frozenset()).union(metadata.secret_fields.get(job, ()))
+                self._worker_fields[job] = self._worker_fields.get(job, frozenset()).union(
+                    metadata.secret_fields.get(job, ())
+                )
 
     def for_run(self, run: Run) -> Redactor:
-        """What hides the secrets of this run."""
+        """Return a redactor for the run's secrets."""
         return self.for_job(run.job, run.payload, run.result, run.constructor_args)
 
     def for_job(self, job: str, *contents: Any) -> Redactor:
-        """What hides the secrets of these contents."""
-        return Redactor(self._names(job), *contents)
+        """Return a redactor for the secrets in `contents`."""
+        return Redactor(self._secret_fields(job), *contents)
 
-    def _names(self, job: str) -> frozenset[str] | None:
-        definition, names = self._runtime.find(job), self._known.get(job)
+    def _secret_fields(self, job: str) -> frozenset[str] | None:
+        definition = self._runtime.find(job)
+        names = self._worker_fields.get(job)
         return names if definition is None else definition.hidden_fields | (names or frozenset())
 
     @property
     def _jobs(self) -> set[str]:
-        own = map(self._runtime.definition, self._runtime.job_names)
-        return {*self._known, *(name for one in own for name in (one.name, *one.aliases))}
+        definitions = map(self._runtime.definition, self._runtime.job_names)
+        return {
+            *self._worker_fields,
+            *(name for definition in definitions for name in (definition.name, *definition.aliases)),
+        }
 
     @property
     def visible_jobs(self) -> list[str]:
-        """The jobs whose payloads are not hidden as a whole."""
-        return sorted(job for job in self._jobs if "" not in (self._names(job) or ()))
+        """The jobs whose payloads are not redacted entirely."""
+        return sorted(job for job in self._jobs if "" not in (self._secret_fields(job) or ()))
 
     def check_searchable(self, path: str) -> None:
-        """`InvalidOption` for a path to a secret, which a search could guess."""
-        hidden = {name for job in self._jobs for name in self._names(job) or ()}
-        if any(part in hidden or is_secret_name(part) for part in path.split(".")):
-            raise InvalidOption(f"payload.{path} is secret: it cannot be searched")
+        """Reject a search on a secret field, which could be used to guess its value.
+
+        Raises:
+            InvalidOption: The path includes a secret field.
+        """
+        hidden = {name for job in self._jobs for name in self._secret_fields(job) or ()}
+        if any(segment in hidden or is_secret_name(segment) for segment in path.split(".")):
+            raise InvalidOption(f"Cannot search payload.{path} because it is a secret field.")
 
 
 async def redact_runs(runtime: Runtime, runs: Iterable[Run]) -> list[Run]:
-    """The runs without their secrets."""
+    """Return the runs with their secrets redacted."""
     redactors = await RedactorRegistry(runtime).refresh()
     return [redactors.for_run(run).run(run) for run in runs]

@@ -1,4 +1,4 @@
-"""The runtime: the application's jobs, the store of their runs, and the pools that perform them."""
+"""The `Runtime`, which ties an application's jobs to a store, a broker, and actor pools."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from actorjobs._jobs import (
     build_request,
 )
 from actorjobs._jobs.dispatch.batch import Callbacks
-from actorjobs._jobs.dispatch.envelopes import Envelopes, outline
+from actorjobs._jobs.dispatch.envelopes import Envelopes, shared_views
 from actorjobs._jobs.dispatch.request import DispatchMixin
 from actorjobs._jobs.dispatch.routing import (
     Dispatcher,
@@ -67,16 +67,17 @@ from actorjobs._runtime.arguments import (
     check_schedules,
 )
 from actorjobs._runtime.inline import perform_inline
-from actorjobs._runtime.notebook import replaced_by
+from actorjobs._runtime.notebook import find_orphaned_runtimes
 from actorjobs._runtime.session import RuntimeSession, SessionOptions
 from actorjobs._runtime.startup_checks import find_startup_errors
 from actorjobs._store import Store
 from actorjobs._store.admin.key_rotation import Rotation
 from actorjobs._support.clock import Clock, SystemClock
 from actorjobs._support.greenlets import enter_on_native_loop, is_gevent_patched
+from actorjobs._support.text import plural
 from actorjobs._tasks import run_on_loop, start_task
 from actorjobs.config import Settings, load_settings
-from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StorePermissionDenied, StoreUnavailable
+from actorjobs.errors import ActorJobsError, InvalidOption, NoRuntime, StorePermissionDenied, StoreUnavailable, describe
 from actorjobs.telemetry._metrics.instruments import MeterProvider
 
 T = TypeVar("T")
@@ -86,24 +87,44 @@ logger = logging.getLogger("actorjobs.runtime")
 RECONNECT_SECONDS = 1.0
 
 
-_all = WeakSet["Runtime"]()
-_left_to_parent: list[RuntimeSession] = []
-"""In a forked process: what the parent has opened. It is kept, because deleting it would close connections."""
+_runtimes = WeakSet["Runtime"]()
+_inherited_sessions: list[RuntimeSession] = []
+"""Sessions inherited from the parent after a fork.
+
+They stay referenced because finalizing them would close the parent's connections.
+"""
 
 
-def _forked() -> None:
-    for runtime in list(_all):
-        runtime._leave_to_parent()  # pyright: ignore[reportPrivateUsage]
+def _after_fork() -> None:
+    for runtime in list(_runtimes):
+        runtime._reset_after_fork()  # pyright: ignore[reportPrivateUsage]
 
 
-os.register_at_fork(after_in_child=_forked)
+os.register_at_fork(after_in_child=_after_fork)
 
 
 class Runtime(DispatchMixin, Dispatcher):
-    """Jobs, store, broker and pools in one object. Creating it connects to nothing and reads no environment variables.
+    """The entry point for dispatching, performing, and managing runs.
 
-    `async with runtime:` dispatches and performs runs in this event loop. `async with runtime.client():` only
-    dispatches and manages. You can open a runtime again after closing it, and several may be open at once.
+    Creating a runtime opens no connections and reads no environment variables, so it is
+    safe at import time. Open it in one of two modes:
+
+    - `async with runtime:` starts the actor pools and performs runs on the current
+      event loop.
+    - `async with runtime.client():` only dispatches and manages runs.
+
+    A closed runtime can be reopened, and several runtimes can be open in one process.
+    Methods and properties that use the store raise `NoRuntime` while the runtime is
+    closed, and `InvalidOption` on any event loop other than the one that opened it.
+
+    Example:
+        ```python
+        runtime = Runtime(store="sqlite:///jobs.db", jobs=[send_welcome])
+
+        async with runtime:
+            handle = await send_welcome.dispatch(user_id=42)
+            await handle.result()
+        ```
     """
 
     def __init__(
@@ -129,15 +150,49 @@ class Runtime(DispatchMixin, Dispatcher):
         meter_provider: MeterProvider | None = None,
         metric_tenants: Collection[str] = (),
     ) -> None:
-        """`jobs` are definitions, modules, or names of modules and packages. `queues` maps a name to the number of runs
-        that a process performs at once. `schedules` run jobs again and again. `context` creates the application's own
-        async context manager, which each process enters once: `ctx.app`. `policy` decides who may do what. With
-        `encryption`, payloads, results and errors are stored encrypted. `middleware` runs around every attempt and
-        `dispatch_middleware` around every dispatch, the first one outermost. `observers` get everything that happens
-        here. `grace` is seconds. `tracer_provider` and `meter_provider` are OpenTelemetry's, by default the global
-        ones. Metrics name only the tenants in `metric_tenants`. Everything else comes from `ACTORJOBS_*` variables or
-        the defaults."""
-        self._given = {"broker_url": broker, "store_url": store, "namespace": namespace, "grace": grace}
+        """Configure a runtime without opening it.
+
+        `broker`, `store`, `namespace`, and `grace` default to the corresponding
+        `Settings`, which are loaded when the runtime opens.
+
+        Args:
+            broker: The RabbitMQ URL, or `"embedded"` to run without a broker.
+            store: The URL of a SQLite, PostgreSQL, or MySQL database.
+            namespace: The name that isolates this application from others in the same
+                database.
+            jobs: The jobs to register, as a list of jobs, modules, or names of modules
+                and packages.
+            queues: The queues by name. Each value is a `Queue` or the number of runs
+                that one process performs concurrently.
+            schedules: The cron and interval schedules. Their names must be unique.
+            context: A function that takes no arguments and returns an async context
+                manager. Each process that performs runs enters it once, and handlers
+                receive its value as `ctx.app`.
+            defaults: Default options for the registered jobs.
+            policy: The authorization policy for dispatching and managing runs.
+            encryption: The keys that encrypt stored payloads, results, and errors.
+                Defaults to the `encryption_keys` setting.
+            middleware: The middleware that wraps every attempt, outermost first.
+            dispatch_middleware: The middleware that wraps every dispatch, outermost
+                first.
+            observers: Callbacks that receive an `Observation` for each event in this
+                runtime.
+            grace: The grace period for running handlers at shutdown, in seconds.
+            tracer_provider: The OpenTelemetry tracer provider. Defaults to the global
+                provider.
+            clock: The source of time. Defaults to `SystemClock`. Tests can pass a
+                `VirtualClock`.
+            random: The source of randomness for jitter. Pass a seeded instance for
+                reproducible tests.
+            meter_provider: The OpenTelemetry meter provider. Defaults to the global
+                provider.
+            metric_tenants: The only tenants that may appear in metric attributes.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+            DuplicateJob: Two jobs have the same name or alias.
+        """
+        self._setting_overrides = {"broker_url": broker, "store_url": store, "namespace": namespace, "grace": grace}
         check_list("jobs", jobs)
         check_list("middleware", middleware)
         check_list("dispatch_middleware", dispatch_middleware)
@@ -148,7 +203,10 @@ class Runtime(DispatchMixin, Dispatcher):
         check_schedules(schedules)
         check_names("metric_tenants", metric_tenants)
         if not isinstance(encryption, Keys | None):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise InvalidOption("encryption= takes Keys(...), as in encryption=Keys(new_key, old_key)")
+            raise InvalidOption(
+                "Expected encryption to be a Keys instance, such as Keys(new_key, old_key), "
+                f"got {describe(encryption)}."
+            )
         self._registry = Registry(queues or {}, defaults)
         self._registry.add(jobs)
         self._guard = Guard(policy)
@@ -158,7 +216,7 @@ class Runtime(DispatchMixin, Dispatcher):
         self._options = SessionOptions(
             registry=self._registry,
             clock=clock or SystemClock(),
-            random=random or SystemRandom(),  # forked processes would share the state of another
+            random=random or SystemRandom(),  # Forked processes would share the state of a seeded generator.
             guard=self._guard,
             hooks=self._hooks,
             meter_provider=meter_provider,
@@ -171,18 +229,20 @@ class Runtime(DispatchMixin, Dispatcher):
         self._opened: RuntimeSession | None = None
         self._closing: RuntimeSession | None = None
         self._loop_thread: int | None = None
-        self._waits_for: ActorJobsError | None = None
-        """Why `when_reachable` has not opened it yet."""
-        _all.add(self)
+        self._open_error: ActorJobsError | None = None
+        """The error that is keeping `when_reachable` from opening the runtime."""
+        _runtimes.add(self)
 
-    def _leave_to_parent(self) -> None:
-        """In a forked process: count as closed, so that this process can open the runtime for itself."""
+    def _reset_after_fork(self) -> None:
+        """Mark the runtime as closed after a fork, so that the child can reopen it."""
         if session := self._opened or self._closing:
-            _left_to_parent.append(session)
-            self._opened = self._closing = self._loop_thread = None
+            _inherited_sessions.append(session)
+            self._opened = None
+            self._closing = None
+            self._loop_thread = None
             self._registry.reopen()
 
-    # opening and closing
+    # Opening and closing
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -193,38 +253,63 @@ class Runtime(DispatchMixin, Dispatcher):
     ) -> None:
         await self.close()
 
-    async def open(self, *, only: Mapping[str, int | None] | None = None, is_worker_process: bool = False) -> None:
-        """Connect and start the pools, as `async with` does.
+    async def open(self, *, only: Mapping[str, int | None] | None = None, worker_process: bool = False) -> None:
+        """Connect to the store and start the actor pools.
 
-        `only` limits the pools to these queues, each with another concurrency if given. A worker process exits when its
-        event loop is blocked for minutes; an embedded runtime only gives up its lease.
+        `async with runtime:` calls this method. If you call it directly, also call
+        `close()`.
+
+        Args:
+            only: The queues to consume, each mapped to a concurrency override or
+                `None`. Defaults to all queues.
+            worker_process: Whether the process is a dedicated worker. If its event
+                loop is blocked for minutes, a dedicated worker exits, whereas an
+                embedded runtime only surrenders its lease.
+
+        Raises:
+            InvalidOption: The runtime is already open, or a setting is invalid.
+            UnknownQueue: `only` names a queue that the runtime does not have.
+            StoreUnavailable: The database is unreachable.
+            SchemaOutdated: The database schema is incompatible with this version.
+            BrokerUnavailable: RabbitMQ rejected the connection, for example because of
+                a wrong password. A broker that is merely down is not an error.
+            TopologyMismatch: A RabbitMQ queue or exchange cannot be declared or used.
         """
         forbid_runtime_in_child(pools=True)
-        served = self._registry.served(only)
-        for old in replaced_by(self):
-            if old._opened is not None and old._opened.loop is asyncio.get_running_loop():
-                await old.close()
-        opened = await self._connect()
+        queues = self._registry.served(only)
+        for previous in find_orphaned_runtimes(self):
+            if previous._opened is not None and previous._opened.loop is asyncio.get_running_loop():
+                await previous.close()
+        session = await self._connect()
         self._registry.close()
         try:
-            await opened.start_worker(
-                queues=served, startup_errors=self.startup_errors, exit_when_stuck=is_worker_process
+            await session.start_worker(
+                queues=queues, startup_errors=self.startup_errors, exit_when_stuck=worker_process
             )
         except BaseException:
             await self.close()
             raise
 
     async def close(self) -> None:
-        """Claim nothing more, give running handlers `grace` seconds, hand the rest back, and disconnect. Does nothing
-        when closed."""
-        opened, self._opened = self._opened, None
-        if opened is None:
+        """Shut down gracefully and disconnect.
+
+        The runtime stops claiming runs and gives running handlers `grace` seconds to
+        finish. It then cancels the remaining handlers and releases their runs to other
+        workers. Closing a closed runtime has no effect.
+
+        Raises:
+            ActorJobsError: The actors of a queue were still failing to start. The
+                runtime is closed regardless.
+        """
+        session = self._opened
+        self._opened = None
+        if session is None:
             return
         try:
-            # handlers that finish now may still dispatch through this runtime
-            self._closing = opened
-            with CancelScope(shield=True):  # a canceled scope of anyio would cancel every step of this
-                await opened.close()
+            # Handlers that finish during shutdown may still dispatch through this runtime.
+            self._closing = session
+            with CancelScope(shield=True):  # A canceled anyio scope would cancel every await in the shutdown.
+                await session.close()
         finally:
             self._closing = None
             self._loop_thread = None
@@ -233,7 +318,22 @@ class Runtime(DispatchMixin, Dispatcher):
 
     @asynccontextmanager
     async def client(self) -> AsyncGenerator[Self]:
-        """Dispatch and manage only. Performs nothing."""
+        """Open the runtime to dispatch and manage runs without performing any.
+
+        Yields:
+            This runtime.
+
+        Raises:
+            InvalidOption: The runtime is already open, or a setting is invalid.
+            StoreUnavailable: The database is unreachable.
+            SchemaOutdated: The database schema is incompatible with this version.
+
+        Example:
+            ```python
+            async with runtime.client():
+                await send_welcome.dispatch(user_id=42)
+            ```
+        """
         await self._connect()
         try:
             yield self
@@ -242,7 +342,25 @@ class Runtime(DispatchMixin, Dispatcher):
 
     @contextmanager
     def client_sync(self) -> Generator[Self]:
-        """The same for code without an event loop: `job.dispatch_sync(...)`, `runtime.run_sync(...)`."""
+        """Open the runtime as a client from synchronous code.
+
+        The runtime's event loop runs in a background thread. Inside the block, use
+        `job.dispatch_sync(...)` and `runtime.run_sync(...)`.
+
+        Yields:
+            This runtime.
+
+        Raises:
+            InvalidOption: The runtime is already open, or a setting is invalid.
+            StoreUnavailable: The database is unreachable.
+            SchemaOutdated: The database schema is incompatible with this version.
+
+        Example:
+            ```python
+            with runtime.client_sync():
+                send_welcome.dispatch_sync(user_id=42)
+            ```
+        """
         if is_gevent_patched():
             with enter_on_native_loop(self.client()):
                 yield self
@@ -252,98 +370,166 @@ class Runtime(DispatchMixin, Dispatcher):
 
     @asynccontextmanager
     async def when_reachable(self, *, embed: bool = False) -> AsyncGenerator[Self]:
-        """`client()`, or with `embed` the whole runtime, for an application that has to start while the store is away.
-        Then it tries again each second, and until it is open, its methods raise `StoreUnavailable`."""
-        opening = self.open if embed else self._connect
-        trying: asyncio.Task[None] | None = None
+        """Open the runtime, retrying in the background if the database is unavailable.
+
+        Use this in an application that must start even during a database outage. The
+        block is entered after the first connection attempt. If that attempt fails, the
+        runtime retries every second, and its methods raise `StoreUnavailable` until it
+        is open.
+
+        Args:
+            embed: Whether to also start the actor pools. By default, the runtime opens
+                as a client.
+
+        Yields:
+            This runtime, which may not be open yet. See `is_open`.
+
+        Raises:
+            InvalidOption: The runtime is already open, or a setting is invalid.
+            StorePermissionDenied: The first attempt failed for lack of a privilege.
+            SchemaOutdated: The first attempt found an incompatible schema.
+        """
+        open_runtime = self.open if embed else self._connect
+        retry_task: asyncio.Task[None] | None = None
         try:
-            await opening()
+            await open_runtime()
         except StorePermissionDenied:
             raise
         except StoreUnavailable as error:
-            self._wait_for(error)
-            trying = start_task(self._keep_trying(opening), name="actorjobs opening")
+            self._record_open_error(error)
+            retry_task = start_task(self._retry_open(open_runtime), name="actorjobs opening")
         try:
             yield self
         finally:
-            if trying is not None:
-                trying.cancel()
+            if retry_task is not None:
+                retry_task.cancel()
                 with CancelScope(shield=True):
-                    await asyncio.wait({trying})
-                self._waits_for = None
+                    await asyncio.wait({retry_task})
+                self._open_error = None
                 close_dispatcher(self)
             await self.close()
 
-    def _wait_for(self, error: ActorJobsError) -> None:
-        if type(error) is not type(self._waits_for):
-            logger.error("the runtime is not open yet, and keeps trying: %s", error)
-        self._waits_for = error
+    def _record_open_error(self, error: ActorJobsError) -> None:
+        if type(error) is not type(self._open_error):
+            logger.error("Cannot open the runtime yet, retrying: %s", error)
+        self._open_error = error
         open_dispatcher(self)
 
-    async def _keep_trying(self, opening: Callable[[], Awaitable[object]]) -> None:
+    async def _retry_open(self, open_runtime: Callable[[], Awaitable[object]]) -> None:
         while True:
             await asyncio.sleep(RECONNECT_SECONDS)
             try:
-                await opening()
-            except ActorJobsError as error:  # also an old schema: it may be migrated in a moment
-                self._wait_for(error)
+                await open_runtime()
+            except ActorJobsError as error:  # This includes `SchemaOutdated`, because a migration may be under way.
+                self._record_open_error(error)
             except Exception:
-                self._waits_for = None
-                logger.exception("the runtime cannot be opened: restart the application")
+                self._open_error = None
+                logger.exception("Failed to open the runtime. Restart the application.")
                 return
             else:
-                logger.info("the store answers: the runtime is open")
+                logger.info("The store is available and the runtime is open.")
                 return
 
     async def _connect(self) -> RuntimeSession:
         if self._opened is not None or self._closing is not None:
-            raise InvalidOption("this runtime is open already: make a second Runtime for a second opening")
+            raise InvalidOption("This runtime is already open. Close it first, or create a second Runtime.")
         forbid_runtime_in_child(pools=False)
-        opened = RuntimeSession(settings=self.settings, options=self._options, dispatcher=self)
-        self._opened = opened
+        session = RuntimeSession(settings=self.settings, options=self._options, dispatcher=self)
+        self._opened = session
         try:
-            await opened.open()
+            await session.open()
         except BaseException:
             self._opened = None
             raise
-        self._loop_thread, self._waits_for = threading.get_ident(), None
+        self._loop_thread = threading.get_ident()
+        self._open_error = None
         open_dispatcher(self)
-        return opened
+        return session
 
     def force_stop(self) -> None:
-        """While closing: cancel running handlers now and hand their runs back."""
-        opened = self._opened or self._closing
-        if opened is not None:
-            opened.force_stop.set()
+        """Skip the rest of the shutdown grace period.
+
+        Running handlers are canceled immediately and their runs are released. This
+        method does not start a shutdown, so use it together with `close()`.
+        """
+        session = self._opened or self._closing
+        if session is not None:
+            session.force_stop.set()
 
     @contextmanager
     def override(self) -> Generator[Self]:
-        """Send every dispatch in this block through this runtime."""
+        """Route every dispatch in a block through this runtime.
+
+        Use this to choose between several open runtimes.
+
+        Yields:
+            This runtime.
+        """
         with dispatching_through(self):
             yield self
 
-    # dispatching
+    # Dispatching
 
     def has_job(self, job: str) -> bool:
+        """Check whether a job is registered.
+
+        Args:
+            job: A job name or alias.
+
+        Returns:
+            `True` if this runtime has the job.
+        """
         return job in self._registry.jobs
 
     async def _dispatch(self, job: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RunHandle[Any]:
         if isinstance(job, Envelope):
-            check_envelope(job, self._open_one.core.registry)
+            check_envelope(job, self._session.services.registry)
         request = build_request(job, *args, **kwargs)
         return request.build_handle(await self.accept(request.envelope, tx=request.tx), self)
 
     async def dispatch_many(
         self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None
     ) -> list[RunHandle[Any]]:
-        """Accept all envelopes or none, in one transaction. The error of a bad one names its index."""
+        """Dispatch several envelopes atomically, in one transaction.
+
+        If an envelope is rejected, no runs are created and the error message gives the
+        envelope's index.
+
+        Args:
+            envelopes: The envelopes to dispatch, as built by `job.envelope(...)`.
+            tx: An application transaction to join. The runs are created only if it
+                commits.
+
+        Returns:
+            One handle per envelope, in the same order.
+
+        Raises:
+            InvalidOption: `envelopes` is not a sequence, or an option is invalid.
+            PayloadInvalid: A payload is invalid.
+            IdempotencyConflict: An idempotency key was reused with a different payload.
+            DuplicateRun: A unique job rejected a duplicate.
+            PolicyDenied: The policy denied a dispatch.
+            StoreUnavailable: The database is unavailable.
+
+        Example:
+            ```python
+            envelopes = [send_welcome.envelope(user_id=user.id) for user in users]
+            handles = await runtime.dispatch_many(envelopes)
+            ```
+        """
         check_envelope_list(envelopes)
-        given = envelopes if isinstance(envelopes, Envelopes) else list(envelopes)
-        accepted = await self.accept_many(given, tx=tx)
-        decoders = {job: self._registry.decoder(job) for job in {one.job for one in outline(given)}}
+        sequence = envelopes if isinstance(envelopes, Envelopes) else list(envelopes)
+        accepted = await self.accept_many(sequence, tx=tx)
+        decoders = {job: self._registry.decoder(job) for job in {envelope.job for envelope in shared_views(sequence)}}
         return [
-            RunHandle(answer.run_id, job=one.job, decode=decoders[one.job], dispatcher=self, existing=answer.existing)
-            for answer, one in zip(accepted, outline(given), strict=True)
+            RunHandle(
+                result.run_id,
+                job=envelope.job,
+                decode=decoders[envelope.job],
+                dispatcher=self,
+                existing=result.existing,
+            )
+            for result, envelope in zip(accepted, shared_views(sequence), strict=True)
         ]
 
     def batch(
@@ -356,154 +542,289 @@ class Runtime(DispatchMixin, Dispatcher):
         catch: Callbacks = None,
         finally_: Callbacks = None,
     ) -> AbstractAsyncContextManager[Batch]:
-        """Make a batch: `async with runtime.batch("import", then=report) as batch`, and in this block `await
-        batch.dispatch(job, payload)`. Leaving the block seals it.
+        """Create a batch, a group of runs with shared progress and callbacks.
 
-        `then` runs when all runs of the batch have succeeded, `catch` when the first one has been given up, `finally_`
-        when the batch is over, after the others. Each is a job that needs no arguments, an envelope, or a list of them.
+        Leaving the block seals the batch. If the block raises an exception, the batch
+        stays open. Each callback is a job that takes no arguments, an envelope, or a
+        list of these.
 
-        If the block raises an error, the batch stays open. With a `key`, entering it again goes on with the tenant's
-        batch that has this key. In a handler a batch has a key of its own, by which the next attempt finds it. Without
-        a `tenant` it is that of the caller: see `actorjobs.tenant`."""
-        return self._open_one.batches.fill(name, key=key, tenant=tenant, then=then, catch=catch, finally_=finally_)
+        Args:
+            name: A descriptive name of up to 128 characters.
+            key: A key of up to 255 characters that identifies the batch within its
+                tenant. Entering a batch with the same key resumes it. Inside a handler,
+                a key is generated so that the next attempt resumes the batch.
+            tenant: The tenant of the batch. Defaults to the current tenant (see
+                `actorjobs.tenant`).
+            then: The callback to run when every run has succeeded.
+            catch: The callback to run when the first run fails permanently.
+            finally_: The callback to run when the batch has finished, after the other
+                callbacks.
+
+        Returns:
+            An async context manager that yields the `Batch`.
+
+        Raises:
+            InvalidOption: The name, the key, or a callback is invalid.
+
+        Example:
+            ```python
+            async with runtime.batch("import", then=send_report) as batch:
+                for row in rows:
+                    await batch.dispatch(import_row, row)
+            ```
+        """
+        return self._session.batches.fill(name, key=key, tenant=tenant, then=then, catch=catch, finally_=finally_)
 
     def envelope(self, job: str, payload: Any, **options: Unpack[EnvelopeOptions]) -> Envelope:
-        """Build and validate an envelope for a registered job from a JSON payload, without sending it."""
+        """Build an envelope from a job name and a JSON payload, without dispatching it.
+
+        Args:
+            job: The name or alias of a registered job.
+            payload: The payload, as a JSON value.
+            **options: Dispatch options, as listed in `EnvelopeOptions`.
+
+        Returns:
+            The validated envelope.
+
+        Raises:
+            UnknownJob: The job is not registered.
+            PayloadInvalid: The payload does not match the job's payload type.
+            InvalidOption: An option is invalid.
+        """
         return Dispatchable[Any, Any](self._registry.jobs[job]).envelope(payload, **options)
 
     async def accept(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        """Accept one envelope."""
-        pipeline = self._open_one.pipeline
+        """Run an envelope through dispatch middleware and the policy, and store it.
+
+        This is the low-level operation behind `dispatch()`, which returns a `RunHandle`
+        instead.
+
+        Args:
+            envelope: The envelope to store.
+            tx: An application transaction to join. The run is created only if it
+                commits.
+
+        Returns:
+            The run ID, and whether the run already existed.
+
+        Raises:
+            IdempotencyConflict: The idempotency key was reused with a different
+                payload.
+            DuplicateRun: A unique job rejected a duplicate.
+            PolicyDenied: The policy denied the dispatch.
+            StoreUnavailable: The database is unavailable.
+        """
+        pipeline = self._session.pipeline
         if not dispatches_once():
             return await pipeline.accept(envelope, tx)
 
-        async def accept(some: Sequence[Envelope]) -> Sequence[Accepted]:
-            return [await pipeline.accept(some[0], tx)]
+        async def accept(pending: Sequence[Envelope]) -> Sequence[Accepted]:
+            return [await pipeline.accept(pending[0], tx)]
 
         return (await accept_once([envelope], accept, tx))[0]
 
     async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
-        """Accept all envelopes or none. The error of a bad one names its index."""
-        pipeline = self._open_one.pipeline
-        return await accept_once(envelopes, lambda some: pipeline.accept_many(some, tx), tx)
+        """Store several envelopes atomically.
 
-    # what it consists of
+        This is the low-level operation behind `dispatch_many()`. If an envelope is
+        rejected, no runs are created and the error message gives the envelope's index.
+
+        Args:
+            envelopes: The envelopes to store.
+            tx: An application transaction to join. The runs are created only if it
+                commits.
+
+        Returns:
+            One result per envelope, in the same order.
+
+        Raises:
+            IdempotencyConflict: An idempotency key was reused with a different payload.
+            DuplicateRun: A unique job rejected a duplicate.
+            PolicyDenied: The policy denied a dispatch.
+            StoreUnavailable: The database is unavailable.
+        """
+        pipeline = self._session.pipeline
+        return await accept_once(envelopes, lambda pending: pipeline.accept_many(pending, tx), tx)
+
+    # Administration and introspection
 
     @property
     def settings(self) -> Settings:
-        """The settings in force. `InvalidOption` names the wrong variable."""
-        return load_settings(**self._given)
+        """The effective settings, reloaded on each access.
+
+        Raises:
+            InvalidOption: A setting is invalid. The message names its source.
+        """
+        return load_settings(**self._setting_overrides)
 
     @property
     def is_open(self) -> bool:
-        """Whether it can dispatch."""
-        return self._opened is not None and self._waits_for is None
+        """Whether the runtime is open and can dispatch."""
+        return self._opened is not None and self._open_error is None
 
     @property
     def runs(self) -> Runs:
-        """Reads and manages runs."""
-        return self._open_one.runs
+        """The API for reading and managing runs."""
+        return self._session.runs
 
     @property
     def batches(self) -> Batches:
-        """Reads and manages batches."""
-        return self._open_one.batches
+        """The API for reading and managing batches."""
+        return self._session.batches
 
     @property
     def queues(self) -> Queues:
-        """Pauses, resumes and scales queues."""
-        return self._open_one.queues
+        """The API for pausing, resuming, and scaling queues."""
+        return self._session.queues
 
     @property
     def limits(self) -> Limits:
-        """Shows and changes limits, and pauses tenants."""
-        return self._open_one.limits
+        """The API for inspecting and overriding limits, and for pausing tenants."""
+        return self._session.limits
 
     @property
     def errors(self) -> Errors:
-        """Groups failed runs by cause."""
-        return self._open_one.errors
+        """The API for grouping failed runs by cause."""
+        return self._session.errors
 
     @property
     def privacy(self) -> Privacy:
-        """Finds, exports and erases the data of one person."""
-        return self._open_one.privacy
+        """The API for finding, exporting, and erasing a data subject's data."""
+        return self._session.privacy
 
     @property
     def schedules(self) -> Schedules:
-        """Makes, pauses, resumes and deletes schedules."""
-        return self._open_one.schedules
+        """The API for creating, pausing, resuming, and deleting schedules."""
+        return self._session.schedules
 
     @property
     def audit(self) -> Audit:
-        """Reads the audit trail: who changed what."""
-        return self._open_one.audit
+        """The API for the audit log."""
+        return self._session.audit
 
     @property
     def store(self) -> Store:
-        """The store; `runtime.store.engine` is a SQLAlchemy engine on its database."""
-        return self._open_one.store
+        """The store. `runtime.store.engine` is a SQLAlchemy engine for its database."""
+        return self._session.store
 
     @property
     def broker(self) -> Notifier:
-        """What wakes the workers. `broker.connection` is the connection to RabbitMQ, or None."""
-        return self._open_one.broker
+        """The notifier that wakes workers.
+
+        `runtime.broker.connection` is the RabbitMQ connection, or `None` if there is no
+        connection.
+        """
+        return self._session.broker
 
     @property
     def job_names(self) -> tuple[str, ...]:
-        """All registered names and aliases, sorted."""
+        """The names and aliases of all registered jobs, sorted."""
         return self._registry.names
 
     def definition(self, job: str) -> Definition:
-        """The registered job with this name or alias. `UnknownJob` if there is none."""
+        """Return the definition of a registered job.
+
+        Args:
+            job: A job name or alias.
+
+        Returns:
+            The job's definition.
+
+        Raises:
+            UnknownJob: The job is not registered.
+        """
         return self._registry.jobs[job]
 
     def find(self, job: str) -> Definition | None:
-        """The same; None if there is none."""
+        """Look up the definition of a job that may not be registered.
+
+        Args:
+            job: A job name or alias.
+
+        Returns:
+            The job's definition, or `None` if the job is not registered.
+        """
         return self._registry.jobs.get(job)
 
     @property
     def declared_queues(self) -> dict[str, Queue]:
-        """The queues that this runtime serves."""
+        """The configuration of each of this runtime's queues, by name."""
         return self._registry.queues
 
     def register(self, *jobs: Any) -> None:
-        """Add jobs. `RegistrationClosed` once the pools run, `DuplicateJob` for a name that is taken."""
+        """Register additional jobs.
+
+        Args:
+            *jobs: Jobs, modules, or names of modules and packages.
+
+        Raises:
+            RegistrationClosed: The actor pools have already started.
+            DuplicateJob: A name or alias is already registered for another job.
+            InvalidOption: An argument is not a job, a module, or a module name.
+        """
         self._registry.add(jobs)
 
     @property
     def health(self) -> dict[str, str]:
-        """What is wrong, by part. Empty when all is well."""
-        if self._waits_for is not None:
-            return {"store": str(self._waits_for)}
-        opened = self._open_one
+        """The current error of each unhealthy component. Empty if all are healthy."""
+        if self._open_error is not None:
+            return {"store": str(self._open_error)}
+        session = self._session
         if self._loop_thread is None:
-            return {"runtime": "it is still being opened"}
-        return dict(opened.broker.health) | ({} if opened.worker is None else opened.worker.status.health)
+            return {"runtime": "The runtime is still starting."}
+        return dict(session.broker.health) | ({} if session.worker is None else session.worker.status.health)
 
     @property
     def is_idle(self) -> bool:
-        """True when nothing is performed here and the last look for due runs found none."""
-        idle = self._open_one.idle
+        """Whether no runs are running in this runtime or were due at its last check."""
+        idle = self._session.idle
         return idle is None or idle.is_idle
 
     @property
     def startup_errors(self) -> dict[str, str]:
-        """Jobs and schedules that no worker can serve, with the reasons, as in `{"job reports:build": ...}`. Workers
-        serve all others."""
+        """The jobs and schedules that no worker can run, with the reason for each.
+
+        The keys have the form `job NAME` or `schedule NAME`. Workers skip these entries
+        and run all other jobs and schedules.
+        """
         options = self._options
         return find_startup_errors(self._registry, options.schedules, context=options.app)
 
     async def check_pending(self) -> PendingReport:
-        """Find the waiting and running runs that this code could not perform: unknown jobs, newer versions, invalid
-        payloads. It reads all of them; use it before a deployment."""
+        """Check whether this code can perform every waiting and running run.
+
+        Use this before a deploy to find unknown jobs, newer payload versions, and
+        invalid payloads. It reads every unfinished run in the namespace.
+
+        Returns:
+            A report of the incompatible runs.
+
+        Raises:
+            PolicyDenied: The policy does not allow reading all runs.
+            StoreUnavailable: The database is unavailable.
+        """
         await self._guard.runs()
-        return await check_pending(self._open_one.store, self._registry)
+        return await check_pending(self._session.store, self._registry)
 
     async def rotate_keys(self, *, dry_run: bool = False, decrypt: bool = False) -> Rotation:
-        """Store all values of the namespace as they would be stored now: with the first key, and as `encrypt=` and
-        `plaintext_fields=` of their jobs say. With `decrypt`, as plain text. Workers may go on meanwhile, and it can be
-        repeated. `InvalidOption` without keys."""
+        """Re-encrypt the namespace's stored values with the first key.
+
+        Values are also updated to match the current `encrypt=` and `plaintext_fields=`
+        options of their jobs. Rotation is safe to repeat and to run while workers are
+        active.
+
+        Args:
+            dry_run: Whether to only report what would change.
+            decrypt: Whether to store the values as plaintext instead.
+
+        Returns:
+            A summary of the rotation.
+
+        Raises:
+            InvalidOption: No encryption keys are configured.
+            PolicyDenied: The policy does not allow reading all runs.
+            StoreUnavailable: The database is unavailable.
+        """
         await self._guard.runs()
         rotator = self.store.rotator(decrypt=decrypt, dry_run=dry_run)
         if not dry_run:
@@ -513,59 +834,116 @@ class Runtime(DispatchMixin, Dispatcher):
         return await rotator.rotate()
 
     async def diagnose(self, *, repair: bool = False) -> list[Finding]:
-        """The findings of `actorjobs doctor`. `repair` first takes back the runs of dead workers."""
+        """Run the checks of `actorjobs doctor`.
+
+        Args:
+            repair: Whether to first rescue the runs of dead workers.
+
+        Returns:
+            The findings for any repairs, the store, and the broker, in that order.
+
+        Raises:
+            PolicyDenied: The policy does not allow reading all runs.
+            StoreUnavailable: The database is unavailable.
+        """
         await self._guard.runs()
-        opened = self._open_one
+        session = self._session
         repaired: list[Finding] = []
         if repair:
-            repaired = await repair_store(opened.core, count_lost_attempts=opened.settings.count_lost_attempts)
-            await opened.audit.record_done("repair", "the runs of dead workers")
+            repaired = await repair_store(session.services, count_lost_attempts=session.settings.count_lost_attempts)
+            await session.audit.record_done("repair", "the runs of dead workers")
         return [
             *repaired,
-            *await diagnose(opened.store, self.startup_errors),
-            *await diagnose_broker(opened.broker, opened.store),
+            *await diagnose(session.store, self.startup_errors),
+            *await diagnose_broker(session.broker, session.store),
         ]
 
     def statistics(self) -> dict[str, Any]:
-        """The state of each pool, by queue."""
-        worker = self._open_one.worker
+        """Report the state of this runtime's actor pools.
+
+        Returns:
+            The statistics of each pool, by queue name. Empty for a client.
+        """
+        worker = self._session.worker
         return {} if worker is None else {pool.queue: pool.statistics() for pool in worker.pools}
 
     def __repr__(self) -> str:
-        state = "closed" if self._opened is None else "client" if self._opened.worker is None else "open"
-        return f"<Runtime {state}, {len(self._registry.names)} jobs, queues {sorted(self._registry.queues)}>"
+        state = "closed"
+        if self._opened is not None:
+            state = "client" if self._opened.worker is None else "open"
+        return f"<Runtime {state}, {plural(len(self._registry.names), 'job')}, queues {sorted(self._registry.queues)}>"
 
     @property
-    def _open_one(self) -> RuntimeSession:
-        if (why := self._waits_for) is not None:
-            raise StoreUnavailable(f"the runtime is not open yet, so nothing was done: {why}")
-        opened = self._opened or self._closing
-        if opened is None:
-            raise NoRuntime("this runtime is not open: enter `async with runtime:` or `async with runtime.client():`")
+    def _session(self) -> RuntimeSession:
+        error = self._open_error
+        if error is not None:
+            raise StoreUnavailable(f"The runtime is not open yet, so the operation was not attempted: {error}")
+        session = self._opened or self._closing
+        if session is None:
+            raise NoRuntime("This runtime is not open. Use `async with runtime:` or `async with runtime.client():`.")
         with suppress(RuntimeError):
-            if asyncio.get_running_loop() is not opened.loop:
+            if asyncio.get_running_loop() is not session.loop:
                 raise InvalidOption(
-                    "this runtime was opened on another event loop: use dispatch_sync or run_sync, without one"
+                    "This runtime was opened on a different event loop. "
+                    "Call dispatch_sync or run_sync from a thread that has no running event loop."
                 )
-        return opened
+        return session
 
     def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        """`accept` from another thread than the event loop's. With a synchronous `tx` it happens in the caller's
-        thread."""
+        """Store an envelope from a thread other than the event loop's.
+
+        This is the blocking counterpart of `accept()` and raises the same errors.
+
+        Args:
+            envelope: The envelope to store.
+            tx: A synchronous application transaction to join. The insert then runs in
+                the calling thread.
+
+        Returns:
+            The run ID, and whether the run already existed.
+        """
         if tx is None:
             return self.run_sync(lambda: self.accept(envelope))
-        return self._open_one.pipeline.accept_in([envelope], tx)[0]
+        return self._session.pipeline.accept_in([envelope], tx)[0]
 
     def run_sync(self, make: Callable[[], Awaitable[T]]) -> T:
-        """Await `make()` on the runtime's event loop from another thread, as in `run_sync(lambda:
-        runtime.runs.get(id))`."""
-        return run_on_loop(self._open_one.loop, make)
+        """Call an async function on the runtime's event loop from another thread.
+
+        Args:
+            make: A function that takes no arguments and returns an awaitable.
+
+        Returns:
+            The result of the awaitable. Its exceptions propagate to the caller.
+
+        Example:
+            ```python
+            run = runtime.run_sync(lambda: runtime.runs.get(run_id))
+            ```
+        """
+        return run_on_loop(self._session.loop, make)
 
     async def perform_envelope(self, envelope: Envelope) -> Any:
-        """Perform an envelope here and now, with validation, tenant and trace, and return what its handler returns.
+        """Perform an envelope immediately in this process, bypassing the store.
 
-        It makes one attempt, records nothing and retries nothing. Exceptions of the handler are raised. `isolation=` is
-        ignored.
+        The handler runs with payload validation, middleware, and the envelope's tenant
+        and trace context. It gets a single attempt, nothing is recorded, and
+        `isolation=` is ignored. Exceptions from the handler propagate to the caller.
+        The runtime need not be open, but `ctx.app` is `None` unless its pools have
+        started.
+
+        Args:
+            envelope: The envelope to perform.
+
+        Returns:
+            The handler's result.
+
+        Raises:
+            UnknownJob: The job is not registered.
+            PolicyDenied: The policy does not allow dispatching the envelope.
+            PayloadInvalid: The payload does not match the job's payload type.
+            ResultInvalid: The result does not match the job's result type.
+            AttemptTimedOut: The handler exceeded the envelope's timeout.
+            IgnoredCancellation: The handler kept running after its timeout.
         """
         await self._guard.enqueue(envelope)
         app = self._opened.app if self._opened is not None else None

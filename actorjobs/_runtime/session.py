@@ -1,4 +1,8 @@
-"""What an open runtime consists of. Each opening makes a new session, so that a runtime can be opened again."""
+"""The components of an open runtime.
+
+A runtime creates a new session each time it opens, which is what allows it to be
+reopened.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,7 @@ from actorjobs._support.clock import Clock, VirtualClock
 from actorjobs._tasks import portal_loop
 from actorjobs._worker.context import ContextBuilder
 from actorjobs._worker.dependencies import DependencyResolver
-from actorjobs._worker.factory import WorkerOptions, build_worker, worker_metadata
+from actorjobs._worker.factory import WorkerOptions, build_worker, build_worker_metadata
 from actorjobs._worker.idle import IdleCheck
 from actorjobs._worker.maintenance.statistics import AttemptCounts
 from actorjobs._worker.metrics import RuntimeMetrics
@@ -66,11 +70,14 @@ logger = logging.getLogger("actorjobs.runtime")
 
 
 class PoolsFailing(ActorJobsError):
-    """The actors of a queue never started until the runtime was closed."""
+    """The actors of a queue were still failing to start when the runtime closed."""
 
 
-class _NewsForClock(Subscriber):
-    """Makes a virtual clock stop when a run expires, and look again after changes by operators."""
+class _VirtualClockSubscriber(Subscriber):
+    """A subscriber that tells a virtual clock when there may be new work.
+
+    This is the case whenever a run changes or reaches its expiry time.
+    """
 
     def __init__(self, clock: Clock, idle: IdleCheck) -> None:
         self._clock = clock
@@ -85,8 +92,8 @@ class _NewsForClock(Subscriber):
         self._idle.mark_dirty()
 
 
-class _CancelHere(Subscriber):
-    """Cancels a handler at once when the request was made in its own process."""
+class _LocalCancelSubscriber(Subscriber):
+    """A subscriber that applies cancellation requests from this process immediately."""
 
     def __init__(self, executor: Executor) -> None:
         self._executor = executor
@@ -98,7 +105,7 @@ class _CancelHere(Subscriber):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionOptions:
-    """What stays the same each time a runtime is opened."""
+    """The configuration that all sessions of a runtime share."""
 
     registry: Registry
     clock: Clock
@@ -114,7 +121,15 @@ class SessionOptions:
 
 
 def new_cipher(settings: Settings, options: SessionOptions) -> Cipher:
-    """What encrypts for a session. `InvalidOption` for a wrong key, and for a job that would store a field unawares."""
+    """Create the cipher for a session.
+
+    Returns:
+        The cipher.
+
+    Raises:
+        InvalidOption: A key is invalid, or a job would unintentionally store a field as
+            plaintext.
+    """
     keys = options.encryption
     if keys is None and settings.encryption_keys is not None:
         keys = Keys(*settings.encryption_keys.get_secret_value().split(","))
@@ -126,7 +141,14 @@ def new_cipher(settings: Settings, options: SessionOptions) -> Cipher:
 def create_services(
     settings: Settings, options: SessionOptions, *, dispatcher: BatchDispatcher, store: Store, notifier: Notifier
 ) -> Services:
-    """What the parts of a session share. `InvalidOption` for the address of a broker that cannot be used."""
+    """Create the services that the components of a session share.
+
+    Returns:
+        The shared services.
+
+    Raises:
+        InvalidOption: The broker URL is invalid.
+    """
     destination = get_destination(settings)
     return Services(
         registry=options.registry,
@@ -143,11 +165,11 @@ def create_services(
 
 
 class RuntimeSession:
-    """Store, notifier and what writes to them; with `start_worker` also the pools."""
+    """The store, notifier, and writers of an open runtime, and optionally its worker."""
 
     def __init__(self, *, settings: Settings, options: SessionOptions, dispatcher: BatchDispatcher) -> None:
         if settings.broker_url != EMBEDDED and options.clock.is_virtual:
-            raise InvalidOption("RabbitMQ does not work with a virtual clock: leave out broker=")
+            raise InvalidOption("RabbitMQ cannot be used with a virtual clock. Omit broker= or set it to 'embedded'.")
         self.settings = settings
         self.loop = portal_loop()
         self._options = options
@@ -155,14 +177,20 @@ class RuntimeSession:
         self._dispatcher = dispatcher
         self._closing = AsyncExitStack()
         self.app: Any = None
-        """What the application's context manager returned. None without one."""
+        """The value of the application's context manager, or `None` without one."""
         self.worker: Worker | None = None
         self.idle: IdleCheck | None = None
         self.force_stop = asyncio.Event()
-        """Set to cancel running work at once while closing."""
+        """An event that ends the shutdown grace period early."""
 
     async def open(self) -> None:
-        """Connect. `StoreUnavailable`, `SchemaOutdated`, `InvalidOption`."""
+        """Connect to the store and start the background components.
+
+        Raises:
+            StoreUnavailable: The database is unreachable.
+            SchemaOutdated: The database schema is incompatible.
+            InvalidOption: A setting is invalid.
+        """
         try:
             await self._open()
         except BaseException:
@@ -171,61 +199,67 @@ class RuntimeSession:
             raise
 
     async def _open(self) -> None:
-        """Start what runs in the background. `_closing` stops it in reverse order, even if one part fails to stop."""
-        options, closing = self._options, self._closing
+        """Start the components and register their cleanup.
+
+        The exit stack stops them in reverse order, even if one of them fails to stop.
+        """
+        options = self._options
+        closing = self._closing
         store = self.store = await self._new_store()
         closing.push_async_callback(store.close)
         await store.open()
         store.limits.partitions = self._registry.partitions
         self.broker = open_notifier(self.settings, store=store, clock=options.clock, random=options.random)
-        self.core = core = create_services(
+        self.services = services = create_services(
             self.settings, options, dispatcher=self._dispatcher, store=store, notifier=self.broker
         )
         results = Results(store, options.clock)
-        self._resolver = resolver = DependencyResolver(core)
+        self._resolver = resolver = DependencyResolver(services)
         self.counts = AttemptCounts(store)
-        core.events.subscribe(results, resolver, self.counts)
+        services.events.subscribe(results, resolver, self.counts)
         self._observers = Observers(options.hooks.observers, options.clock)
         if options.hooks.observers:
-            core.events.subscribe(self._observers)
-        self._metering = self._new_metering()
+            services.events.subscribe(self._observers)
+        self._metering = self._new_metrics()
         if self._metering is not None:
-            core.events.subscribe(self._metering)
+            services.events.subscribe(self._metering)
             self._metering.start()
             closing.push_async_callback(self._metering.stop)
         closing.push_async_callback(self._observers.close)
-        core.events.start()
+        services.events.start()
         results.start()
         closing.push_async_callback(results.close)
         await self.broker.open()
         closing.push_async_callback(self.broker.close)
         resolver.start()
         closing.push_async_callback(resolver.stop)
-        self._writer = GroupCommitWriter(core)
+        self._writer = GroupCommitWriter(services)
         self._step_writer = StepWriter(store, self._writer)
         closing.push_async_callback(self._writer.stop)
         metrics = None if self._metering is None else self._metering.runs
-        self.pipeline = DispatchPipeline(core, writer=self._writer, metrics=metrics, authorize=new_authorizer(core))
+        self.pipeline = DispatchPipeline(
+            services, writer=self._writer, metrics=metrics, authorize=new_authorizer(services)
+        )
         self._create_admin_api(results)
 
     def _create_admin_api(self, results: Results) -> None:
-        core = self.core
-        self.audit = audit = Audit(core)
-        self.queues = Queues(core, audit)
+        services = self.services
+        self.audit = audit = Audit(services)
+        self.queues = Queues(services, audit)
         self.runs = Runs(
-            core,
+            services,
             audit,
             accept=partial(self.pipeline.accept, is_replay=True),
             send=self._step_writer.messages.put,
             results=results,
             resolver=self._resolver,
         )
-        self.limits = Limits(core, audit)
-        self.errors = Errors(core)
-        self.privacy = Privacy(core, audit, results=results)
-        self.schedules = Schedules(core, audit, pipeline=self.pipeline, handle=self.runs.handle)
+        self.limits = Limits(services, audit)
+        self.errors = Errors(services)
+        self.privacy = Privacy(services, audit, results=results)
+        self.schedules = Schedules(services, audit, pipeline=self.pipeline, handle=self.runs.handle)
         self.batches = Batches(
-            core,
+            services,
             audit,
             runs=self.runs,
             pipeline=self.pipeline,
@@ -234,17 +268,20 @@ class RuntimeSession:
         )
 
     async def _new_store(self, *, inline: bool = False) -> Store:
-        clock, settings = self._options.clock, self.settings
+        clock = self._options.clock
+        settings = self.settings
         if not clock.is_virtual and is_in_memory(settings.store_url):
-            raise InvalidOption("a SQLite store is a file, as in sqlite:///actorjobs.db: in memory no run would last")
+            raise InvalidOption(
+                "An in-memory SQLite database cannot persist runs. Use a file, such as sqlite:///actorjobs.db."
+            )
         cipher = new_cipher(settings, self._options)
         return await open_store(
             settings.store_url, namespace=settings.namespace, clock=clock, inline=inline, cipher=cipher
         )
 
-    def _new_metering(self) -> RuntimeMetrics | None:
+    def _new_metrics(self) -> RuntimeMetrics | None:
         meters = get_meters(self._options.meter_provider)
-        if meters is None:  # nothing is measured
+        if meters is None:
             return None
         metering = RuntimeMetrics(
             meters,
@@ -262,10 +299,13 @@ class RuntimeSession:
     async def start_worker(
         self, *, queues: Mapping[str, Queue], startup_errors: Mapping[str, str], exit_when_stuck: bool
     ) -> None:
-        """Enter the application's context and start the pools, without the jobs and schedules that are `startup_errors`."""
-        for part, why in startup_errors.items():
-            logger.error("%s is not served: %s", part, why)
-        core = self.core
+        """Enter the application's context and start the pools.
+
+        Jobs and schedules listed in `startup_errors` are skipped.
+        """
+        for name, reason in startup_errors.items():
+            logger.error("Skipping %s: %s", name, reason)
+        services = self.services
         isolated_runner = self._new_isolated_runner()
         if self._options.app is not None:
             context = AppContext(self._options.app)
@@ -273,7 +313,7 @@ class RuntimeSession:
             self._closing.push_async_callback(context.stop)
             self.app = context.value
         executor = self._new_executor(isolated_runner)
-        core.events.subscribe(_CancelHere(executor))
+        services.events.subscribe(_LocalCancelSubscriber(executor))
         schedules = [
             schedule for schedule in self._options.schedules if f"schedule {schedule.name}" not in startup_errors
         ]
@@ -281,75 +321,83 @@ class RuntimeSession:
         self.store.limits.partitions = self._registry.partitions
         options = WorkerOptions(
             queues=queues,
-            metadata=worker_metadata(
-                core, declaration, startup_errors=startup_errors, measures=self._metering is not None
+            metadata=build_worker_metadata(
+                services, declaration, startup_errors=startup_errors, reports_metrics=self._metering is not None
             ),
             app=self.app,
-            retention=_keep(self.settings),
+            retention=_retention_by_state(self.settings),
             count_lost_attempts=self.settings.count_lost_attempts,
             owns_process=exit_when_stuck,
             claim_due=self._writer.claim,
             open_store=partial(self._new_store, inline=True),
-            find_blocking_run=partial(_blame, executor),
-            errors=self._problems,
-            scheduler=Scheduler(core, declaration=declaration, metering=self._metering),
+            find_blocking_run=partial(_find_blocking_run, executor),
+            errors=self._collect_errors,
+            scheduler=Scheduler(services, declaration=declaration, metrics=self._metering),
             resolver=self._resolver,
             counts=self.counts,
-            metering=self._metering,
+            metrics=self._metering,
         )
-        self.worker = build_worker(core, executor, options)
+        self.worker = build_worker(services, executor, options)
         self.idle = IdleCheck(self.worker, writer=self._writer, resolver=self._resolver)
         self._closing.push_async_callback(self.counts.close)
         self._closing.push_async_callback(self.worker.stop, grace=self.settings.grace, force_stop=self.force_stop)
         await self.worker.start()
-        if isinstance(core.clock, VirtualClock):
-            core.events.subscribe(_NewsForClock(core.clock, self.idle))
-            self._closing.callback(core.clock.add_settle_hook(self.idle.wait))
+        if isinstance(services.clock, VirtualClock):
+            services.events.subscribe(_VirtualClockSubscriber(services.clock, self.idle))
+            self._closing.callback(services.clock.add_settle_hook(self.idle.wait))
 
     def _new_isolated_runner(self) -> ChildProcessRunner | None:
         setup = build_child_setup(self._registry.definitions, self._options.app, self._registry.names)
         if setup is None:
             return None
-        pool = ProcessPool(self.core, setup=setup, dispatcher=self._dispatcher)
+        pool = ProcessPool(self.services, setup=setup, dispatcher=self._dispatcher)
         self._closing.push_async_callback(pool.close)
-        return ChildProcessRunner(self.core, pool)
+        return ChildProcessRunner(self.services, pool)
 
     def _new_executor(self, isolated_runner: ChildProcessRunner | None) -> Executor:
         settle = self._writer.settlements.put
         new_context = ContextBuilder(
-            self.core,
+            self.services,
             app=self.app,
             dispatcher=self._dispatcher,
             save_update=self._writer.progress_updates.put,
             step_writer=self._step_writer,
         )
         return Executor(
-            self.core,
-            settle=settle if self._metering is None else self._metering.settling(settle),
+            self.services,
+            settle=settle if self._metering is None else self._metering.instrument_settle(settle),
             new_context=new_context,
             isolated_runner=isolated_runner,
         )
 
-    def _problems(self) -> dict[str, str]:
-        """What `actorjobs doctor` cannot see from outside. Without the health of RabbitMQ: the doctor asks RabbitMQ
-        itself, and that text changes each second, which would write to the worker's row as often."""
-        found = dict(self.broker.health) if self.settings.broker_url == EMBEDDED else {}
+    def _collect_errors(self) -> dict[str, str]:
+        """Return the errors that `actorjobs doctor` cannot detect from outside.
+
+        RabbitMQ's health is omitted. The doctor checks RabbitMQ directly, and the
+        health message changes every second, which would update the worker's row just as
+        often.
+        """
+        errors = dict(self.broker.health) if self.settings.broker_url == EMBEDDED else {}
         if self._writer.last_error is not None:
-            found["outcomes"] = f"cannot be written, they are kept: {self._writer.last_error}"
-        return found
+            errors["outcomes"] = f"Cannot write attempt outcomes, keeping them in memory: {self._writer.last_error}"
+        return errors
 
     async def close(self) -> None:
-        """Let running work end, hand back what does not, and disconnect. `PoolsFailing` when a queue was held."""
+        """Shut down gracefully, release unfinished runs, and disconnect.
+
+        Raises:
+            PoolsFailing: The actors of a queue were still failing to start.
+        """
         failing = {} if self.worker is None else self.worker.status.failing_queues
         await self._closing.aclose()
         if failing:
-            raise PoolsFailing("; ".join(f"queue {queue}: {why}" for queue, why in failing.items()))
+            raise PoolsFailing("; ".join(f"Queue {queue}: {reason}" for queue, reason in failing.items()))
 
 
-def _blame(executor: Executor, variables: Context | None, task_name: str | None) -> tuple[str, str] | None:
-    """Return the run ID and job that own these context variables or this task.
+def _find_blocking_run(executor: Executor, variables: Context | None, task_name: str | None) -> tuple[str, str] | None:
+    """Return the run ID and job that the context variables or the task belong to.
 
-    The heartbeat calls this from its thread.
+    This is called from the heartbeat thread.
     """
     ctx = None if variables is None else get_context_from(variables)
     if ctx is None and task_name is not None:
@@ -358,8 +406,8 @@ def _blame(executor: Executor, variables: Context | None, task_name: str | None)
     return None if ctx is None else (ctx.run_id, ctx.job)
 
 
-def _keep(settings: Settings) -> dict[RunState, float | None]:
-    """Seconds for which ended runs are kept, by state."""
+def _retention_by_state(settings: Settings) -> dict[RunState, float | None]:
+    """Return the retention in seconds for each terminal state."""
     return {
         RunState.SUCCEEDED: settings.keep_succeeded,
         RunState.DEAD_LETTERED: settings.keep_dead_lettered,

@@ -1,4 +1,4 @@
-"""Jobs and schedules of an application that no worker could serve. Workers leave them out and serve all others."""
+"""Find the jobs and schedules that no worker can run, so that workers can skip them."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ def find_startup_errors(
     *,
     context: Callable[..., Any] | None,
 ) -> dict[str, str]:
-    """The reasons, as in `{"job reports:build": ...}`."""
-    found: dict[str, str] = {}
+    """Return the error messages, keyed by `job NAME` or `schedule NAME`."""
+    errors: dict[str, str] = {}
     for job in registry.definitions:
-        if why := find_isolation_error(job, context):
-            found |= {f"job {name}": why for name in (job.name, *job.aliases)}
+        reason = find_isolation_error(job, context)
+        if reason:
+            errors |= {f"job {name}": reason for name in (job.name, *job.aliases)}
     for schedule in schedules:
         try:
             prepare_envelope(schedule.envelope, registry)
         except ActorJobsError as error:
-            found[f"schedule {schedule.name}"] = str(error)
-    return found
+            errors[f"schedule {schedule.name}"] = str(error)
+    return errors

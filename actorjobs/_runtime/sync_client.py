@@ -1,4 +1,4 @@
-"""A closed runtime that dispatches in the transactions of an application without an event loop, such as Django."""
+"""Dispatch in the transactions of a synchronous application, such as a Django project."""
 
 from __future__ import annotations
 
@@ -23,12 +23,19 @@ from actorjobs.telemetry._metrics.runs import RunMetrics
 
 
 class SyncClient:
-    """Needs no connection, thread or event loop of its own. Its methods may be called from any thread."""
+    """A thread-safe client that uses the application's database connections.
+
+    It needs no open runtime, and has no connection, thread, or event loop of its own.
+    """
 
     def __init__(
         self, *, settings: Settings, options: SessionOptions, dispatcher: BatchDispatcher, database: ExternalDatabase
     ) -> None:
-        """`SchemaOutdated` if the database lacks our tables, or has those of another version."""
+        """Create the client and check the schema.
+
+        Raises:
+            SchemaOutdated: The tables are missing or belong to another version.
+        """
         self._database = database
         self.store = Store(
             database=database,
@@ -39,25 +46,30 @@ class SyncClient:
         )
         resolve_sync(self.store.open(migrate=False))
         notifier = Notifier(store=self.store, clock=options.clock, random=options.random)
-        core = create_services(settings, options, dispatcher=dispatcher, store=self.store, notifier=notifier)
-        meters, destination = get_meters(options.meter_provider), get_destination(settings)
+        services = create_services(settings, options, dispatcher=dispatcher, store=self.store, notifier=notifier)
+        meters = get_meters(options.meter_provider)
+        destination = get_destination(settings)
         self._pipeline = DispatchPipeline(
-            core,
-            writer=GroupCommitWriter(core),
-            authorize=new_authorizer(core),
+            services,
+            writer=GroupCommitWriter(services),
+            authorize=new_authorizer(services),
             metrics=RunMetrics(meters, destination=destination, tenants=options.metric_tenants) if meters else None,
         )
 
     def accept(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
-        """Accept all or none in the transaction that is open in this thread, or in one of their own."""
+        """Store envelopes atomically, in this thread's transaction or else a new one."""
         try:
-            answers = self._database.write_sync(lambda connection: self._pipeline.accept_in(envelopes, connection))
+            results = self._database.write_sync(lambda connection: self._pipeline.accept_in(envelopes, connection))
         except StoreUnavailable as error:
             raise annotate_uncertain_dispatch(error) from error
-        for queue, count in Counter(one.queue for one in envelopes).items():
+        for queue, count in Counter(envelope.queue for envelope in envelopes).items():
             self.store.notify(queue, count)
-        return answers
+        return results
 
     def read(self, run_id: str) -> tuple[Run, Sequence[Attempt]]:
-        """A run with its attempts, as this transaction sees them. `RunNotFound`."""
+        """Return a run and its attempts, as visible to the current transaction.
+
+        Raises:
+            RunNotFound: The run does not exist.
+        """
         return resolve_sync(self.store.runs.with_attempts(run_id))

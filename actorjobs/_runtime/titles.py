@@ -1,4 +1,4 @@
-"""Knows what people call the jobs."""
+"""Look up the display titles and display fields of jobs."""
 
 from __future__ import annotations
 
@@ -12,21 +12,23 @@ if TYPE_CHECKING:
 
 
 class JobLabels:
-    """The code of the application says it. Of jobs that are not in this process, the workers that know them do."""
+    """The labels of jobs, from local definitions or else from worker metadata."""
 
     def __init__(self, runtime: Runtime, workers: Sequence[WorkerInfo]) -> None:
-        """If the `workers` differ, the last one that started is right."""
+        """Collect the workers' labels. On a conflict, the newest worker wins."""
         self._runtime = runtime
-        serving = [worker.metadata for worker in workers if worker.metadata]
-        self._titles = {job: title for metadata in serving for job, title in metadata.titles.items()}
-        self._display_fields = {job: fields for metadata in serving for job, fields in metadata.display_fields.items()}
+        all_metadata = [worker.metadata for worker in workers if worker.metadata]
+        self._titles = {job: title for metadata in all_metadata for job, title in metadata.titles.items()}
+        self._display_fields = {
+            job: fields for metadata in all_metadata for job, fields in metadata.display_fields.items()
+        }
 
     def title(self, job: str) -> str | None:
-        """What one run of the job is called, as in "order confirmation". None if nobody has said."""
+        """Return the job's title, such as "order confirmation", or `None`."""
         definition = self._runtime.find(job)
         return self._titles.get(job) if definition is None else definition.title
 
     def display_fields(self, job: str) -> Sequence[str]:
-        """The paths of the payload's fields by which people know a run, as in "customer.email"."""
+        """Return the payload paths that identify a run, such as `customer.email`."""
         definition = self._runtime.find(job)
         return self._display_fields.get(job, ()) if definition is None else definition.display_fields

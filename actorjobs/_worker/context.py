@@ -26,32 +26,32 @@ logger = logging.getLogger("actorjobs.worker")
 
 
 class ContextBuilder:
-    """The engine's `ContextFactory`: gives a handler its batch, steps and checkpoints."""
+    """The engine's `ContextFactory`, which adds batches, steps, and checkpoints."""
 
     def __init__(
         self,
-        core: Services,
+        services: Services,
         *,
         app: Any,
         dispatcher: BatchDispatcher,
         save_update: Callable[[ProgressUpdate], Awaitable[bool]],
         step_writer: StepWriter,
     ) -> None:
-        self._context = core
+        self._services = services
         self._app = app
         self._dispatcher = dispatcher
-        self._save_note = save_update
+        self._save_update = save_update
         self._step_writer = step_writer
         self._loop = asyncio.get_running_loop()
 
     async def __call__(self, attempt: RunningAttempt, definition: Definition) -> JobContext[Any]:
         claim = attempt.claim
-        link = StoreBackend(
-            core=self._context,
+        backend = StoreBackend(
+            services=self._services,
             attempt=attempt,
             definition=definition,
             loop=self._loop,
-            save_update=self._save_note,
+            save_update=self._save_update,
             step_writer=self._step_writer,
         )
         return JobContext(
@@ -65,31 +65,33 @@ class ContextBuilder:
             traceparent=attempt.traceparent,
             deadline=attempt.deadline,
             app=self._app,
-            batch=await self._batch_of(claim) if claim.batch or claim.replay_of else None,
+            batch=await self._load_batch(claim) if claim.batch or claim.replay_of else None,
             _idempotency_key=claim.deduplication_key or claim.run_id,
-            _link=link,
+            _backend=backend,
             _meta=claim.meta,
             _checkpoint=claim.checkpoint,
-            _actor=attempt.slot.own,
+            _actor=attempt.slot.actor,
             _messages=definition.messages,
         )
 
-    async def _batch_of(self, claim: Claim) -> Batch | None:
+    async def _load_batch(self, claim: Claim) -> Batch | None:
         if claim.batch is not None:
             is_repeated = claim.attempt > 1 or claim.replay_of is not None
             return Batch(parse_batch_id(claim.batch), self._dispatcher, resumed=is_repeated)
-        # This replay counts in no batch, but its handler may read the original run's.
+        # This replay is not in a batch, but its handler may read the original run's batch.
         with suppress(ActorJobsError):
-            if claim.replay_of and (batch := await self._context.store.batches.find_for_replay(claim.replay_of)):
-                return Batch(parse_batch_id(batch), self._dispatcher)
+            if claim.replay_of:
+                batch = await self._services.store.batches.find_for_replay(claim.replay_of)
+                if batch:
+                    return Batch(parse_batch_id(batch), self._dispatcher)
         return None
 
 
 @frozen
 class StoreBackend:
-    """Writes a handler's progress, checkpoints and steps, fenced by its attempt."""
+    """The backend for an attempt's fenced writes: progress, checkpoints, and steps."""
 
-    core: Services
+    services: Services
     attempt: RunningAttempt
     definition: Definition
     loop: asyncio.AbstractEventLoop
@@ -106,17 +108,19 @@ class StoreBackend:
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
         settlement = self.attempt.success(self.definition, result)
-        if await self.core.store.attempts.settle_in(settlement, tx) is not RunState.SUCCEEDED:
-            raise LeaseLost(f"run {settlement.claim.run_id} belongs to another worker by now: do not commit")
+        if await self.services.store.attempts.settle_in(settlement, tx) is not RunState.SUCCEEDED:
+            raise LeaseLost(
+                f"Run {settlement.claim.run_id} is now owned by another worker. Do not commit the transaction."
+            )
 
     def steps(self) -> StoredSteps:
-        return StoredSteps(self.attempt, self.core, self.step_writer)
+        return StoredSteps(self.attempt, self.services, self.step_writer)
 
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
         return run_on_loop(self.loop, make)
 
-    async def _save(self, note: ProgressUpdate) -> None:
-        if not await self.save_update(note):
+    async def _save(self, update: ProgressUpdate) -> None:
+        if not await self.save_update(update):
             claim = self.attempt.claim
-            logger.warning("run %s is no longer owned by attempt %d", claim.run_id, claim.attempt)
+            logger.warning("Run %s is no longer owned by attempt %d", claim.run_id, claim.attempt)
             self.attempt.cancel(CancelReason.LOST)

@@ -19,34 +19,37 @@ from actorjobs.errors import StoreUnavailable
 
 SWEEP_INTERVAL = 1.0
 
-REST_SECONDS = 0.05
-"""The pause after a query that unblocked nothing, so that a busy worker does not query after every commit."""
-REST_FACTOR = 10
-LONGEST_REST_SECONDS = 0.25
+MIN_IDLE_DELAY = 0.05
+"""The minimum delay after a query that unblocked nothing, in seconds.
+
+It keeps a busy worker from querying after every commit.
+"""
+IDLE_DELAY_FACTOR = 10
+MAX_IDLE_DELAY = 0.25
 
 
 class DependencyResolver(Subscriber):
-    """Unblocks the dependents of the runs that finish in this process.
+    """A subscriber that unblocks the dependents of runs that finish in this process.
 
-    One query covers all runs that have finished since the previous query. The sweep
-    recovers whatever is missed because of a crash or an outage.
+    One query covers all runs that have finished since the previous query. A periodic
+    sweep catches anything that is missed because of a crash or an outage.
     """
 
-    def __init__(self, core: Services) -> None:
-        self._store = core.store
-        self._clock = core.clock
-        self._events = core.events
-        self._notifier = core.notifier
+    def __init__(self, services: Services) -> None:
+        self._store = services.store
+        self._clock = services.clock
+        self._events = services.events
+        self._notifier = services.notifier
         self._run_ids: list[str] = []
         self._batch_ids: set[str] = set()
-        """Batches in which a run has ended."""
-        self._has_news = asyncio.Event()
-        self._is_looking = False
+        """The batches in which a run has finished."""
+        self._has_pending = asyncio.Event()
+        self._is_checking = False
         self._background = Background(name="actorjobs-resolver", work=self._work)
 
     @property
     def is_idle(self) -> bool:
-        return not (self._run_ids or self._batch_ids or self._is_looking)
+        return not (self._run_ids or self._batch_ids or self._is_checking)
 
     @property
     def sweep_task(self) -> MaintenanceTask:
@@ -62,85 +65,92 @@ class DependencyResolver(Subscriber):
 
     def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool) -> None:
         for envelope, _ in dispatches:
-            if envelope.after:  # a dependency may have finished before this run was inserted
+            if envelope.after:  # A dependency may have finished before this run was inserted.
                 self.schedule_check([dependency.id for dependency in envelope.after])
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
         if state in TERMINAL:
-            self._finished(settlement.claim.run_id, settlement.claim.batch)
+            self._record_finished(settlement.claim.run_id, settlement.claim.batch)
 
     def changed(self, change: Observation) -> None:
         if change.run_id is not None and change.event in TERMINAL_EVENTS:
-            self._finished(change.run_id, change.batch)
+            self._record_finished(change.run_id, change.batch)
 
-    def _finished(self, run_id: str, batch: str | None) -> None:
+    def _record_finished(self, run_id: str, batch: str | None) -> None:
         self._run_ids.append(run_id)
         if batch is not None:
             self._batch_ids.add(parse_batch_id(batch))
-        self._has_news.set()
+        self._has_pending.set()
 
     def schedule_check(self, run_ids: Sequence[str] = (), batch_ids: Sequence[str] = ()) -> None:
-        """These runs and batches may be over already."""
+        """Schedule a check of runs and batches that may already have finished."""
         self._run_ids += run_ids
         self._batch_ids.update(batch_ids)
-        self._has_news.set()
+        self._has_pending.set()
 
     async def _work(self) -> None:
         while True:
-            await self._background.idle(self._has_news.wait)
-            self._has_news.clear()
-            began = time.monotonic()
-            has_released, took = await self._look(), time.monotonic() - began
+            await self._background.idle(self._has_pending.wait)
+            self._has_pending.clear()
+            started_at = time.monotonic()
+            has_unblocked = await self._check()
+            elapsed = time.monotonic() - started_at
             if not self._clock.is_virtual:
-                pause = took if has_released else max(REST_SECONDS, min(REST_FACTOR * took, LONGEST_REST_SECONDS))
-                await self._background.idle(partial(asyncio.sleep, pause))
+                delay = (
+                    elapsed if has_unblocked else max(MIN_IDLE_DELAY, min(IDLE_DELAY_FACTOR * elapsed, MAX_IDLE_DELAY))
+                )
+                await self._background.idle(partial(asyncio.sleep, delay))
 
-    async def _look(self) -> bool:
-        """Whether runs were released."""
-        run_ids, batch_ids = self._run_ids, self._batch_ids
-        self._run_ids, self._batch_ids = [], set()
-        self._is_looking = True
+    async def _check(self) -> bool:
+        """Check the pending runs and batches, and return whether anything changed."""
+        run_ids = self._run_ids
+        batch_ids = self._batch_ids
+        self._run_ids = []
+        self._batch_ids = set()
+        self._is_checking = True
         try:
-            released = await self._store.dependencies.unblock(run_ids, batch_ids)
+            result = await self._store.dependencies.unblock(run_ids, batch_ids)
         except StoreUnavailable:
             return False
         finally:
-            self._is_looking = False
-        if released.has_more:
-            self.schedule_check(run_ids, [*batch_ids])
-        elif released.deferred and self._background.is_running:  # at shutdown, leave them to the sweep
-            self.schedule_check(released.deferred)
-        return self._publish(released)
+            self._is_checking = False
+        if result.has_more:
+            self.schedule_check(run_ids, list(batch_ids))
+        elif result.deferred and self._background.is_running:  # During shutdown, leave these to the sweep.
+            self.schedule_check(result.deferred)
+        return self._publish(result)
 
     async def _sweep(self) -> bool:
-        began = self._clock.monotonic()
+        started_at = self._clock.monotonic()
         if self._publish(await self._store.dependencies.sweep()):
             return True
-        await throttle(self._clock, began, share=1 / 10)
+        await throttle(self._clock, started_at, share=1 / 10)
         return False
 
-    def _publish(self, released: UnblockResult) -> bool:
-        """Report the runs that were unblocked or canceled. Return whether there were any."""
-        if released == UnblockResult():
+    def _publish(self, result: UnblockResult) -> bool:
+        """Report the changes in `result`, and return whether there were any."""
+        if result == UnblockResult():
             return False
-        for queue, count in released.queues.items():
+        for queue, count in result.queues.items():
             self._notifier.notify(queue, count)
-        for run in released.canceled:
+        for run in result.canceled:
             self._events.run_changed("canceled", run)
-        for run in released.failed:
+        for run in result.failed:
             self._events.run_changed("dead_lettered", run)
-        if released.called:
-            self._events.accepted([(call, Accepted(run_id=call.id, existing=False)) for call in released.called])
-        if released.ended:
-            self.schedule_check(released.ended, released.batches)
+        if result.callbacks:
+            self._events.accepted(
+                [(callback, Accepted(run_id=callback.id, existing=False)) for callback in result.callbacks]
+            )
+        if result.ended:
+            self.schedule_check(result.ended, result.batches)
         return True
 
     def start(self) -> None:
         self._background.start()
 
     async def stop(self) -> None:
-        """Look for the last time."""
+        """Stop the background task, then process the remaining checks."""
         self._background.retire()
-        await self._background.ended()
+        await self._background.wait_stopped()
         while not self.is_idle:
-            await self._look()
+            await self._check()

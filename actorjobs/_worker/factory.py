@@ -48,33 +48,33 @@ class WorkerOptions:
     owns_process: bool
     claim_due: ClaimDue
     open_store: OpenStore
-    """Opens a store for the heartbeat's thread."""
+    """A function that opens a store for the heartbeat thread."""
     find_blocking_run: FindBlockingRun
     errors: Callable[[], Mapping[str, str]]
-    """Returns the errors of the runtime's other components."""
+    """A function that returns the errors of the runtime's other components."""
     scheduler: Scheduler
     resolver: DependencyResolver
     counts: AttemptCounts
-    metering: RuntimeMetrics | None
+    metrics: RuntimeMetrics | None
 
 
-def build_worker(core: Services, executor: Executor, options: WorkerOptions) -> Worker:
+def build_worker(services: Services, executor: Executor, options: WorkerOptions) -> Worker:
     """Return a worker with its pools and all maintenance tasks."""
-    lease = Lease(clock=core.clock)
-    pools = _pools(core, executor, lease, options)
+    lease = Lease(clock=services.clock)
+    pools = _build_pools(services, executor, lease, options)
     guard = LeaseGuard(lease, pools, executor)
-    heartbeat = _heartbeat(core, lease, guard, options)
-    maintenance = Maintenance(core, lease)
+    heartbeat = _build_heartbeat(services, lease, guard, options)
+    maintenance = Maintenance(services, lease)
 
-    def problems() -> dict[str, str]:
+    def collect_errors() -> dict[str, str]:
         errors = maintenance.errors
         if heartbeat.last_error is not None:
             errors["heartbeat"] = heartbeat.last_error
         return {**errors, **options.errors()}
 
-    status = WorkerStatus(core.store, lease, pools, metadata=options.metadata, errors=problems)
+    status = WorkerStatus(services.store, lease, pools, metadata=options.metadata, errors=collect_errors)
     poller = Poller(
-        core=core,
+        services=services,
         lease=lease,
         pools=pools,
         executor=executor,
@@ -82,25 +82,25 @@ def build_worker(core: Services, executor: Executor, options: WorkerOptions) -> 
         status=status,
         on_declared_dead=guard.declared_dead,
     )
-    core.notifier.listener = poller.listener
+    services.notifier.listener = poller.listener
     maintenance.add(
         guard.task,
-        reconcile_task(core, lease, maintenance, executor),
-        rescue_task(core, lease, maintenance, count_lost_attempts=options.count_lost_attempts),
+        reconcile_task(services, lease, maintenance, executor),
+        rescue_task(services, lease, maintenance, count_lost_attempts=options.count_lost_attempts),
         poller.task,
         options.scheduler.task,
-        expiry_task(core),
+        expiry_task(services),
         options.resolver.sweep_task,
-        retention_task(core, options.retention),
-        BacklogRecorder(core).task,
+        retention_task(services, options.retention),
+        BacklogRecorder(services).task,
         options.counts.task,
-        StuckHandlerMonitor(core, pools=pools, running=executor.running).task,
-        UnknownJobs(core, pools=pools).task,
+        StuckHandlerMonitor(services, pools=pools, running=executor.running).task,
+        UnknownJobs(services, pools=pools).task,
     )
-    if options.metering is not None:
-        maintenance.add(options.metering.task)
+    if options.metrics is not None:
+        maintenance.add(options.metrics.task)
     return Worker(
-        core=core,
+        services=services,
         executor=executor,
         pools=pools,
         lease=lease,
@@ -111,20 +111,20 @@ def build_worker(core: Services, executor: Executor, options: WorkerOptions) -> 
     )
 
 
-def worker_metadata(
-    core: Services, declaration: Declaration, *, startup_errors: Mapping[str, str], measures: bool
+def build_worker_metadata(
+    services: Services, declaration: Declaration, *, startup_errors: Mapping[str, str], reports_metrics: bool
 ) -> WorkerMetadata:
     """Return the fields of the worker's row that do not change while it runs."""
-    registry = core.registry
+    registry = services.registry
     return WorkerMetadata(
         jobs={name: version for name, version in registry.versions.items() if f"job {name}" not in startup_errors},
         startup_errors=startup_errors,
-        reports_metrics=measures,
+        reports_metrics=reports_metrics,
         schedules=tuple(declaration.schedules),
         schedules_digest=declaration.digest,
         time_zones=zone_data_version(),
         version=installed_version(),
-        connections=core.store.busy_connections,
+        connections=services.store.busy_connections,
         secret_fields={name: sorted(job.hidden_fields) for name, job in registry.jobs.items() if job.hidden_fields},
         titles={name: job.title for name, job in registry.jobs.items() if job.title},
         display_fields={name: job.display_fields for name, job in registry.jobs.items() if job.display_fields},
@@ -133,18 +133,18 @@ def worker_metadata(
     )
 
 
-def _pools(core: Services, executor: Executor, lease: Lease, options: WorkerOptions) -> list[Pool]:
+def _build_pools(services: Services, executor: Executor, lease: Lease, options: WorkerOptions) -> list[Pool]:
     jobs = options.metadata.jobs
-    candidates = PoisonCandidates(claim_due=options.claim_due, wake=core.notifier.wake)
+    candidates = PoisonCandidates(claim_due=options.claim_due, wake=services.notifier.wake)
     return [
         Pool(
-            core,
+            services,
             name=name,
             options=queue,
             jobs=jobs,
             executor=executor,
             app=options.app,
-            strategy=LimitAwareStrategy(core, queue=name, jobs=jobs),
+            strategy=LimitAwareStrategy(services, queue=name, jobs=jobs),
             claim_due=options.claim_due,
             candidates=candidates,
             owner=lambda: lease.claiming_owner,
@@ -153,15 +153,17 @@ def _pools(core: Services, executor: Executor, lease: Lease, options: WorkerOpti
     ]
 
 
-def _heartbeat(core: Services, lease: Lease, guard: LeaseGuard, options: WorkerOptions) -> Heartbeat | VirtualHeartbeat:
-    if core.clock.is_virtual:
-        return VirtualHeartbeat(core.store, lease)
+def _build_heartbeat(
+    services: Services, lease: Lease, guard: LeaseGuard, options: WorkerOptions
+) -> Heartbeat | VirtualHeartbeat:
+    if services.clock.is_virtual:
+        return VirtualHeartbeat(services.store, lease)
     return Heartbeat(
         lease=lease,
         open_store=options.open_store,
-        clock=core.clock,
+        clock=services.clock,
         on_lost=guard.declared_dead,
         find_blocking_run=options.find_blocking_run,
         exit_when_stuck=options.owns_process,
-        shared=core.store if core.store.has_autocommit else None,
+        shared=services.store if services.store.has_autocommit else None,
     )

@@ -1,14 +1,20 @@
-"""The lease: how long this process may trust its own claims, and when it may declare other workers dead.
+"""The worker's lease, and the detection of dead workers.
 
-All ages are measured with this process's monotonic clock. No two clocks are compared, because clocks are set and
-computers sleep. The age of a lease counts from the moment when the last successful heartbeat was *sent*, so a slow
-answer never makes it look younger.
+The lease determines how long this process may trust its own claims, and when it may
+declare other workers dead.
 
-Another worker is silent for as long as this process has seen no new heartbeat of it. That counts only while this
-process's own heartbeats succeed, so that after an outage everyone has time to send one.
+All ages are measured on this process's monotonic clock. Clocks are never compared with
+each other, because they can be adjusted and computers can sleep. A lease's age counts
+from when the last successful heartbeat was *sent*, so a slow response never makes the
+lease seem newer than it is.
 
-Silence is no proof of death: no thread of a process runs while C code holds Python's interpreter lock. So a worker
-whose lock file is still locked is never dead.
+Another worker counts as silent for as long as this process sees no new heartbeat from
+it. That time is counted only while this process's own heartbeats succeed, so that every
+worker has time to send a heartbeat after an outage.
+
+Silence does not prove death, because no Python thread runs while C code holds the GIL.
+A worker whose lock file is still locked is therefore not declared dead, unless it has
+given up its runs (see `Lease.surrender`).
 """
 
 from __future__ import annotations
@@ -35,61 +41,74 @@ CLAIM_WITHIN_SECONDS = 8.0
 CANCEL_AFTER_SECONDS = 10.0
 ABANDON_AFTER_SECONDS = 14.0
 SEARCH_SECONDS = 30.0
-MOST_FREE = 500
+MAX_STALE_LOCKS = 500
 PAUSE_SECONDS = 2.0
-"""A process that did nothing for so long was suspended, for example because the computer slept."""
+"""A gap between checks that indicates a paused process, as after system sleep."""
 RESUME_SECONDS = 5.0
-"""After that, the process gets so much time for another heartbeat."""
+"""Seconds that a process has to send a heartbeat after such a pause."""
 
 
 class Lease:
-    """The proof that this process is alive. The heartbeat writes it, everything that claims runs reads it."""
+    """A lease, which proves that this process is alive.
+
+    The heartbeat renews the lease, and all code that claims runs checks it.
+    """
 
     def __init__(self, *, clock: Clock) -> None:
         self._clock = clock
-        self._sent_at = self._in_order_since = clock.monotonic()
-        self._looked_at, self._resumed_at = self._sent_at, self._sent_at - RESUME_SECONDS
+        self._sent_at = clock.monotonic()
+        self._healthy_since = self._sent_at
+        self._checked_at = self._sent_at
+        self._resumed_at = self._sent_at - RESUME_SECONDS
         self._seen_since: dict[tuple[str, datetime | None], float] = {}
         self._lock: LockFile | None = None
-        self._living: Set[str] | None = None
-        self._expects_lost_until = self._search_at = self._sent_at
+        self._active_workers: Set[str] | None = None
+        self._expects_lost_until = self._sent_at
+        self._search_at = self._sent_at
         self.owner: str | None = None
-        """The id under which runs are claimed. None while this process has no lease."""
+        """The ID under which runs are claimed, or `None` if there is no lease."""
         self.last_error: str | None = None
-        """Why the latest heartbeat failed."""
+        """The error from the latest heartbeat, or `None` if it succeeded."""
         self.rank = 0
-        """How many older workers there are, as far as that matters: see `store.workers.heartbeat`."""
-        self.gone = set[str]()
-        """Owners of free lock files, of whose death the store knows by now, or who are not in this store."""
+        """The number of older active workers. See `store.workers.heartbeat`."""
+        self.checked_stale_owners: set[str] = set()
+        """The owners of stale lock files that need no further checks.
+
+        Each is either already marked as dead or not registered in this store.
+        """
 
     @property
     def is_leader(self) -> bool:
-        """Whether this worker does what one worker does for all."""
+        """Whether this worker runs the leader-only maintenance tasks."""
         return self.rank == 0
 
     @property
     def is_polling_leader(self) -> bool:
-        """Whether this worker is one of the few that look after the others, make the runs of schedules, and end runs
-        whose time has passed."""
+        """Whether this worker is one of the few that poll on behalf of all workers.
+
+        These workers also monitor the other workers, dispatch scheduled runs, and
+        expire overdue runs.
+        """
         return self.rank < MAX_LEADERS
 
     def start_new(self, worker: WorkerInfo, lock: LockFile) -> None:
-        """Begin a lease with a new owner id."""
+        """Start a lease with a new owner ID."""
         self._lock = lock
-        self._sent_at = self._in_order_since = self._clock.monotonic()
+        self._sent_at = self._clock.monotonic()
+        self._healthy_since = self._sent_at
         self.owner = worker.id
 
-    def renewed(self, sent_at: float) -> None:
+    def record_renewal(self, sent_at: float) -> None:
         if self.age >= CLAIM_WITHIN_SECONDS:
-            self._in_order_since = self._clock.monotonic()
+            self._healthy_since = self._clock.monotonic()
         self._sent_at = sent_at
         if self._lock is not None:
-            self._lock.mark(is_working=True)
+            self._lock.mark(working=True)
 
     def surrender(self) -> None:
-        """Let others take the runs of this process, although it lives."""
+        """Let other workers rescue this process's runs while it is still alive."""
         if self._lock is not None:
-            self._lock.mark(is_working=False)
+            self._lock.mark(working=False)
 
     def end(self) -> None:
         self.owner = None
@@ -98,57 +117,70 @@ class Lease:
             self._lock = None
 
     def now(self) -> float:
-        """Monotonic seconds, in which ages are counted."""
+        """Return the monotonic time, in seconds, against which ages are measured."""
         return self._clock.monotonic()
 
     @property
     def age(self) -> float:
-        """Seconds since the last successful heartbeat was sent. Always 0 under a virtual clock."""
+        """Seconds since the last successful heartbeat was sent.
+
+        The age is always 0 on a virtual clock.
+        """
         return 0.0 if self._clock.is_virtual else self._clock.monotonic() - self._sent_at
 
     def overdue(self) -> float:
-        """The age, but 0 if this process has just stood still: then it first tries another heartbeat. Call it twice a
-        second."""
+        """Return the lease's age, or 0 if this process has just resumed from a pause.
+
+        This gives a resumed process time to send another heartbeat. Call this method
+        twice a second, because it detects a pause from the gap between calls.
+        """
         now = self._clock.monotonic()
-        if now - self._looked_at > PAUSE_SECONDS:
+        if now - self._checked_at > PAUSE_SECONDS:
             self._resumed_at = now
-        self._looked_at = now
+        self._checked_at = now
         return 0.0 if now - self._resumed_at < RESUME_SECONDS else self.age
 
     @property
     def claiming_owner(self) -> str | None:
-        """The id to claim runs under. None while the lease is too old for that."""
+        """The ID to claim runs under, or `None` if the lease is too old to claim."""
         is_fresh = self._clock.is_virtual or self._clock.monotonic() - self._sent_at < CLAIM_WITHIN_SECONDS
         return self.owner if is_fresh else None
 
-    def find_expired(self, workers: Sequence[WorkerInfo], asked_at: float) -> list[WorkerInfo]:
-        """The workers without a new heartbeat for 15 s, except those that are known to live.
+    def find_expired(self, workers: Sequence[WorkerInfo], listed_at: float) -> list[WorkerInfo]:
+        """Return the workers that have been silent for 15 seconds and may be dead.
 
-        None while this process had no lease, or an old one, within the last 15 s: then the database may have been away,
-        or this process. `workers` are all workers, read at `asked_at`. Call it again and again: it remembers what it
-        saw.
+        Return an empty list if this process's own lease was missing or stale within the
+        last 15 seconds, because the database or this process may have been unreachable.
+
+        `workers` must be all workers, as read at `listed_at`. Call this method
+        repeatedly, because it compares heartbeats with those from earlier calls.
         """
         now = self._clock.monotonic()
-        beats = [(worker.id, worker.last_heartbeat_at) for worker in workers]
-        self._seen_since = {beat: self._seen_since.get(beat, now) for beat in beats}
-        if self.claiming_owner is None or now - self._in_order_since < DEAD_AFTER_SECONDS:
+        heartbeats = [(worker.id, worker.last_heartbeat_at) for worker in workers]
+        self._seen_since = {heartbeat: self._seen_since.get(heartbeat, now) for heartbeat in heartbeats}
+        if self.claiming_owner is None or now - self._healthy_since < DEAD_AFTER_SECONDS:
             return []
         return [
             worker
-            for worker, beat in zip(workers, beats, strict=True)
+            for worker, heartbeat in zip(workers, heartbeats, strict=True)
             if not worker.is_dead
             and worker.id != self.owner
-            and asked_at - self._seen_since[beat] >= DEAD_AFTER_SECONDS
+            and listed_at - self._seen_since[heartbeat] >= DEAD_AFTER_SECONDS
             and has_died(worker) is not False
         ]
 
-    def may_have_lost_runs(self, living: Set[str]) -> bool:
-        """Whether to search for lost runs now, which reads all running ones: for a while after the `living` workers
-        have changed, and otherwise now and then."""
+    def may_have_lost_runs(self, active_workers: Set[str]) -> bool:
+        """Return whether it is time to search for lost runs.
+
+        The search reads every running run. It therefore repeats only for a short time
+        after the set of active workers changes, and otherwise runs every 30 seconds.
+        """
         now = self._clock.monotonic()
-        if living != self._living:
+        if active_workers != self._active_workers:
             # A worker that was declared dead may claim runs until its next heartbeat.
-            self._living, self._search_at, self._expects_lost_until = living, now, now + CLAIM_WITHIN_SECONDS
+            self._active_workers = active_workers
+            self._search_at = now
+            self._expects_lost_until = now + CLAIM_WITHIN_SECONDS
         return now >= self._search_at
 
     def mark_no_lost_runs(self) -> None:
@@ -160,25 +192,26 @@ class Lease:
 
 
 class LockFile:
-    """A file that this process keeps locked as long as its lease lasts. The kernel releases the lock when the process
-    dies.
+    """A file that this process keeps locked for the duration of its lease.
 
-    It uses `flock`, because record locks are lost when any descriptor of the file is closed. The file is empty as long
-    as the process works on its runs.
+    The kernel releases the lock when the process dies. The lock uses `flock`, because
+    POSIX record locks are lost when any descriptor for the file is closed. The file is
+    empty unless the process has surrendered its runs.
     """
 
     def __init__(self, owner: str) -> None:
-        folder = lock_directory()
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self.path, new = folder / f"{owner}.lock", folder / f"{owner}.new"
-        self._file: TextIO | None = new.open("w")
+        directory = lock_directory()
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.path = directory / f"{owner}.lock"
+        temporary = directory / f"{owner}.new"
+        self._file: TextIO | None = temporary.open("w")
         _lock(self._file)
-        new.rename(self.path)  # nobody ever sees it unlocked
-        _held.add(self)
+        temporary.rename(self.path)  # Renaming after locking means that no process ever sees the file unlocked.
+        _held_locks.add(self)
 
-    def mark(self, *, is_working: bool) -> None:
+    def mark(self, *, working: bool) -> None:
         with suppress(OSError):
-            os.truncate(self.path, 0 if is_working else 1)
+            os.truncate(self.path, 0 if working else 1)
 
     def release(self) -> None:
         with suppress(OSError):
@@ -191,16 +224,16 @@ class LockFile:
             self._file = None
 
 
-_held = WeakSet[LockFile]()
+_held_locks: WeakSet[LockFile] = WeakSet()
 
 
-def _leave_to_parent() -> None:
-    """A process that a handler forks may outlive the worker, and must not keep its files locked."""
-    for lock in _held:
+def _close_inherited_locks() -> None:
+    """Close inherited lock files, because a forked process may outlive the worker."""
+    for lock in _held_locks:
         lock.close()
 
 
-os.register_at_fork(after_in_child=_leave_to_parent)
+os.register_at_fork(after_in_child=_close_inherited_locks)
 
 
 def lock_directory() -> Path:
@@ -208,24 +241,29 @@ def lock_directory() -> Path:
 
 
 def has_died(worker: WorkerInfo) -> bool | None:
-    """Whether the process of this worker has died: its lock file exists and is not locked. None if this process cannot
-    tell, or if that one lives and has given up its runs.
+    """Return whether the worker's lock file exists and is unlocked, proving its death.
 
-    It can tell this of workers of this host, started since the last boot. A missing file proves nothing, because the
-    worker may run in a container with another /tmp.
+    Return `None` if that cannot be determined, or if the worker is alive but has
+    surrendered its runs.
+
+    The check works only for workers that started on this host since the last boot. A
+    missing file proves nothing, because the worker may be in a container with a
+    different /tmp.
     """
     if worker.lock_path is None or worker.host != host_name() or worker.boot_id != boot_id():
         return None
     try:
         with Path(worker.lock_path).open("r") as file:
-            return _lock(file) or (None if os.fstat(file.fileno()).st_size else False)
-    except (OSError, ValueError):  # a ValueError: a damaged row, whose path no file can have
+            if _lock(file):
+                return True
+            return None if os.fstat(file.fileno()).st_size else False
+    except (OSError, ValueError):  # A corrupt row with an invalid path causes the `ValueError`.
         return None
 
 
 def _lock(file: TextIO) -> bool:
-    """Lock a file. False if another process has locked it."""
-    import fcntl  # not on Windows, where clients import this module
+    """Lock the file, or return `False` if another process holds the lock."""
+    import fcntl  # Clients import this module on Windows, which has no `fcntl`.
 
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -234,21 +272,24 @@ def _lock(file: TextIO) -> bool:
     return True
 
 
-def find_stale_locks(but: Container[str]) -> list[str]:
-    """The owners of lock files that no process holds any more, at most `MOST_FREE` of them."""
-    found: list[str] = []
+def find_stale_locks(exclude: Container[str]) -> list[str]:
+    """Return the owners of up to `MAX_STALE_LOCKS` lock files that no process holds."""
+    owners: list[str] = []
     for path in lock_directory().glob("*.lock"):
-        if path.stem not in but:
+        if path.stem not in exclude:
             with suppress(OSError), path.open("r") as file:
                 if _lock(file):
-                    found.append(path.stem)
-        if len(found) == MOST_FREE:
+                    owners.append(path.stem)
+        if len(owners) == MAX_STALE_LOCKS:
             break
-    return found
+    return owners
 
 
 def remove_lock_file(worker: WorkerInfo) -> None:
-    """Delete the lock file of a dead worker of this host. Never deletes another file that a database names."""
+    """Delete the lock file of a dead worker on this host.
+
+    The path comes from the database, so paths outside the lock directory are ignored.
+    """
     path = Path(worker.lock_path or "")
     if path.parent == lock_directory():
         with suppress(OSError, ValueError):
@@ -256,13 +297,13 @@ def remove_lock_file(worker: WorkerInfo) -> None:
 
 
 def new_worker(lock_path: Path) -> WorkerInfo:
-    """Describe this process. The owner id is the name of its lock file."""
+    """Describe this process, using the name of its lock file as the owner ID."""
     return WorkerInfo(id=lock_path.stem, host=host_name(), boot_id=boot_id(), pid=os.getpid(), lock_path=str(lock_path))
 
 
 def new_owner_id() -> str:
-    """A new owner id that shows on which host it runs."""
-    short_host = "".join(c for c in host_name().split(".")[0] if c.isalnum() or c in "-_")[:20] or "host"
+    """Return a new owner ID that includes the host name and process ID."""
+    short_host = "".join(char for char in host_name().split(".")[0] if char.isalnum() or char in "-_")[:20] or "host"
     return f"{short_host}-{os.getpid()}-{new_id()[-12:]}"
 
 
@@ -271,7 +312,7 @@ def host_name() -> str:
 
 
 def boot_id() -> str:
-    """The id of this boot. Empty where the system has none."""
+    """Return the system's boot ID, or an empty string if it has none."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     except OSError:

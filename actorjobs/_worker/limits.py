@@ -1,4 +1,4 @@
-"""Claim runs that are subject to limits or fair scheduling."""
+"""Claim runs that are subject to limits or fair queueing."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ CHECK_INTERVAL = 1.0
 
 
 class LimitAwareStrategy:
-    """The engine's `ClaimStrategy`: claims by partition only where a limit may apply."""
+    """The engine's `ClaimStrategy`, which claims by partition if a limit may apply."""
 
-    def __init__(self, core: Services, *, queue: str, jobs: Mapping[str, int]) -> None:
-        self._clock = core.clock
-        self._notifier = core.notifier
-        self._lanes = core.registry.partitions
+    def __init__(self, services: Services, *, queue: str, jobs: Mapping[str, int]) -> None:
+        self._clock = services.clock
+        self._notifier = services.notifier
+        self._partitions = services.registry.partitions
         self._queue = queue
-        self._unlimited_jobs = {job: version for job, version in jobs.items() if not self._lanes.is_limited(job)}
-        self._related_queues = sorted({queue, *self._lanes.governed})
+        self._unlimited_jobs = {job: version for job, version in jobs.items() if not self._partitions.is_limited(job)}
+        self._related_queues = sorted({queue, *self._partitions.partitioned_queues})
         """The queues whose runs may share a limit with the runs of this queue."""
         self._next_check = 0.0
         self.is_expensive = False
 
     async def claim(self, request: ClaimRequest, send: Callable[[ClaimRequest], Awaitable[ClaimResult]]) -> ClaimResult:
         # Operators can add and remove limits at any time.
-        self.is_expensive = self._lanes.has_any and self._lanes.governs(self._queue)
+        self.is_expensive = self._partitions.has_any and self._partitions.is_partitioned(self._queue)
         if self.is_expensive:
             return await send(replace(request, partitioned=True))
         if self._clock.monotonic() >= self._next_check and self._notifier.may_have_limited(self._queue):
             result = await send(replace(request, partitioned=True))
-            if result.claims or result.next_due == 0:  # there may be more
+            if result.claims or result.next_due == 0:  # There may be more limited runs.
                 return result
             self._next_check = self._clock.monotonic() + CHECK_INTERVAL
         return await send(replace(request, jobs=self._unlimited_jobs))

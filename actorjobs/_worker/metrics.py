@@ -1,6 +1,7 @@
-"""Measures an open runtime: its runs as they happen, its pools and its broker every second.
+"""Collect the metrics of an open runtime.
 
-Without an OpenTelemetry SDK nothing of this exists.
+Runs are measured as they happen, and the pools and the broker are sampled every second.
+Nothing here is instantiated without an OpenTelemetry SDK.
 """
 
 from __future__ import annotations
@@ -27,10 +28,13 @@ from actorjobs.telemetry._metrics.runs import RunMetrics
 POLL_INTERVAL = 1.0
 
 BACKLOG_SECONDS = 10.0
-REST_FACTOR = 20.0
-"""After counting for a second it waits for 20: the counting must not slow the store down."""
+BACKOFF_FACTOR = 20.0
+"""The minimum interval between backlog counts, as a multiple of the query time.
+
+This keeps the counting from slowing down the store.
+"""
 STALE_SECONDS = 45.0
-"""Numbers that are late by this much are no longer reported."""
+"""Seconds by which a backlog count may be overdue before it is no longer reported."""
 
 Settle = Callable[[Settlement], "asyncio.Future[RunState | None]"]
 
@@ -49,7 +53,7 @@ class RuntimeMetrics(Subscriber):
         destination: Destination,
         tenants: Collection[str],
     ) -> None:
-        """`dropped()` is how many observations have been dropped so far."""
+        """Create the metrics. `dropped()` returns the total of dropped observations."""
         self.runs = RunMetrics(meters, destination=destination, tenants=tenants)
         self._meters = meters
         self._store = store
@@ -57,10 +61,10 @@ class RuntimeMetrics(Subscriber):
         self._worker = worker
         self._dropped = dropped
         self._is_timing = False
-        self._counted: dict[str, int] = {}
+        self._totals: dict[str, int] = {}
         self._reading: Reading = {}
         self._backlog = BacklogMeter(store=store, owner=self._owner)
-        self._looking = Background(name="actorjobs-metering", work=self._keep_looking)
+        self._sampler = Background(name="actorjobs-metrics", work=self._sample_forever)
 
     @property
     def task(self) -> MaintenanceTask:
@@ -72,130 +76,145 @@ class RuntimeMetrics(Subscriber):
 
     def start(self) -> None:
         self._meters.attach(self._read)
-        self._looking.start()
+        self._sampler.start()
 
     async def stop(self) -> None:
-        await self._looking.stop()
-        self._count_news()
+        await self._sampler.stop()
+        self._export_counters()
         self._meters.detach(self._read)
 
     def _read(self) -> Reading:
         return self._reading
 
-    def settling(self, settle: Settle) -> Settle:
-        """The same `settle`, measured: one at a time, because those that wait together share a commit."""
+    def instrument_settle(self, settle: Settle) -> Settle:
+        """Wrap `settle` to measure its latency.
 
-        def measured(settlement: Settlement) -> asyncio.Future[RunState | None]:
+        Only one settlement is timed at a time, because concurrent settlements share a
+        commit.
+        """
+
+        def timed_settle(settlement: Settlement) -> asyncio.Future[RunState | None]:
             settled = settle(settlement)
             if not self._is_timing:
                 self._is_timing = True
-                settled.add_done_callback(partial(self._recorded, settlement.claim.queue, time.perf_counter()))
+                settled.add_done_callback(partial(self._record_latency, settlement.claim.queue, time.perf_counter()))
             return settled
 
-        return measured
+        return timed_settle
 
-    def _recorded(self, queue: str, began: float, settled: asyncio.Future[RunState | None]) -> None:
+    def _record_latency(self, queue: str, started_at: float, settled: asyncio.Future[RunState | None]) -> None:
         self._is_timing = False
         error = asyncio.CancelledError() if settled.cancelled() else settled.exception()
-        self.runs.recorded(queue, time.perf_counter() - began, error)
+        self.runs.record_commit(queue, time.perf_counter() - started_at, error)
 
     def started(self, claim: Claim) -> None:
-        self.runs.started(claim)
+        self.runs.record_start(claim)
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
-        self.runs.settled(settlement, state)
+        self.runs.record_settlement(settlement, state)
 
     def changed(self, change: Observation) -> None:
-        """Count the runs that ended without an attempt."""
+        """Count the runs that finished without an attempt."""
         if change.event in ("canceled", "dead_lettered", "expired") and change.queue and change.job and change.state:
-            self.runs.ended(change.queue, change.job, change.tenant, change.state)
+            self.runs.record_finished(change.queue, change.job, change.tenant, change.state)
 
-    async def _keep_looking(self) -> None:
+    async def _sample_forever(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            self._look()
+            self._sample()
             due = loop.time() + POLL_INTERVAL
             await asyncio.sleep(POLL_INTERVAL)
             self._meters.record(metrics.LOOP_LAG, max(loop.time() - due, 0.0))
 
-    def _look(self) -> None:
-        self._count_news()
-        self._reading = {**self._worker_now(), **self._broker_now(), **self._backlog.reading()}
+    def _sample(self) -> None:
+        self._export_counters()
+        self._reading = {**self._read_worker(), **self._read_broker(), **self._backlog.reading()}
 
-    def _count_news(self) -> None:
-        """Add what other parts have counted since the last look."""
-        self._count_up(metrics.OBSERVATIONS_DROPPED, (), self._dropped())
-        for duty in self._duties():
-            self._count_up(metrics.SWEEPS, (duty.name, "done"), duty.calls - duty.failures)
-            self._count_up(metrics.SWEEPS, (duty.name, "failed"), duty.failures)
-        figures = self._broker.stats
-        if figures is not None:
-            for outcome, count in figures.notifications.items():
-                self._count_up(metrics.BROKER_NOTIFICATIONS, (outcome,), count)
+    def _export_counters(self) -> None:
+        """Export the increase in other components' counters since the last sample."""
+        self._export_counter(metrics.OBSERVATIONS_DROPPED, (), self._dropped())
+        for periodic in self._periodics():
+            self._export_counter(metrics.SWEEPS, (periodic.name, "done"), periodic.calls - periodic.failures)
+            self._export_counter(metrics.SWEEPS, (periodic.name, "failed"), periodic.failures)
+        stats = self._broker.stats
+        if stats is not None:
+            for outcome, count in stats.notifications.items():
+                self._export_counter(metrics.BROKER_NOTIFICATIONS, (outcome,), count)
 
-    def _count_up(self, metric: metrics.Metric, values: Values, count: int) -> None:
+    def _export_counter(self, metric: metrics.Metric, values: Values, count: int) -> None:
         key = f"{metric.name} {values}"
-        self._meters.count(metric, values, count - self._counted.get(key, 0))
-        self._counted[key] = count
+        self._meters.count(metric, values, count - self._totals.get(key, 0))
+        self._totals[key] = count
 
-    def _duties(self) -> Collection[Periodic]:
+    def _periodics(self) -> Collection[Periodic]:
         worker = self._worker()
         return [] if worker is None else worker.maintenance.periodics.values()
 
-    def _worker_now(self) -> Reading:
+    def _read_worker(self) -> Reading:
         worker = self._worker()
         pools = [] if worker is None else [pool.statistics() for pool in worker.pools]
-        failing: dict[Values, float] = {} if worker is None else {(part,): 1.0 for part in worker.status.health}
+        failing: dict[Values, float] = (
+            {} if worker is None else {(component,): 1.0 for component in worker.status.health}
+        )
         slots: dict[Values, float] = {(pool.queue, "busy"): pool.busy for pool in pools}
         slots |= {(pool.queue, "settling"): pool.settling for pool in pools}
         return {
             metrics.SLOTS: slots,
             metrics.SLOTS_LIMIT: {(pool.queue,): pool.concurrency for pool in pools},
             metrics.MAILBOX_SIZE: {(pool.queue,): pool.mailbox for pool in pools},
-            metrics.WORKER_ERRORS: {(duty.name,): 0.0 for duty in self._duties()} | failing,
+            metrics.WORKER_ERRORS: {(periodic.name,): 0.0 for periodic in self._periodics()} | failing,
             metrics.SWEEP_DURATION: {
-                (duty.name,): duty.last_seconds for duty in self._duties() if duty.last_seconds is not None
+                (periodic.name,): periodic.last_seconds
+                for periodic in self._periodics()
+                if periodic.last_seconds is not None
             },
         }
 
-    def _broker_now(self) -> Reading:
-        figures = self._broker.stats
-        if figures is None:
+    def _read_broker(self) -> Reading:
+        stats = self._broker.stats
+        if stats is None:
             return {}
         return {
-            metrics.BROKER_CONNECTED: {(): int(figures.is_connected)},
-            metrics.BROKER_BLOCKED: {(): int(figures.is_blocked)},
+            metrics.BROKER_CONNECTED: {(): int(stats.is_connected)},
+            metrics.BROKER_BLOCKED: {(): int(stats.is_blocked)},
         }
 
 
 class BacklogMeter:
-    """Counts the runs of each queue by state. One worker does it for all: the one that has held its lease for the
-    longest."""
+    """A meter that counts each queue's runs by state.
+
+    Only the worker that has held its lease the longest does the counting.
+    """
 
     def __init__(self, *, store: Store, owner: Callable[[], str | None]) -> None:
-        """`owner()` is this worker's id while its lease is valid."""
+        """Create the meter.
+
+        `owner()` returns the worker's ID while its lease is valid.
+        """
         self._store = store
         self._owner = owner
         self._backlog: Backlog | None = None
         self._schedule_delay = 0.0
-        self._fresh_until = self._rests_until = 0.0
+        self._fresh_until = 0.0
+        self._next_count_at = 0.0
 
     async def count(self) -> None:
-        """Count, if this worker is the one to do it."""
+        """Count the backlog if this worker is the metrics leader."""
         now = time.monotonic()
-        if now < self._rests_until:
+        if now < self._next_count_at:
             return
-        if (owner := self._owner()) is None or owner != await self._store.workers.find_metrics_leader():
+        owner = self._owner()
+        if owner is None or owner != await self._store.workers.find_metrics_leader():
             self._backlog = None
             return
         self._schedule_delay = max((await self._store.schedules.overdue()).values(), default=0.0)
         self._backlog = await self._store.queues.backlog()
-        took = time.monotonic() - now
-        self._rests_until = now + REST_FACTOR * took
-        self._fresh_until = self._rests_until + STALE_SECONDS
+        elapsed = time.monotonic() - now
+        self._next_count_at = now + BACKOFF_FACTOR * elapsed
+        self._fresh_until = self._next_count_at + STALE_SECONDS
 
     def reading(self) -> Reading:
-        """The latest numbers; empty where another worker reports them."""
+        """Return the latest counts, unless they are stale or reported elsewhere."""
         backlog = self._backlog
         if backlog is None or time.monotonic() > self._fresh_until:
             return {}

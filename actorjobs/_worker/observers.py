@@ -1,5 +1,7 @@
-"""Tells the application's observers what happens, in order. Each has a task of its own, so that a slow one does not
-delay the others."""
+"""Deliver observations to the application's observers, in order.
+
+Each observer has its own task, so that a slow observer does not delay the others.
+"""
 
 from __future__ import annotations
 
@@ -23,22 +25,25 @@ from actorjobs._tasks import start_task
 
 logger = logging.getLogger("actorjobs.observers")
 
-MOST_WAITING: Final = 10_000
-"""Observations that may wait for a slow observer. Beyond that the oldest are dropped and counted."""
+MAX_PENDING: Final = 10_000
+"""The maximum number of pending observations per observer.
 
-ANSWER_SECONDS: Final = 5.0
-CANCEL_SECONDS: Final = 2.0
-"""How long a canceled call may take to end."""
+Beyond this number, the oldest observations are dropped and counted.
+"""
+
+CALL_TIMEOUT: Final = 5.0
+CANCEL_TIMEOUT: Final = 2.0
+"""Seconds that a canceled call has to finish."""
 CLOSE_SECONDS: Final = 2.0
 
-QUICK_SECONDS: Final = 0.1
-"""A plain function that blocks the event loop for longer is logged."""
+SLOW_OBSERVER_SECONDS: Final = 0.1
+"""The time for which a synchronous observer may block the loop without a warning."""
 TURN_SECONDS: Final = 0.01
-"""After calling plain functions for so long, let other tasks run."""
+"""Seconds of synchronous observer calls after which other tasks get to run."""
 
 
 class Observers(Subscriber):
-    """The application's observers. Each gets everything as an `Observation`."""
+    """A subscriber that passes each change to the observers as an `Observation`."""
 
     def __init__(self, observers: Sequence[Observer], clock: Clock) -> None:
         self._listeners = tuple(_Listener(observer) for observer in observers)
@@ -46,22 +51,28 @@ class Observers(Subscriber):
 
     @property
     def dropped(self) -> int:
-        """How many observations did not reach an observer."""
+        """The number of observations that did not reach an observer."""
         return sum(listener.dropped for listener in self._listeners)
 
     def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool) -> None:
         if in_tx:
             return
-        for envelope, answer in dispatches:
-            event = "replaced" if answer.replaced else "existing" if answer.existing else "accepted"
-            self._tell(event, answer.run_id, envelope)
+        for envelope, result in dispatches:
+            if result.replaced:
+                event = "replaced"
+            elif result.existing:
+                event = "existing"
+            else:
+                event = "accepted"
+            self._publish(event, result.run_id, envelope)
 
     def started(self, claim: Claim) -> None:
-        self._tell("started", claim.run_id, claim, state=RunState.RUNNING, attempt=claim.attempt)
+        self._publish("started", claim.run_id, claim, state=RunState.RUNNING, attempt=claim.attempt)
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
-        claim, error = settlement.claim, settlement.error
-        self._tell(
+        claim = settlement.claim
+        error = settlement.error
+        self._publish(
             "stale" if state is None else settlement.outcome.value,
             claim.run_id,
             claim,
@@ -73,15 +84,15 @@ class Observers(Subscriber):
 
     def changed(self, change: Observation) -> None:
         for listener in self._listeners:
-            listener.tell(change)
+            listener.enqueue(change)
 
-    def _tell(self, event: str, run_id: str, of: Envelope | Claim, **facts: Any) -> None:
+    def _publish(self, event: str, run_id: str, source: Envelope | Claim, **fields: Any) -> None:
         if self._listeners:
-            facts |= {"job": of.job, "queue": of.queue, "tenant": of.tenant}
-            self.changed(Observation(event=event, at=self._clock.now(), run_id=run_id, **facts))
+            fields |= {"job": source.job, "queue": source.queue, "tenant": source.tenant}
+            self.changed(Observation(event=event, at=self._clock.now(), run_id=run_id, **fields))
 
     async def close(self) -> None:
-        """Give the observers a moment to get the rest."""
+        """Wait briefly for the observers to process the remaining observations."""
         await asyncio.gather(*(listener.close() for listener in self._listeners))
 
 
@@ -90,106 +101,112 @@ class _Listener:
 
     def __init__(self, observer: Observer) -> None:
         self._observer = observer
-        self._name = _name_of(observer)
-        self._waiting: deque[Observation] = deque(maxlen=MOST_WAITING)
+        self._name = _get_observer_name(observer)
+        self._waiting: deque[Observation] = deque(maxlen=MAX_PENDING)
         self._task: asyncio.Task[None] | None = None
-        self._left: asyncio.Task[BaseException | None] | None = None
+        self._abandoned_call: asyncio.Task[BaseException | None] | None = None
         self._was_slow = False
         self.dropped = 0
 
-    def tell(self, observation: Observation) -> None:
-        if self._left is not None and not self._left.done():
+    def enqueue(self, observation: Observation) -> None:
+        if self._abandoned_call is not None and not self._abandoned_call.done():
             self.dropped += 1
             return
-        self.dropped += len(self._waiting) == MOST_WAITING
+        self.dropped += len(self._waiting) == MAX_PENDING
         self._waiting.append(observation)
         if self._task is None:
-            # Its own context: an observer must not inherit the tenant of the first event.
+            # Use an empty context, so that the observer does not inherit the first event's tenant.
             self._task = start_task(self._run(), name="observer", context=Context())
 
     async def close(self) -> None:
         task = self._task
         if task is not None and (await asyncio.wait({task}, timeout=CLOSE_SECONDS))[1]:
             task.cancel()
-            await asyncio.wait({task})  # no longer than CANCEL_SECONDS
+            await asyncio.wait({task})  # This takes at most `CANCEL_TIMEOUT` seconds.
 
     async def _run(self) -> None:
         try:
-            turn_ends = time.monotonic() + TURN_SECONDS
+            yield_at = time.monotonic() + TURN_SECONDS
             while self._waiting:
                 await self._call(self._waiting.popleft())
-                if time.monotonic() > turn_ends:
+                if time.monotonic() > yield_at:
                     await asyncio.sleep(0)
-                    turn_ends = time.monotonic() + TURN_SECONDS
+                    yield_at = time.monotonic() + TURN_SECONDS
         finally:
             self._task = None
 
     async def _call(self, observation: Observation) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
-            answer = self._observer(observation)
-        except BaseException as error:  # also SystemExit and KeyboardInterrupt, which would end the event loop
+            result = self._observer(observation)
+        except BaseException as error:
+            # This includes `SystemExit` and `KeyboardInterrupt`, which would stop the event loop.
             self._log_failure(observation, error)
             return
         finally:
-            self._check_quick(time.monotonic() - began)
-        if inspect.isawaitable(answer):
-            await self._wait_for(answer, observation)
+            self._warn_if_slow(time.monotonic() - started_at)
+        if inspect.isawaitable(result):
+            await self._wait_for(result, observation)
 
-    async def _wait_for(self, answer: Awaitable[None], observation: Observation) -> None:
-        call = start_task(_outcome(answer), name=f"observer {self._name}")
+    async def _wait_for(self, awaitable: Awaitable[None], observation: Observation) -> None:
+        call = start_task(_capture_error(awaitable), name=f"observer {self._name}")
         try:
-            is_late = bool((await asyncio.wait({call}, timeout=ANSWER_SECONDS))[1])
-        finally:  # also when the observer is closed meanwhile
+            is_late = bool((await asyncio.wait({call}, timeout=CALL_TIMEOUT))[1])
+        finally:  # This also runs if the listener is closed during the wait.
             if not call.done():
                 await self._cancel(call)
-        if call is self._left:
+        if call is self._abandoned_call:
             return
         error = call.result()
         if is_late:
-            where, error = error, TimeoutError(f"took longer than {ANSWER_SECONDS:g} s")
-            error.__cause__ = where
+            cause = error
+            error = TimeoutError(f"The observer did not finish within {CALL_TIMEOUT:g} s.")
+            error.__cause__ = cause
         if error is not None:
             self._log_failure(observation, error)
 
     async def _cancel(self, call: asyncio.Task[BaseException | None]) -> None:
-        """End the call, or give it up."""
+        """Cancel the call, and abandon it if it does not stop."""
         call.cancel()
         try:
-            await asyncio.wait({call}, timeout=CANCEL_SECONDS)
+            await asyncio.wait({call}, timeout=CANCEL_TIMEOUT)
         finally:
             if not call.done():
-                self._left = call
+                self._abandoned_call = call
                 self.dropped += len(self._waiting)
                 self._waiting.clear()
                 logger.error(
-                    "the observer %s was canceled and went on regardless: it is told nothing until it has ended",
+                    "Observer %s ignored its cancellation. Its observations will be dropped until the call finishes.",
                     self._name,
                 )
 
     def _log_failure(self, observation: Observation, error: BaseException) -> None:
-        logger.error("an observer failed on %r: %s", observation.event, self._name, exc_info=error)
+        logger.error("Observer %s failed on event %r", self._name, observation.event, exc_info=error)
 
-    def _check_quick(self, taken: float) -> None:
-        if taken > QUICK_SECONDS and not self._was_slow:
+    def _warn_if_slow(self, seconds: float) -> None:
+        if seconds > SLOW_OBSERVER_SECONDS and not self._was_slow:
             self._was_slow = True
             logger.warning(
-                "the observer %s held up the event loop for %.1f s, and may do so again: make it an async function, "
-                "or have it hand on what takes long",
+                "Observer %s blocked the event loop for %.1f s and may do so again. Make it an async function, "
+                "or move the slow work off the event loop.",
                 self._name,
-                taken,
+                seconds,
             )
 
 
-def _name_of(observer: Observer) -> str:
+def _get_observer_name(observer: Observer) -> str:
     function = observer.func if isinstance(observer, partial) else observer
     return str(getattr(function, "__qualname__", type(function).__qualname__))
 
 
-async def _outcome(answer: Awaitable[None]) -> BaseException | None:
-    """The error, if there was one. A SystemExit that leaves a task would end the event loop."""
+async def _capture_error(awaitable: Awaitable[None]) -> BaseException | None:
+    """Await the observer, and return its error if it raises.
+
+    The error is returned because a `SystemExit` that escapes a task would stop the
+    event loop.
+    """
     try:
-        await call_with_hooks(lambda: answer)
+        await call_with_hooks(lambda: awaitable)
     except BaseException as error:
         return error
     return None

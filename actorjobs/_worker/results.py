@@ -14,21 +14,21 @@ from actorjobs._support.clock import Clock
 from actorjobs._tasks import Background
 from actorjobs.errors import NoRuntime, StoreUnavailable
 
-FIRST_POLL_SECONDS = 0.02
-LAST_POLL_SECONDS = 0.25
+MIN_POLL_INTERVAL = 0.02
+MAX_POLL_INTERVAL = 0.25
 
 
 class Results(Subscriber):
-    """The callers in this process that wait for runs to finish.
+    """The callers in this process that are waiting for runs to finish.
 
-    Runs that finish here need no query. A single poll covers all the others.
+    Runs that finish in this process need no query. A single poll covers all other runs.
     """
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._clock = clock
         self._waiting: dict[str, set[asyncio.Future[None]]] = {}
-        self._is_needed = asyncio.Event()
+        self._has_waiters = asyncio.Event()
         self._is_closed = False
         self._polling = Background(name="actorjobs-results", work=self._poll)
 
@@ -41,7 +41,10 @@ class Results(Subscriber):
             self._wake(change.run_id)
 
     def _wake(self, run_id: str) -> None:
-        """The run has ended, or was deleted: reading it then raises `RunNotFound`."""
+        """Wake the callers that are waiting for a finished or deleted run.
+
+        If the run was deleted, each caller's next read raises `RunNotFound`.
+        """
         for future in self._waiting.pop(run_id, ()):
             if not future.done():
                 future.set_result(None)
@@ -55,19 +58,19 @@ class Results(Subscriber):
             NoRuntime: The runtime was closed.
         """
         if self._is_closed:
-            raise _closed()
+            raise _closed_error()
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
         waiting = self._waiting.setdefault(run_id, set())
         waiting.add(future)
-        self._is_needed.set()
+        self._has_waiters.set()
         timers = [] if timeout is None else [self._clock.call_later(timeout, future.cancel)]
-        if timeout is not None and self._clock.is_virtual:  # a virtual clock may never advance
+        if timeout is not None and self._clock.is_virtual:  # A virtual clock may never advance.
             timers.append(loop.call_later(timeout, future.cancel))
         try:
             await asyncio.wait({future})
             if not future.cancelled():
-                future.result()  # raises if the runtime was closed
+                future.result()  # This raises if the runtime was closed.
             return not future.cancelled()
         finally:
             for timer in timers:
@@ -80,32 +83,32 @@ class Results(Subscriber):
         self._polling.start()
 
     async def close(self) -> None:
-        """End all waiting with an error."""
+        """Stop polling, and fail every pending wait with `NoRuntime`."""
         self._is_closed = True
         await self._polling.stop()
         for future in [future for waiting in self._waiting.values() for future in waiting]:
             if not future.done():
-                future.set_exception(_closed())
+                future.set_exception(_closed_error())
 
     async def _poll(self) -> None:
-        """Ask for the runs that end in other processes."""
+        """Poll for runs that finish in other processes."""
         while True:
-            await self._is_needed.wait()
-            pause = FIRST_POLL_SECONDS
+            await self._has_waiters.wait()
+            interval = MIN_POLL_INTERVAL
             while self._waiting:
-                # real time even under a virtual clock, because other processes are polled
-                await asyncio.sleep(pause)
-                pause = min(pause * 1.5, LAST_POLL_SECONDS)
+                # Sleep in real time even on a virtual clock, because other processes run in real time.
+                await asyncio.sleep(interval)
+                interval = min(interval * 1.5, MAX_POLL_INTERVAL)
                 with suppress(StoreUnavailable):
-                    asked = list(self._waiting)
-                    states = await self._store.runs.states(asked)
-                    waiting = [run_id for run_id in asked if states.get(run_id) is RunState.SCHEDULED]
-                    stopped = await self._store.dependencies.find_failed(waiting) if waiting else ()
-                    for run_id in asked:
-                        if states.get(run_id) in (None, *TERMINAL) or run_id in stopped:
+                    run_ids = list(self._waiting)
+                    states = await self._store.runs.states(run_ids)
+                    scheduled = [run_id for run_id in run_ids if states.get(run_id) is RunState.SCHEDULED]
+                    blocked = await self._store.dependencies.find_failed(scheduled) if scheduled else ()
+                    for run_id in run_ids:
+                        if states.get(run_id) in (None, *TERMINAL) or run_id in blocked:
                             self._wake(run_id)
-            self._is_needed.clear()
+            self._has_waiters.clear()
 
 
-def _closed() -> NoRuntime:
-    return NoRuntime("the runtime was closed while somebody waited for a run: the run is kept, and its result too")
+def _closed_error() -> NoRuntime:
+    return NoRuntime("The runtime was closed while waiting for a run. The run and its result remain in the store.")

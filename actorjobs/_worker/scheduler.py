@@ -1,4 +1,8 @@
-"""Makes the runs of schedules. Every worker does so, and none of them leads: the store gives each tick to one."""
+"""Dispatch the runs of schedules.
+
+Several workers may do this concurrently, because the store assigns each tick to exactly
+one worker.
+"""
 
 from __future__ import annotations
 
@@ -10,30 +14,39 @@ from actorjobs._engine.services import Services
 from actorjobs._model.run import RunState
 from actorjobs._store.records import TickResult
 from actorjobs._store.schedules import Declaration
+from actorjobs._support.text import plural
 from actorjobs._worker.maintenance.task import MaintenanceTask
 from actorjobs._worker.metrics import RuntimeMetrics
 
 logger = logging.getLogger("actorjobs.schedules")
 
 TICK_INTERVAL = 1.0
-TOGETHER = 250
-"""Schedules in one transaction."""
-MOST_AT_ONCE = 20 * TOGETHER
-DECLARED_AGAIN_SECONDS = 60.0
-"""After a release was taken back, its last worker may end after the older ones have started."""
+TICK_BATCH_SIZE = 250
+"""The number of schedules per transaction."""
+MAX_SCHEDULES_PER_POLL = 20 * TICK_BATCH_SIZE
+REDECLARE_INTERVAL = 60.0
+"""Seconds between redeclarations of the schedules.
+
+Declaring them once at startup is not enough. When a deploy is rolled back, workers of
+the newer version may still be running when the workers of the older version start.
+"""
 
 
 class Scheduler:
-    """Looks for ticks that are due."""
+    """The maintenance task that polls for due ticks."""
 
-    def __init__(self, core: Services, *, declaration: Declaration, metering: RuntimeMetrics | None) -> None:
-        """`declaration` has the schedules in the code of this application: those of others are left to them."""
-        self._store = core.store
-        self._clock = core.clock
-        self._events = core.events
+    def __init__(self, services: Services, *, declaration: Declaration, metrics: RuntimeMetrics | None) -> None:
+        """Create the scheduler.
+
+        `declaration` holds the schedules defined in this application's code. Schedules
+        that other applications declare are left to those applications.
+        """
+        self._store = services.store
+        self._clock = services.clock
+        self._events = services.events
         self._declaration = declaration
-        self._declared_at = core.clock.monotonic()
-        self._metering = metering
+        self._declared_at = services.clock.monotonic()
+        self._metrics = metrics
 
     @property
     def task(self) -> MaintenanceTask:
@@ -47,35 +60,38 @@ class Scheduler:
         )
 
     async def poll(self) -> bool | float | None:
-        """Make the runs that are due. True if there may be more, otherwise the seconds until the next tick."""
-        if self._clock.monotonic() - self._declared_at > DECLARED_AGAIN_SECONDS:
+        """Dispatch the runs that are due.
+
+        Return `True` if there may be more, or else the seconds until the next tick.
+        """
+        if self._clock.monotonic() - self._declared_at > REDECLARE_INTERVAL:
             self._declared_at = self._clock.monotonic()
             log_missed_ticks(await self._store.schedules.declare(self._declaration, redeclare=True))
         due = await self._store.schedules.due()
-        mine = [
+        names = [
             name for name, is_declared in due.names.items() if not is_declared or name in self._declaration.schedules
         ]
-        has_moved = False
-        for start in range(0, min(len(mine), MOST_AT_ONCE), TOGETHER):
-            began = time.perf_counter()
-            for ticked in await self._store.schedules.tick(mine[start : start + TOGETHER]):
-                has_moved |= bool(ticked.runs or ticked.missed)
-                self._tell(ticked, time.perf_counter() - began)
-        return has_moved or due.next_due
+        made_progress = False
+        for start in range(0, min(len(names), MAX_SCHEDULES_PER_POLL), TICK_BATCH_SIZE):
+            started_at = time.perf_counter()
+            for result in await self._store.schedules.tick(names[start : start + TICK_BATCH_SIZE]):
+                made_progress |= bool(result.runs or result.missed)
+                self._publish(result, time.perf_counter() - started_at)
+        return made_progress or due.next_due
 
-    def _tell(self, ticked: TickResult, seconds: float) -> None:
-        if ticked.runs:
-            if self._metering is not None:
-                self._metering.runs.sent(ticked.runs, ticked.results, seconds)
-            self._events.accepted(list(zip(ticked.runs, ticked.results, strict=True)))
-        for run in ticked.canceled:
+    def _publish(self, result: TickResult, seconds: float) -> None:
+        if result.runs:
+            if self._metrics is not None:
+                self._metrics.runs.record_dispatch(result.runs, result.results, seconds)
+            self._events.accepted(list(zip(result.runs, result.results, strict=True)))
+        for run in result.canceled:
             self._events.run_changed("canceled" if run.state is RunState.CANCELED else "cancel_requested", run)
-        log_missed_ticks(ticked.missed)
-        for name, problem in ticked.errors.items():
-            logger.error("schedule %s cannot make its run, it is tried again: %s", name, problem)
+        log_missed_ticks(result.missed)
+        for name, error in result.errors.items():
+            logger.error("Schedule %s failed to dispatch its run, will retry: %s", name, error)
 
 
 def log_missed_ticks(missed: Mapping[str, int]) -> None:
-    """Log the numbers of ticks that made no run, by schedule."""
+    """Log the number of missed runs for each schedule."""
     for name, count in missed.items():
-        logger.info("schedule %s: %d ticks made no run", name, count)
+        logger.info("Schedule %s: skipped %s", name, plural(count, "missed run"))

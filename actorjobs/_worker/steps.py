@@ -30,61 +30,68 @@ class StepWriter:
         self._writer = writer
         self.saves = GroupCommit[tuple[Fence, StepRecord], bool]("steps", self._save)
         """See `store.steps.save`."""
-        self.loads = GroupCommit[str, Mapping[str, StepRecord]]("loads of steps", store.steps.list_for_runs)
-        """Reads the steps of resumed runs."""
+        self.loads = GroupCommit[str, Mapping[str, StepRecord]]("step loads", store.steps.list_for_runs)
+        """The grouped reads of the steps of resumed runs."""
         self.messages = GroupCommit[Message, str | None]("messages", self._send, LOCKED_SECONDS)
         """See `store.steps.send`."""
-        self._next_messages = WeakValueDictionary[str, asyncio.Future[None]]()
+        self._next_messages: WeakValueDictionary[str, asyncio.Future[None]] = WeakValueDictionary()
         writer.register(self.saves, self.loads, self.messages)
 
     def next_message(self, run_id: str) -> asyncio.Future[None]:
-        """Return a future that resolves when this process next sends the run a message."""
+        """Return a future for the next message that this process sends to the run."""
         return self._next_messages.setdefault(run_id, asyncio.get_running_loop().create_future())
 
     async def _send(self, messages: Sequence[Message]) -> Sequence[str | Exception | None]:
         results = await self._store.steps.send(messages)
         for message, result in zip(messages, results, strict=True):
-            if result is None and (awaited := self._next_messages.pop(message.run_id, None)):
-                awaited.set_result(None)
+            if result is None:
+                awaited = self._next_messages.pop(message.run_id, None)
+                if awaited:
+                    awaited.set_result(None)
         return results
 
     async def _save(self, steps: Sequence[tuple[Fence, StepRecord]]) -> Sequence[bool | Exception]:
         try:
             return await self._store.steps.save(steps)
         except StoreUnavailable as error:
-            # The work is done. Without its record it would be repeated, so keep trying.
+            # Keep trying, because the step has already run and would be repeated if it were not recorded.
             return [error if self._writer.is_abandoned else RetryItem()] * len(steps)
 
 
 class StoredSteps:
-    """Writes steps in groups with those of other runs, fenced by the attempt."""
+    """The step backend of one attempt, which uses group commits and a fencing token."""
 
-    def __init__(self, attempt: RunningAttempt, core: Services, writer: StepWriter) -> None:
+    def __init__(self, attempt: RunningAttempt, services: Services, writer: StepWriter) -> None:
         self._attempt = attempt
-        self._store = core.store
-        self._guard = core.guard
-        self._clock = core.clock
-        self._tracer = core.tracer
+        self._store = services.store
+        self._guard = services.guard
+        self._clock = services.clock
+        self._tracer = services.tracer
         self._writer = writer
         self._fence = attempt.claim.fence
         self.is_replay = attempt.claim.replay_of is not None
         self._message: asyncio.Future[None] | None = None
-        """Done when this process has sent the run a message that the last load may have missed."""
+        """A future for a message that this process sends after the last load."""
 
     @property
     def is_cancelable(self) -> bool:
         return self._attempt.is_cancelable
 
     async def load_steps(self) -> Mapping[str, StepRecord]:
-        """All steps of the run by name."""
+        """Return all steps of the run, by name."""
         self._message = self._writer.next_message(self._fence.run_id)
         return await self._writer.loads.put(self._fence.run_id)
 
     async def save_step(self, step: StepRecord) -> bool:
-        """Record it. The attempts of a run count for each step. See `store.steps.save`.
+        """Record a step. See `store.steps.save`.
 
-        `PolicyDenied` if it waits for a run that the handler may not read."""
-        if self._guard.is_on and step.name.startswith(RUN_WAIT) and step.result is None and step.error is None:
+        The attempt limit applies per step, so finishing a step resets the failure
+        count.
+
+        Raises:
+            PolicyDenied: The step waits for a run that the handler may not read.
+        """
+        if self._guard.is_enabled and step.name.startswith(RUN_WAIT) and step.result is None and step.error is None:
             for run in await self._store.runs.get_each([awaited_run_id(step.name)]):
                 if isinstance(run, Run):
                     await self._guard.run("read", run)
@@ -105,17 +112,18 @@ class StoredSteps:
         return self._attempt.now()
 
     async def pause(self, seconds: float) -> None:
-        """A message that this process sends to the run ends the pause."""
-        over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        timer = self._clock.call_later(seconds, over.cancel)
+        """Sleep for `seconds`, or until this process sends the run a message."""
+        timeout: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        timer = self._clock.call_later(seconds, timeout.cancel)
         try:
-            await asyncio.wait({over, self._message or over}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({timeout, self._message or timeout}, return_when=asyncio.FIRST_COMPLETED)
         finally:
             timer.cancel()
-        self._message = self._writer.next_message(self._fence.run_id)  # a branch that only sleeps does not load
+        # Renew the future here too, because a branch that only sleeps never calls `load_steps`.
+        self._message = self._writer.next_message(self._fence.run_id)
 
     def suspend(self, delay: float | None, awaits: tuple[str, ...]) -> None:
-        """End the attempt. The run resumes after `delay` seconds or on an awaited message."""
+        """Suspend the run until `delay` seconds pass or an awaited message arrives."""
         delay = MAX_DURATION if delay is None else delay
         self._attempt.suspend(AttemptResult(outcome=Outcome.SUSPENDED, delay=delay, awaits=awaits))
 

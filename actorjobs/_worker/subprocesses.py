@@ -1,7 +1,7 @@
-"""When a worker process ends, ends the programs that its handlers have started. Otherwise they would go on beside the
-next attempt.
+"""Stop the subprocesses that handlers have started when a worker process exits.
 
-Linux only. A program with a session of its own (`start_new_session=True`) is left alone.
+Otherwise, they would keep running alongside the next attempt. This works only on Linux.
+A subprocess in its own session (`start_new_session=True`) is left alone.
 """
 
 from __future__ import annotations
@@ -15,58 +15,67 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-LONGEST_SECONDS = 2.0
+TERMINATE_TIMEOUT = 2.0
 
-_asked = set[int]()
+_terminated: set[int] = set()
 
 
 def terminate_subprocesses() -> None:
-    """Send each program a SIGTERM, but only one."""
-    new = set(_programs()) - _asked
-    _asked.update(new)
-    _send(signal.SIGTERM, new)
+    """Send SIGTERM to each subprocess that has not received it yet."""
+    pids = set(_find_descendants()) - _terminated
+    _terminated.update(pids)
+    _send_signal(signal.SIGTERM, pids)
 
 
-def stop_subprocesses(seconds: float = LONGEST_SECONDS) -> None:
-    """End all programs; kill those that take longer. Blocks."""
+def stop_subprocesses(seconds: float = TERMINATE_TIMEOUT) -> None:
+    """Terminate all subprocesses, and kill any that remain after `seconds`.
+
+    This function blocks.
+    """
     deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline and any(_programs()):
-        terminate_subprocesses()  # again and again: a handler may start the next one
+    while time.monotonic() < deadline and any(_find_descendants()):
+        terminate_subprocesses()  # Repeat this, because a handler may start another subprocess.
         time.sleep(0.02)
-    _send(signal.SIGKILL, set(_programs()))
+    _send_signal(signal.SIGKILL, set(_find_descendants()))
 
 
-def _send(number: int, programs: set[int]) -> None:
-    for pid in programs:
+def _send_signal(signal_number: int, pids: set[int]) -> None:
+    for pid in pids:
         with suppress(OSError):
-            os.kill(pid, number)
+            os.kill(pid, signal_number)
 
 
-def _programs() -> Iterator[int]:
-    """The ids of the processes that this process, or one of these, has started. A program whose parent has ended on our
-    SIGTERM is still one of them."""
-    parents = dict(_session()) if sys.platform == "linux" else {}
-    parents.pop(_resource_tracker(), 0)
+def _find_descendants() -> Iterator[int]:
+    """Yield the IDs of this process's descendants.
+
+    This includes processes that were orphaned when `terminate_subprocesses` stopped
+    their parent.
+    """
+    parents = dict(_list_session_processes()) if sys.platform == "linux" else {}
+    parents.pop(_get_resource_tracker_pid(), 0)
     parents.pop(os.getpid(), 0)
     for pid in parents:
-        above = pid
-        while above in parents and above not in _asked:
-            above = parents[above]
-        if above == os.getpid() or above in _asked:
+        ancestor = pid
+        while ancestor in parents and ancestor not in _terminated:
+            ancestor = parents[ancestor]
+        if ancestor == os.getpid() or ancestor in _terminated:
             yield pid
 
 
-def _session() -> Iterator[tuple[int, int]]:
-    """The living processes of this session, each with its parent."""
+def _list_session_processes() -> Iterator[tuple[int, int]]:
+    """Yield the ID and parent ID of each live process in this session."""
     session = os.getsid(0)
     for path in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):  # it has just ended
-            state, parent, _group, its_session = path.read_text(errors="replace").rpartition(")")[2].split()[:4]
-            if int(its_session) == session and state not in "ZX":
+        with suppress(OSError):  # The process has just exited.
+            state, parent, _group, process_session = path.read_text(errors="replace").rpartition(")")[2].split()[:4]
+            if int(process_session) == session and state not in "ZX":
                 yield int(path.parent.name), int(parent)
 
 
-def _resource_tracker() -> int:
-    """A process of `multiprocessing` that cleans up and then ends by itself. No public function returns its id."""
+def _get_resource_tracker_pid() -> int:
+    """Return the process ID of the `multiprocessing` resource tracker, or 0.
+
+    The tracker cleans up and exits by itself. There is no public API for its ID.
+    """
     module: Any = sys.modules.get("multiprocessing.resource_tracker")
     return getattr(getattr(module, "_resource_tracker", None), "_pid", None) or 0

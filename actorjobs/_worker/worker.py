@@ -1,7 +1,8 @@
 """Start and stop the components of a worker.
 
-They start in this order and stop in reverse: heartbeat, notifications, maintenance, pools.
-A component that crashes is restarted alone. One that loses its connection reconnects.
+The heartbeat, notifications, maintenance tasks, and pools start in that order and stop
+in reverse. A component that crashes is restarted on its own, and a component that loses
+its connection reconnects.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
 from actorjobs._engine.services import Services
 from actorjobs._model.run import CancelReason
+from actorjobs._support.text import plural
 from actorjobs._tasks import start_task
 from actorjobs._worker.heartbeat import Heartbeat, VirtualHeartbeat
 from actorjobs._worker.lease import Lease
@@ -31,9 +33,9 @@ logger = logging.getLogger("actorjobs.worker")
 
 @dataclass(kw_only=True, eq=False)
 class Worker:
-    """The components that perform runs in this process. `build_worker` assembles them."""
+    """The components that perform runs in this process, assembled by `build_worker`."""
 
-    core: Services
+    services: Services
     executor: Executor
     pools: Sequence[Pool]
     lease: Lease
@@ -46,16 +48,18 @@ class Worker:
 
     async def start(self) -> None:
         """Start the components. If one fails, stop those that have started."""
-        core = self.core
+        services = self.services
         queues = [pool.queue for pool in self.pools]
-        await core.store.queues.declare(queues)
-        core.registry.partitions.settings = {limit.key: limit.rule for limit in await core.store.limits.settings()}
+        await services.store.queues.declare(queues)
+        services.registry.partitions.settings = {
+            limit.key: limit.rule for limit in await services.store.limits.settings()
+        }
         async with AsyncExitStack() as started:
             await self.heartbeat.start()
             started.push_async_callback(self.heartbeat.stop)
-            await core.notifier.listen(queues)
-            started.push_async_callback(core.notifier.stop_listening)
-            await self.status.publish()  # before the first claim, which may move runs to new partitions
+            await services.notifier.listen(queues)
+            started.push_async_callback(services.notifier.stop_listening)
+            await self.status.publish()  # Publish before the first claim, which may move runs to new partitions.
             self.maintenance.start(started)
             for pool in self.pools:
                 pool.start()
@@ -63,39 +67,42 @@ class Worker:
             self._started = started.pop_all()
 
     async def stop(self, *, grace: float, force_stop: asyncio.Event) -> None:
-        """Claim nothing more, let handlers finish for `grace` seconds or until `hurry`, then cancel them and hand their
-        runs back."""
+        """Shut down gracefully.
+
+        Stop claiming, and let handlers finish for `grace` seconds or until `force_stop`
+        is set. Then cancel the remaining handlers and release their runs.
+        """
         try:
             await asyncio.gather(*(pool.fetcher.stop() for pool in self.pools))
-            await self._all_idle(grace, force_stop)
-            if any(pool.load.busy for pool in self.pools):  # if not, only the store is slow
-                logger.info("canceling %d runs that are still at work", len(self.executor.running))
+            await self._wait_until_idle(grace, force_stop)
+            if any(pool.load.busy for pool in self.pools):  # If no pool is busy, only settlements are pending.
+                logger.info("Canceling %s still in flight", plural(len(self.executor.running), "run"))
                 cancel_work(self.pools, self.executor, CancelReason.SHUTDOWN)
-                await self._all_idle(CANCEL_GRACE_SECONDS, force_stop)
-        finally:  # also when `stop` itself is canceled
+                await self._wait_until_idle(CANCEL_GRACE_SECONDS, force_stop)
+        finally:  # This also runs if `stop` itself is canceled.
             cancel_work(self.pools, self.executor, CancelReason.SHUTDOWN)
             self.executor.abandon_all(CancelReason.SHUTDOWN)
             if self.owns_process:
-                terminate_subprocesses()  # before others take their runs
+                terminate_subprocesses()  # Do this before other workers can claim the runs.
             try:
-                await self._all_idle(CANCEL_GRACE_SECONDS, asyncio.Event())
+                await self._wait_until_idle(CANCEL_GRACE_SECONDS, asyncio.Event())
             finally:
                 await self._started.aclose()
 
-    async def _all_idle(self, seconds: float, hurry: asyncio.Event) -> None:
-        """Wait until all pools are idle, `seconds` have passed, or `hurry` is set."""
+    async def _wait_until_idle(self, seconds: float, force_stop: asyncio.Event) -> None:
+        """Wait up to `seconds` until all pools are idle or `force_stop` is set."""
         timed_out = asyncio.Event()
-        timer = self.core.clock.call_later(seconds, timed_out.set)
-        ends: list[asyncio.Future[Any]] = [
-            asyncio.gather(*(pool.idle() for pool in self.pools)),
+        timer = self.services.clock.call_later(seconds, timed_out.set)
+        waiters: list[asyncio.Future[Any]] = [
+            asyncio.gather(*(pool.wait_until_idle() for pool in self.pools)),
             start_task(timed_out.wait()),
-            start_task(hurry.wait()),
+            start_task(force_stop.wait()),
         ]
         try:
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
         finally:
             timer.cancel()
-            for end in ends:
-                end.cancel()
+            for waiter in waiters:
+                waiter.cancel()
                 with suppress(asyncio.CancelledError):
-                    await end
+                    await waiter

@@ -1,3 +1,6 @@
-"""Traces, metrics and logs. Only this package uses the API of OpenTelemetry, and only `setup` uses its SDK."""
+"""Tracing, metrics and logging.
+
+Only this package uses the OpenTelemetry API, and only `setup` uses the SDK.
+"""
 
 __all__: list[str] = []

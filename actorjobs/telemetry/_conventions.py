@@ -1,5 +1,8 @@
-"""The names on spans and metrics. Those of the semantic conventions are copied, because their package is unstable and
-may rename them."""
+"""Attribute and metric names for spans and metrics.
+
+The names from the OpenTelemetry semantic conventions are copied here, because their
+package is unstable and may rename them.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ SCOPE: Final = "actorjobs"
 
 SCHEMA_URL: Final = "https://opentelemetry.io/schemas/1.44.0"
 
-# --- semantic conventions: attributes --------------------------------------------------------------------------------
+# Semantic conventions: attributes
 
 MESSAGING_BATCH_MESSAGE_COUNT: Final = "messaging.batch.message_count"
 MESSAGING_DESTINATION_NAME: Final = "messaging.destination.name"
@@ -31,7 +34,7 @@ SERVER_PORT: Final = "server.port"
 SERVICE_INSTANCE_ID: Final = "service.instance.id"
 SERVICE_NAME: Final = "service.name"
 
-# --- semantic conventions: values and the event of an exception ------------------------------------------------------
+# Semantic conventions: attribute values and the exception event
 
 CREATE: Final = "create"
 SEND: Final = "send"
@@ -39,27 +42,27 @@ PROCESS: Final = "process"
 RABBITMQ: Final = "rabbitmq"
 EXCEPTION: Final = "exception"
 
-# --- semantic conventions: metrics -----------------------------------------------------------------------------------
+# Semantic conventions: metrics
 
 MESSAGING_CLIENT_CONSUMED_MESSAGES: Final = "messaging.client.consumed.messages"
 MESSAGING_CLIENT_OPERATION_DURATION: Final = "messaging.client.operation.duration"
 MESSAGING_CLIENT_SENT_MESSAGES: Final = "messaging.client.sent.messages"
 MESSAGING_PROCESS_DURATION: Final = "messaging.process.duration"
 
-# --- our own ---------------------------------------------------------------------------------------------------------
+# Names specific to actorjobs
 
 EMBEDDED: Final = "actorjobs"
-"""`messaging.system` without a broker."""
+"""The value of `messaging.system` when there is no broker."""
 
 JOB_NAME: Final = "actorjobs.job.name"
 QUEUE_NAME: Final = "actorjobs.queue.name"
 QUEUE_WAIT: Final = "actorjobs.queue.wait_s"
-"""Seconds between a run being due and its claim."""
+"""The seconds from when a run was due until it was claimed."""
 RUN_ID: Final = "actorjobs.run.id"
 RUN_STATE: Final = "actorjobs.run.state"
 """The run's state after the attempt."""
 RUN_EXISTING: Final = "actorjobs.run.existing"
-"""True if the dispatch returned an existing run."""
+"""Whether the dispatch returned an existing run."""
 PARENT_RUN_ID: Final = "actorjobs.parent_run.id"
 REPLAY_OF: Final = "actorjobs.replay_of"
 STEP: Final = "actorjobs.step"
@@ -68,13 +71,13 @@ ATTEMPT_MAX: Final = "actorjobs.attempt.max"
 ATTEMPT_OUTCOME: Final = "actorjobs.attempt.outcome"
 RETRY_DELAY: Final = "actorjobs.retry.delay_s"
 PRIORITY: Final = "actorjobs.priority"
-"""Set if it is not the default."""
+"""The run's priority, omitted if it is the default."""
 WORKER_ID: Final = "actorjobs.worker.id"
 ACTOR_ID: Final = "actorjobs.actor.id"
 TENANT_ID: Final = "actorjobs.tenant.id"
-"""Only on spans, because there may be any number of tenants."""
+"""The run's tenant. To bound cardinality, metrics name only the `metric_tenants`."""
 PAYLOAD: Final = "actorjobs.payload."
-"""The prefix of payload fields that are marked to be shown."""
+"""The attribute prefix for payload fields that are marked for tracing."""
 
 LINK_TYPE: Final = "actorjobs.link.type"
 LINK_CREATION: Final = "creation"
@@ -84,7 +87,7 @@ LINK_PARENT_RUN: Final = "parent_run"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Destination:
-    """Where runs go, in the terms of traces: the messaging system, its name for a queue, and its address."""
+    """The messaging system, its destination name for each queue, and its server."""
 
     system: str
     name: Callable[[str], str]

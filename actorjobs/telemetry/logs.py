@@ -1,4 +1,4 @@
-"""Adds the attempt to log records and writes them as text or JSON, one line each."""
+"""Add job context to log records, and format them as single-line text or JSON."""
 
 from __future__ import annotations
 
@@ -18,77 +18,119 @@ __all__ = ["AttemptFilter", "JsonFormatter", "TextFormatter"]
 FORMATS: Final = ("text", "json")
 
 FIELDS: Final = ("run_id", "job", "attempt", "tenant", "trace_id", "span_id")
-"""The attributes that records get while a handler runs."""
+"""The attributes that are added to log records while a handler runs."""
 
-_USUAL: Final = frozenset({*vars(logging.makeLogRecord({})), "message", "asctime", "taskName"})
+_STANDARD_ATTRIBUTES: Final = frozenset({*vars(logging.makeLogRecord({})), "message", "asctime", "taskName"})
 
 
 class AttemptFilter(logging.Filter):
-    """Adds the running attempt to every record, also in the handler's tasks and threads. It sets the attributes in
-    `FIELDS` unless the call sets them.
+    """A logging filter that adds the current attempt to each record.
 
-    Add it to a handler (`handler.addFilter`), because the filters of a logger do not see the records of its children.
+    While a job runs, including in the tasks and threads that inherit its context, the
+    filter sets `run_id`, `job`, `attempt`, `tenant`, `trace_id` and `span_id`. Values
+    passed through `extra` take precedence.
+
+    Add the filter to a logging handler rather than to a logger, because a logger's
+    filters do not apply to the records of its child loggers.
+
+    Example:
+        ```python
+        handler = logging.StreamHandler()
+        handler.addFilter(AttemptFilter())
+        handler.setFormatter(JsonFormatter())
+        logging.getLogger().addHandler(handler)
+        ```
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
+        """Add the current attempt to a record.
+
+        Args:
+            record: The record to modify.
+
+        Returns:
+            Always `True`, so that no record is dropped.
+        """
         context = running_context()
         if context is not None:
-            shown: dict[str, Any] = {name: getattr(context, name, None) for name in FIELDS}
-            here = trace.get_current_span().get_span_context()
-            is_inside = here.is_valid and f"{here.trace_id:032x}" == context.trace_id
-            shown["span_id"] = f"{here.span_id:016x}" if is_inside else (context.traceparent or "")[36:52]
-            for name, value in shown.items():
+            values: dict[str, Any] = {name: getattr(context, name, None) for name in FIELDS}
+            span_context = trace.get_current_span().get_span_context()
+            is_same_trace = span_context.is_valid and f"{span_context.trace_id:032x}" == context.trace_id
+            values["span_id"] = f"{span_context.span_id:016x}" if is_same_trace else (context.traceparent or "")[36:52]
+            for name, value in values.items():
                 if value is not None and getattr(record, name, None) is None:
                     setattr(record, name, value)
         return True
 
 
 class TextFormatter(logging.Formatter):
-    """A line of text that ends with the attempt, as `run_id=... job=...`."""
+    """A formatter for text lines that end with `run_id=... job=...`.
+
+    The fields come from `AttemptFilter`. Unprintable characters in the message are
+    escaped.
+    """
 
     def __init__(self, *, terminal: bool = False) -> None:
-        """Tracebacks keep their lines on a terminal. Elsewhere each event is one line."""
+        """Create a text formatter.
+
+        Args:
+            terminal: Keep the line breaks in tracebacks. By default they are escaped,
+                so that each record is one line.
+        """
         super().__init__("%(asctime)s %(levelname)s %(process)d %(name)s: %(message)s")
-        self._is_for_terminal = terminal
+        self._terminal = terminal
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        kept = ((name, getattr(record, name, None)) for name in FIELDS)
-        fields = (f"{name}={value!s}" for name, value in kept if value)
+        """Format the message and append the attempt's fields as `name=value`."""
+        values = ((name, getattr(record, name, None)) for name in FIELDS)
+        fields = (f"{name}={value!s}" for name, value in values if value)
         return escape_unprintable(" ".join([super().formatMessage(record), *fields]))
 
     def format(self, record: logging.LogRecord) -> str:
+        """Format the record, on a single line unless it goes to a terminal."""
         text = super().format(record)
-        return text if self._is_for_terminal else escape_unprintable(text)
+        return text if self._terminal else escape_unprintable(text)
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object in each line: `time` (UTC), `level`, `logger`, `message`, `process`, the attempt, `extra`,
-    `exception` with the traceback, and `stack` if requested."""
+    """A formatter that writes each record as a JSON object on one line.
+
+    The object has the keys `time` (ISO 8601, UTC), `level`, `logger`, `message` and
+    `process`, plus the fields from `AttemptFilter` and `extra`. It also has `exception`
+    for a traceback, and `stack` if `stack_info` was requested. Values that JSON cannot
+    represent are replaced by their `repr`.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
-        shown: dict[str, Any] = {
+        """Format the record as one line of JSON."""
+        values: dict[str, Any] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": record.getMessage(),
             "process": record.process,
         }
-        extra = {name: value for name, value in vars(record).items() if name not in _USUAL and value is not None}
-        shown = {**extra, **shown}
+        extra = {
+            name: value
+            for name, value in vars(record).items()
+            if name not in _STANDARD_ATTRIBUTES and value is not None
+        }
+        values = {**extra, **values}
         if record.exc_info:
-            shown["exception"] = self.formatException(record.exc_info)
-        elif record.exc_text:  # a child process has already formatted its traceback
-            shown["exception"] = record.exc_text
+            values["exception"] = self.formatException(record.exc_info)
+        # A record from a child process has an already formatted traceback.
+        elif record.exc_text:
+            values["exception"] = record.exc_text
         if record.stack_info:
-            shown["stack"] = self.formatStack(record.stack_info)
+            values["stack"] = self.formatStack(record.stack_info)
         try:
-            return _json(shown)
+            return _dump_json(values)
         except (TypeError, ValueError, RecursionError):
-            return _json({name: _sound(value) for name, value in shown.items()})
+            return _dump_json({name: _make_serializable(value) for name, value in values.items()})
 
 
 def configure_logs(level: int, log_format: str, *, stream: TextIO | None = None) -> None:
-    """Log this process to standard error: actorjobs from this level on, others from warnings on."""
+    """Log to `stream` or stderr, at `level` for actorjobs and WARNING for the rest."""
     target: TextIO = sys.stderr if stream is None else stream
     handler = logging.StreamHandler(target)
     handler.addFilter(AttemptFilter())
@@ -97,20 +139,20 @@ def configure_logs(level: int, log_format: str, *, stream: TextIO | None = None)
     logging.getLogger("actorjobs").setLevel(level)
 
 
-def _json(value: object) -> str:
-    return json.dumps(value, default=_shown, ensure_ascii=True, allow_nan=False)
+def _dump_json(value: object) -> str:
+    return json.dumps(value, default=_safe_repr, ensure_ascii=True, allow_nan=False)
 
 
-def _sound(value: object) -> object:
-    """The value if JSON can hold it, otherwise its `repr`."""
+def _make_serializable(value: object) -> object:
+    """Return the value if it is JSON-serializable, and its `repr` otherwise."""
     try:
-        _json(value)
+        _dump_json(value)
     except (TypeError, ValueError, RecursionError):
-        return _shown(value)
+        return _safe_repr(value)
     return value
 
 
-def _shown(value: object) -> str:
+def _safe_repr(value: object) -> str:
     try:
         return repr(value)
     except Exception:

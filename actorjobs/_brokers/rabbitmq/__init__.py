@@ -1,7 +1,7 @@
-"""RabbitMQ wakes workers: each queue has a queue there, and delays wait in a ladder of queues with a time to live."""
+"""RabbitMQ notifications, with a broker queue per job queue and TTL queues for delays."""
 
 from actorjobs._brokers.rabbitmq.connection import connect_first
-from actorjobs._brokers.rabbitmq.declaration import Declarer, Difference, describe_part
+from actorjobs._brokers.rabbitmq.declaration import Declarer, Difference, describe_resource
 from actorjobs._brokers.rabbitmq.notifier import RabbitNotifier
 from actorjobs._brokers.rabbitmq.topology import Topology
 from actorjobs._brokers.rabbitmq.url import BrokerUrl, parse_broker_url
@@ -13,6 +13,6 @@ __all__ = [
     "RabbitNotifier",
     "Topology",
     "connect_first",
-    "describe_part",
+    "describe_resource",
     "parse_broker_url",
 ]

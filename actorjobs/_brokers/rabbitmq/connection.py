@@ -1,5 +1,9 @@
-"""Connections to the broker. A `Link` is one. It makes sure that no call of the driver hangs for ever or ends in a
-cancellation that nothing asked for. A `Session` keeps a link: it reconnects by itself, to any of several hosts."""
+"""Connect to RabbitMQ and reconnect after failures.
+
+`Connection` wraps one driver connection, so that no driver call hangs forever or raises
+a spurious `CancelledError`. `Session` keeps a connection open by reconnecting to any of
+the configured hosts.
+"""
 
 from __future__ import annotations
 
@@ -37,100 +41,116 @@ CLOSE_SECONDS = 2.0
 INITIAL_BACKOFF = 0.2
 MAX_BACKOFF = 5.0
 SETTLED_SECONDS = 10.0
-"""After a connection that lasted so long, the next pause is short again."""
+"""The connection lifetime after which the reconnect backoff resets."""
 
 for _driver in ("aiormq", "aio_pika"):
-    # They log each lost connection several times, with tracebacks. Our own log has it once.
+    # The drivers log each lost connection several times with tracebacks. `Session` logs it once.
     logging.getLogger(_driver).addHandler(logging.NullHandler())
 
 ChannelRejected = AMQPChannelError
-"""The broker refused a request (403 to 406). The channel is closed, the connection is not."""
+"""A rejected request (AMQP 403 to 406), which closes the channel but not the connection."""
 
 
 class BrokerConnectionRejected(BrokerUnavailable):
-    """The broker answers and refuses the connection, or we do: wrong password, unknown virtual host, untrusted
-    certificate."""
+    """A connection failure that retrying cannot fix.
+
+    Examples are a wrong password, an unknown virtual host, and an untrusted
+    certificate.
+    """
 
 
 async def call_driver(work: Awaitable[T], *, timeout: float | None = TIMEOUT_SECONDS) -> T:
-    """Return what the driver's call returns. `BrokerUnavailable` when the connection is lost or the broker does not
-    answer, `ChannelRejected` when it refuses.
+    """Await a driver call in a separate task and return its result.
 
-    The call has its own task. A lost connection cancels every task that waits for it, which would silently end a task
-    group. And a request that is canceled half-way may break its channel.
+    The separate task is needed for two reasons. A lost connection cancels every task
+    that is waiting on it, which would silently end a task group. Canceling a request
+    midway can also break its channel.
+
+    Raises:
+        BrokerUnavailable: The connection was lost, or the call timed out.
+        ChannelRejected: The broker rejected the request.
     """
     task = asyncio.ensure_future(work)
-    task.add_done_callback(_retrieve)
+    task.add_done_callback(_retrieve_exception)
     await asyncio.wait({task}, timeout=timeout)
     if not task.done():
-        raise BrokerUnavailable(f"the broker did not answer within {timeout:g} s")
+        raise BrokerUnavailable(f"The broker did not respond within {timeout:g} s.")
     if task.cancelled():
-        raise BrokerUnavailable("the connection to the broker was lost")
+        raise BrokerUnavailable("The connection to the broker was lost.")
     error = task.exception()
     if error is None:
         return task.result()
     if isinstance(error, ChannelRejected):
         raise error
-    raise BrokerUnavailable(f"the connection to the broker was lost: {_said(error)}") from error
+    raise BrokerUnavailable(f"The connection to the broker was lost: {_describe_error(error)}") from error
 
 
-def _retrieve(task: asyncio.Future[Any]) -> None:
+def _retrieve_exception(task: asyncio.Future[Any]) -> None:
     if not task.cancelled():
         task.exception()
 
 
 class Connection:
-    """A connection, open or closed."""
+    """A single connection to the broker."""
 
-    def __init__(self, outer: aio_pika.abc.AbstractConnection, host: str) -> None:
-        assert outer.transport is not None
-        self._outer = outer
-        self._connection: AbstractConnection = outer.transport.connection
+    def __init__(self, driver_connection: aio_pika.abc.AbstractConnection, host: str) -> None:
+        assert driver_connection.transport is not None
+        self._driver_connection = driver_connection
+        self._connection: AbstractConnection = driver_connection.transport.connection
         self.host = host
-        self.lost = _observed(self._connection)
+        self.lost = _closing_future(self._connection)
 
     @classmethod
-    async def connect(cls, address: BrokerUrl, host: str, port: int, *, name: str) -> Connection:
-        """Connect to one host. `BrokerUnavailable`."""
-        if address.missing_files:
+    async def connect(cls, url: BrokerUrl, host: str, port: int, *, name: str) -> Connection:
+        """Connect to one host.
+
+        Raises:
+            BrokerUnavailable: The connection failed.
+        """
+        if url.missing_files:
             raise BrokerConnectionRejected(
-                f"the broker's address names {' and '.join(address.missing_files)}: not there"
+                f"The broker URL refers to a path that does not exist: {', '.join(url.missing_files)}."
             )
-        url = address.url(host, port)
+        host_url = url.url(host, port)
         properties: Any = {"connection_name": name}
-        outer = aio_pika.Connection(make_url(url), client_properties=properties)
-        opening = asyncio.ensure_future(outer.connect(timeout=TIMEOUT_SECONDS))
+        driver_connection = aio_pika.Connection(make_url(host_url), client_properties=properties)
+        opening = asyncio.ensure_future(driver_connection.connect(timeout=TIMEOUT_SECONDS))
         try:
             await call_driver(opening, timeout=TIMEOUT_SECONDS + 1)
         except asyncio.CancelledError:
-            await _undo(opening, outer)
+            await _abort_connect(opening, driver_connection)
             raise
         except BrokerUnavailable as error:
-            await _undo(opening, outer)
-            raise _failure(error, address, f"{host}:{port}") from None
-        return cls(outer, f"{host}:{port}")
+            await _abort_connect(opening, driver_connection)
+            raise _connection_error(error, url, f"{host}:{port}") from None
+        return cls(driver_connection, f"{host}:{port}")
 
     @classmethod
-    async def to_first(cls, address: BrokerUrl, hosts: Sequence[tuple[str, int]], *, name: str) -> Connection:
-        """Connect to the first host that answers. `BrokerUnavailable` names all of them, `BrokerConnectionRejected` if all
-        refuse."""
-        problems: list[BrokerUnavailable] = []
+    async def connect_any(cls, url: BrokerUrl, hosts: Sequence[tuple[str, int]], *, name: str) -> Connection:
+        """Connect to the first available host.
+
+        Raises:
+            BrokerConnectionRejected: Every host rejected the connection.
+            BrokerUnavailable: No host is available. The message lists each host's
+                error.
+        """
+        errors: list[BrokerUnavailable] = []
         for host, port in hosts:
             try:
-                return await cls.connect(address, host, port, name=name)
+                return await cls.connect(url, host, port, name=name)
             except BrokerUnavailable as error:
-                problems.append(error)
-        kind = (
+                errors.append(error)
+        error_class = (
             BrokerConnectionRejected
-            if all(isinstance(one, BrokerConnectionRejected) for one in problems)
+            if all(isinstance(failure, BrokerConnectionRejected) for failure in errors)
             else BrokerUnavailable
         )
-        raise kind("; ".join(map(str, problems)))
+        raise error_class("; ".join(map(str, errors)))
 
     @property
     def connection(self) -> aio_pika.abc.AbstractConnection:
         """The driver's connection."""
-        return self._outer
+        return self._driver_connection
 
     @property
     def version(self) -> str:
@@ -143,16 +163,16 @@ class Connection:
         return self.lost.done()
 
     @property
-    def why_lost(self) -> str:
-        """Why the connection ended."""
+    def close_reason(self) -> str:
+        """The reason that the connection closed."""
         if self.lost.cancelled():
-            return "the broker has missed its heartbeats"
+            return "The broker stopped sending heartbeats."
         if not self.lost.done() or (error := self.lost.exception()) is None:
-            return "the connection was closed"
-        return _said(error)
+            return "The connection was closed."
+        return _describe_error(error)
 
     async def is_blocked(self) -> bool:
-        """Whether the broker has stopped reading from this connection, because it has no memory or disk left."""
+        """Return `True` if a memory or disk alarm has blocked this connection."""
         ready = asyncio.ensure_future(self._connection.ready())
         await asyncio.sleep(0)
         await asyncio.sleep(0)
@@ -162,13 +182,19 @@ class Connection:
             ready.cancel()
 
     async def channel(self, *, confirms: bool = False) -> AbstractChannel:
-        """A new channel. `BrokerUnavailable`. With `confirms`, publishing returns when the broker has the message, and
-        raises `BrokerUnavailable` if it did not take it."""
+        """Open a channel.
+
+        With `confirms`, a publish waits for the broker's confirmation and fails if the
+        broker does not accept the message.
+
+        Raises:
+            BrokerUnavailable: The connection was lost.
+        """
         return await call_driver(self._connection.channel(publisher_confirms=confirms, on_return_raises=confirms))
 
     async def close(self) -> None:
-        """Close the connection. If this is canceled, it still waits until the connection is closed, and then raises."""
-        closing = asyncio.ensure_future(call_driver(self._outer.close(), timeout=CLOSE_SECONDS))
+        """Close the connection, deferring any cancellation until it is closed."""
+        closing = asyncio.ensure_future(call_driver(self._driver_connection.close(), timeout=CLOSE_SECONDS))
         try:
             with suppress(BrokerUnavailable, ChannelRejected):
                 await asyncio.shield(closing)
@@ -180,90 +206,103 @@ class Connection:
 
 
 @asynccontextmanager
-async def connect_first(address: BrokerUrl, *, name: str) -> AsyncGenerator[Connection]:
-    """A connection to the first host that answers, for the duration of the block. `BrokerUnavailable`."""
-    link = await Connection.to_first(address, address.hosts, name=name)
+async def connect_first(url: BrokerUrl, *, name: str) -> AsyncGenerator[Connection]:
+    """Connect to the first available host for the duration of the block.
+
+    Raises:
+        BrokerUnavailable: No host is available.
+    """
+    connection = await Connection.connect_any(url, url.hosts, name=name)
     try:
-        yield link
+        yield connection
     finally:
-        await link.close()
+        await connection.close()
 
 
-def _failure(error: BrokerUnavailable, address: BrokerUrl, host: str) -> BrokerUnavailable:
-    """Why there is no connection to this host, and whether a person has to solve it."""
+def _connection_error(error: BrokerUnavailable, url: BrokerUrl, host: str) -> BrokerUnavailable:
+    """Build the error for a failed connection, classified by whether retrying can help."""
     cause = error.__cause__
     if isinstance(cause, InvalidFrameError) and "Connection.OpenOk" in str(cause):
-        # the driver has no message for a broker that closes the connection here
-        why = f"virtual host {address.vhost!r} is not there, or not open to user {address.user!r}"
-        return BrokerConnectionRejected(f"{host}: {why}")
+        # The driver has no specific error for a connection that the broker closes at this stage.
+        reason = f"Virtual host {url.vhost!r} does not exist, or user {url.user!r} cannot access it."
+        return BrokerConnectionRejected(f"{host}: {reason}")
     if isinstance(cause, AuthenticationError | ProbableAuthenticationError):
-        return BrokerConnectionRejected(
-            f"{host}: the broker does not let user {address.user!r} in: the password may be wrong"
-        )
-    kind = BrokerConnectionRejected if _needs_person(cause) else BrokerUnavailable
-    return kind(f"{host}: {error if cause is None else _said(cause)}")
+        return BrokerConnectionRejected(f"{host}: Authentication failed for user {url.user!r}. Check the password.")
+    error_class = BrokerConnectionRejected if _is_permanent(cause) else BrokerUnavailable
+    return error_class(f"{host}: {error if cause is None else _describe_error(cause)}")
 
 
-async def _undo(opening: asyncio.Task[None], outer: aio_pika.abc.AbstractConnection) -> None:
-    """Close a connection that was being made when the caller gave up. Otherwise the driver would log an error later."""
+async def _abort_connect(opening: asyncio.Task[None], driver_connection: aio_pika.abc.AbstractConnection) -> None:
+    """Close a partly opened connection, which the driver would otherwise log later."""
     opening.cancel()
     await asyncio.wait({opening}, timeout=CLOSE_SECONDS)
     with suppress(BrokerUnavailable, ChannelRejected):
-        await call_driver(outer.close(), timeout=CLOSE_SECONDS)
+        await call_driver(driver_connection.close(), timeout=CLOSE_SECONDS)
 
 
 def on_close(channel: AbstractChannel, call: Callable[[], object]) -> asyncio.Future[Any]:
-    """Call `call` when the channel ends, or when the broker ends a consumer on it. Cancel the returned future to stop
-    that."""
+    """Register a callback for when the channel closes or the broker cancels a consumer.
+
+    Cancel the returned future to stop watching the channel.
+    """
     channel.on_consumer_cancel_callbacks.add(lambda _frame: call())
-    ended = _observed(channel)
-    ended.add_done_callback(lambda done: None if done.cancelled() else call())
-    return ended
+    closed = _closing_future(channel)
+    closed.add_done_callback(lambda done: None if done.cancelled() else call())
+    return closed
 
 
-def describe_close(ended: asyncio.Future[Any]) -> str:
-    """Why the channel ended, from what `on_end` returned."""
-    error = None if ended.cancelled() else ended.exception()
-    return "it was closed" if error is None else _said(error)
+def describe_close(closed: asyncio.Future[Any]) -> str:
+    """Describe why a channel closed, given the future that `on_close` returned."""
+    error = None if closed.cancelled() else closed.exception()
+    return "The channel was closed." if error is None else _describe_error(error)
 
 
-def _observed(resource: Any) -> asyncio.Future[Any]:
-    """A future that is done when a connection or channel of the driver ends."""
+def _closing_future(resource: Any) -> asyncio.Future[Any]:
+    """Return a future that completes when a driver connection or channel closes."""
     observer: asyncio.Future[Any] = resource.closing
     return observer
 
 
 async def close_channel(channel: AbstractChannel) -> None:
-    """Close a channel, even if it is already gone."""
+    """Close a channel, ignoring errors if it is already closed."""
     with suppress(BrokerUnavailable, ChannelRejected):
         await call_driver(channel.close(), timeout=CLOSE_SECONDS)
 
 
-def _needs_person(error: BaseException | None) -> bool:
-    """Whether trying again cannot help: a wrong password or an untrusted certificate."""
-    refusals = (AuthenticationError, ProbableAuthenticationError, ConnectionNotAllowed, ssl.SSLCertVerificationError)
-    return error is not None and (isinstance(error, refusals) or _needs_person(error.__cause__))
+def _is_permanent(error: BaseException | None) -> bool:
+    """Return `True` if retrying cannot help, as with a wrong password or certificate."""
+    permanent_errors = (
+        AuthenticationError,
+        ProbableAuthenticationError,
+        ConnectionNotAllowed,
+        ssl.SSLCertVerificationError,
+    )
+    return error is not None and (isinstance(error, permanent_errors) or _is_permanent(error.__cause__))
 
 
-def _said(error: BaseException) -> str:
-    """The error in one line."""
+def _describe_error(error: BaseException) -> str:
+    """Describe an error on one line."""
     if isinstance(error, asyncio.CancelledError):
-        return "the broker has missed its heartbeats"
+        return "The broker stopped sending heartbeats."
     if isinstance(error, TimeoutError):
-        return f"no answer within {TIMEOUT_SECONDS:g} s"
-    words = one_line(str(error))
-    return f"{type(error).__name__}: {words}" if words else type(error).__name__
+        return f"No response within {TIMEOUT_SECONDS:g} s."
+    message = one_line(str(error))
+    return f"{type(error).__name__}: {message}" if message else type(error).__name__
 
 
 Work = Callable[[Connection], Coroutine[Any, Any, None]]
 
 
 class Session:
-    """One connection. `work(link)` runs on each connection and is canceled when that is lost."""
+    """A connection that reconnects automatically.
 
-    def __init__(self, *, role: str, address: BrokerUrl, name: str, work: Work, clock: Clock, random: Random) -> None:
+    `work(connection)` runs on each new connection and is canceled when the connection
+    is lost.
+    """
+
+    def __init__(self, *, role: str, url: BrokerUrl, name: str, work: Work, clock: Clock, random: Random) -> None:
         self.role = role
-        self._address = address
+        self._url = url
         self._name = f"actorjobs:{role}:{name}"
         self._work = work
         self._clock = clock
@@ -272,18 +311,17 @@ class Session:
         self.connection: Connection | None = None
         self.connections = 0
         self.last_error: str | None = None
-        """Why there is no connection, or why its work fails. None when all is well, and until the first attempt to
-        connect has ended."""
+        """The latest connection or task error, cleared once the session is ready."""
         self._since = clock.monotonic()
-        self._tried = asyncio.Event()
-        self._refusal: ActorJobsError | None = None
+        self._attempted = asyncio.Event()
+        self._permanent_error: ActorJobsError | None = None
 
     @property
     def health(self) -> str | None:
-        """What is wrong, in one line. None when all is well."""
+        """A one-line description of the current outage, or `None` if healthy."""
         if self.last_error is None:
             return None
-        return f"for {self._clock.monotonic() - self._since:.0f} s: {self.last_error}"
+        return f"Unavailable for {self._clock.monotonic() - self._since:.0f} s: {self.last_error}"
 
     def __repr__(self) -> str:
         state = "not connected" if self.connection is None else "connected"
@@ -296,76 +334,82 @@ class Session:
         await self._background.stop()
 
     async def wait_for_first_attempt(self) -> None:
-        """Wait for the first attempt to connect. `BrokerConnectionRejected` or `TopologyMismatch` for problems that a person has
-        to solve. A broker that is down is no error."""
-        await self._tried.wait()
-        if self._refusal is not None:
-            raise self._refusal
+        """Wait for the first connection attempt. A broker that is down is not an error.
+
+        Raises:
+            BrokerConnectionRejected: The broker rejected the connection.
+            TopologyMismatch: The topology cannot be declared or used.
+        """
+        await self._attempted.wait()
+        if self._permanent_error is not None:
+            raise self._permanent_error
 
     async def _run(self) -> None:
-        pauses = 0
+        retries = 0
         while True:
-            began = self._clock.monotonic()
+            started_at = self._clock.monotonic()
             try:
-                await self._one_connection()
+                await self._run_connection()
             except ActorJobsError as error:
-                self._refusal = error if isinstance(error, BrokerConnectionRejected | TopologyMismatch) else None
-                self._note(str(error))
-            self._tried.set()
-            if self._clock.monotonic() - began > SETTLED_SECONDS:
-                pauses = 0
-            longest = min(MAX_BACKOFF, INITIAL_BACKOFF * 2**pauses)
-            pauses = min(pauses + 1, 10)
-            # A random part of the pause, so that many processes do not reconnect at the same time.
-            await self._clock.sleep(self._random.uniform(longest / 4, longest))
+                self._permanent_error = (
+                    error if isinstance(error, BrokerConnectionRejected | TopologyMismatch) else None
+                )
+                self._record_error(str(error))
+            self._attempted.set()
+            if self._clock.monotonic() - started_at > SETTLED_SECONDS:
+                retries = 0
+            backoff = min(MAX_BACKOFF, INITIAL_BACKOFF * 2**retries)
+            retries = min(retries + 1, 10)
+            # Jitter keeps many processes from reconnecting at the same time.
+            await self._clock.sleep(self._random.uniform(backoff / 4, backoff))
 
-    async def _one_connection(self) -> None:
-        link = await self._connect()
-        working: asyncio.Task[None] | None = None
+    async def _run_connection(self) -> None:
+        connection = await self._connect()
+        task: asyncio.Task[None] | None = None
         try:
-            self.connection = link
+            self.connection = connection
             self.connections += 1
-            working = start_task(self._work(link))
-            working.add_done_callback(_retrieve)
-            await asyncio.wait({working, link.lost}, return_when=asyncio.FIRST_COMPLETED)
-            raise self._why_over(working) if working.done() else BrokerUnavailable(link.why_lost)
+            task = start_task(self._work(connection))
+            task.add_done_callback(_retrieve_exception)
+            await asyncio.wait({task, connection.lost}, return_when=asyncio.FIRST_COMPLETED)
+            raise self._task_error(task) if task.done() else BrokerUnavailable(connection.close_reason)
         finally:
             self.connection = None
             try:
-                if working is not None:
-                    working.cancel()
-                    await asyncio.wait({working})
+                if task is not None:
+                    task.cancel()
+                    await asyncio.wait({task})
             finally:
-                await link.close()
+                await connection.close()
 
     async def _connect(self) -> Connection:
-        """A connection to the first host that answers, in random order. `BrokerUnavailable` names all of them."""
-        hosts = list(self._address.hosts)
+        """Connect to the first available host, trying the hosts in random order."""
+        hosts = list(self._url.hosts)
         self._random.shuffle(hosts)
-        return await Connection.to_first(self._address, hosts, name=self._name)
+        return await Connection.connect_any(self._url, hosts, name=self._name)
 
-    def _why_over(self, working: asyncio.Task[None]) -> ActorJobsError:
-        """Why the work has ended. Its errors only end this connection."""
-        if working.cancelled():  # the driver cancels tasks that wait for what it closes
-            return BrokerUnavailable("its work was canceled from within")
-        error = working.exception()
+    def _task_error(self, task: asyncio.Task[None]) -> ActorJobsError:
+        """Return the error for a task that has exited, which causes a reconnect."""
+        if task.cancelled():  # The driver cancels tasks that are waiting on a resource it closes.
+            return BrokerUnavailable("The driver canceled the connection's task.")
+        error = task.exception()
         if error is None or isinstance(error, ActorJobsError):
-            return error or BrokerUnavailable("its work ended")
+            return error or BrokerUnavailable("The connection's task exited unexpectedly.")
         if isinstance(error, ChannelRejected):
-            return BrokerUnavailable(f"the broker refused: {error}")
-        logger.error("the broker's %s connection failed, it will be made again", self.role, exc_info=error)
+            return BrokerUnavailable(f"The broker rejected a request: {error}")
+        logger.error("Broker %s connection failed, reconnecting", self.role, exc_info=error)
         return BrokerUnavailable(f"{type(error).__name__}: {error}")
 
     def ready(self) -> None:
-        """The work calls this when it has begun."""
+        """Mark the session as healthy. `work` calls this once its setup is complete."""
         if self.last_error is not None and self.connections > 1:
-            logger.info("broker: the %s connection is back", self.role)
+            logger.info("Broker %s connection restored", self.role)
         self.last_error = None
-        self._tried.set()
+        self._attempted.set()
 
-    def _note(self, problem: str) -> None:
+    def _record_error(self, message: str) -> None:
         if self.last_error is None or self.connections == 0:
             self._since = self._clock.monotonic()
-        if problem != self.last_error:
-            logger.warning("broker: no %s connection: %s", self.role, problem)
-        self.last_error = problem
+        if message != self.last_error:
+            logger.warning("Broker %s connection unavailable: %s", self.role, message)
+        self.last_error = message

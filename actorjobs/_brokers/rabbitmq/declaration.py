@@ -1,4 +1,4 @@
-"""Declares the topology, and compares it with what the broker has."""
+"""Declare the RabbitMQ topology, and compare it with the broker's actual state."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from aiormq.exceptions import (
 )
 
 from actorjobs._brokers.rabbitmq.connection import Connection, call_driver, close_channel
-from actorjobs._brokers.rabbitmq.topology import Binding, BrokerQueue, Exchange, Part, Topology
+from actorjobs._brokers.rabbitmq.topology import Binding, BrokerQueue, Exchange, Resource, Topology
 from actorjobs._support.text import one_line
 from actorjobs.errors import BrokerUnavailable, TopologyMismatch
 
@@ -25,19 +25,19 @@ logger = logging.getLogger("actorjobs.broker")
 
 OnMismatch: TypeAlias = Literal["use", "error"]
 
-_REFUSALS = (ChannelPreconditionFailed, ChannelNotFoundEntity, ChannelAccessRefused, ChannelLockedResource)
+_REJECTIONS = (ChannelPreconditionFailed, ChannelNotFoundEntity, ChannelAccessRefused, ChannelLockedResource)
 _INEQUIVALENT = re.compile(
-    r"inequivalent arg '(?P<argument>[^']+)'.*received (?:the value )?(?P<wanted>.*?)(?: of type '[^']+')? but current "
-    r"is (?:the value )?(?P<found>.*?)(?: of type '[^']+')?$"
+    r"inequivalent arg '(?P<argument>[^']+)'.*received (?:the value )?(?P<expected>.*?)(?: of type '[^']+')? "
+    r"but current is (?:the value )?(?P<actual>.*?)(?: of type '[^']+')?$"
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Difference:
-    """A part that is missing or has other arguments."""
+    """A resource that is missing, is inaccessible, or has different arguments."""
 
-    part: str
-    kind: Literal["missing", "differs", "refused"]
+    resource: str
+    kind: Literal["missing", "differs", "denied"]
     argument: str | None = None
     expected: str | None = None
     actual: str | None = None
@@ -45,99 +45,107 @@ class Difference:
 
     def __str__(self) -> str:
         if self.kind == "missing":
-            return f"{self.part} is missing"
+            return f"{self.resource} is missing"
         if self.argument is None:
-            return f"{self.part}: {self.detail}"
-        return f"{self.part}: {self.argument} is {self.actual} there and should be {self.expected}"
+            return f"{self.resource}: {self.detail}"
+        return f"{self.resource}: expected {self.argument} to be {self.expected}, got {self.actual}"
 
 
 class Declarer:
-    """Declares parts. Without `declare_missing`, for users without the right to configure, it only checks that they
-    exist."""
+    """A helper that declares, verifies, and deletes the resources of a topology.
+
+    With `declare_missing=False`, it only checks that they exist, which does not require
+    the `configure` permission. Declaring raises `TopologyMismatch` for an unusable
+    resource and `BrokerUnavailable` for a transient failure.
+    """
 
     def __init__(self, topology: Topology, *, declare_missing: bool = True, on_mismatch: OnMismatch = "use") -> None:
         self.topology = topology
         self.declare_missing = declare_missing
         self._on_mismatch = on_mismatch
         self.differing: set[str] = set()
-        """Parts that exist with other arguments and are used anyway."""
+        """The resources that are in use even though their arguments differ."""
 
-    async def ladder(self, link: Connection) -> None:
-        """Declare the queues for delays. `TopologyMismatch`, `BrokerUnavailable`."""
-        await self._declare(link, self.topology.ladder())
+    async def ladder(self, connection: Connection) -> None:
+        """Declare the delay queues."""
+        await self._declare(connection, self.topology.ladder())
 
-    async def queue(self, link: Connection, queue: str) -> None:
-        """Declare a work queue. `TopologyMismatch`, `BrokerUnavailable`."""
-        await self._declare(link, self.topology.queue(queue))
+    async def queue(self, connection: Connection, queue: str) -> None:
+        """Declare a work queue."""
+        await self._declare(connection, self.topology.queue(queue))
 
-    async def _declare(self, link: Connection, parts: Sequence[Part]) -> None:
-        """All parts on one channel. Each refusal ends the channel and needs a new one."""
-        channel = await link.channel()
+    async def _declare(self, connection: Connection, resources: Sequence[Resource]) -> None:
+        """Declare resources on one channel, reopening it whenever a rejection closes it."""
+        channel = await connection.channel()
         try:
-            for part in parts:
-                if not self.declare_missing and isinstance(part, Binding):
-                    continue  # only users who may configure can check a binding
+            for resource in resources:
+                if not self.declare_missing and isinstance(resource, Binding):
+                    continue  # AMQP has no passive way to check a binding.
                 try:
-                    await _declare(channel, part, passive=not self.declare_missing)
-                except _REFUSALS as error:
-                    self._refused(part, error)
-                    channel = await link.channel()
+                    await _declare(channel, resource, passive=not self.declare_missing)
+                except _REJECTIONS as error:
+                    self._handle_rejection(resource, error)
+                    channel = await connection.channel()
         finally:
             await close_channel(channel)
 
-    def _refused(self, part: Part, error: Exception) -> None:
-        difference = _difference(part, error)
-        if isinstance(error, ChannelLockedResource) or _is_only_down(error):
-            raise BrokerUnavailable(f"{part}: {error}") from error
+    def _handle_rejection(self, resource: Resource, error: Exception) -> None:
+        difference = _build_difference(resource, error)
+        if isinstance(error, ChannelLockedResource) or _is_node_down(error):
+            raise BrokerUnavailable(f"Cannot declare {resource}: {error}") from error
         if difference.kind != "differs" or self._on_mismatch == "error":
-            advice = _advice(difference, part, declare_missing=self.declare_missing)
-            raise TopologyMismatch(f"{difference}; {advice}") from None
-        if difference.part not in self.differing:
-            self.differing.add(difference.part)
-            logger.warning("broker: %s; it is used as it is", difference)
+            advice = _suggest_fix(difference, resource, declare_missing=self.declare_missing)
+            raise TopologyMismatch(f"RabbitMQ {difference}. {advice}") from None
+        if difference.resource not in self.differing:
+            self.differing.add(difference.resource)
+            logger.warning("Using RabbitMQ resource despite a mismatch: %s", difference)
 
-    async def delete(self, link: Connection, queues: Sequence[str]) -> None:
-        """Delete all parts, with the notifications in them."""
-        channel = await link.channel()
+    async def delete(self, connection: Connection, queues: Sequence[str]) -> None:
+        """Delete all resources, including any pending notifications."""
+        channel = await connection.channel()
         try:
-            for parts in (self.topology.ladder(), *map(self.topology.queue, queues)):
-                for part in parts:
-                    if isinstance(part, Exchange):
-                        await call_driver(channel.exchange_delete(part.name))
-                    elif isinstance(part, BrokerQueue):
-                        await call_driver(channel.queue_delete(part.name))
+            for resources in (self.topology.ladder(), *map(self.topology.queue, queues)):
+                for resource in resources:
+                    if isinstance(resource, Exchange):
+                        await call_driver(channel.exchange_delete(resource.name))
+                    elif isinstance(resource, BrokerQueue):
+                        await call_driver(channel.queue_delete(resource.name))
         finally:
             await close_channel(channel)
 
-    async def verify(self, link: Connection, queues: Sequence[str]) -> list[Difference]:
-        """The differences between the broker's topology and the expected one. Changes nothing."""
-        return [difference async for difference in self._differences(link, queues)]
+    async def verify(self, connection: Connection, queues: Sequence[str]) -> list[Difference]:
+        """Return the differences from the expected topology, without changing anything."""
+        return [difference async for difference in self._differences(connection, queues)]
 
-    async def _differences(self, link: Connection, queues: Sequence[str]) -> AsyncIterator[Difference]:
-        for parts in (self.topology.ladder(), *map(self.topology.queue, queues)):
-            for part in parts:
-                if isinstance(part, Binding):
+    async def _differences(self, connection: Connection, queues: Sequence[str]) -> AsyncIterator[Difference]:
+        for resources in (self.topology.ladder(), *map(self.topology.queue, queues)):
+            for resource in resources:
+                if isinstance(resource, Binding):
                     continue
-                # A passive declare finds missing parts. Only a real one compares arguments, and it needs the right to
-                # configure.
+                # A passive declare finds missing resources. Only an active declare compares arguments, and it requires
+                # the configure permission.
                 for passive in (True, False) if self.declare_missing else (True,):
-                    error = await _refusal(link, part, passive=passive)
+                    error = await _try_declare(connection, resource, passive=passive)
                     if error is not None:
-                        yield _difference(part, error)
+                        yield _build_difference(resource, error)
                         break
 
 
-async def exists(link: Connection, queue: str) -> bool:
-    """Whether RabbitMQ has a queue with this name. `BrokerUnavailable`."""
-    error = await _refusal(link, BrokerQueue(queue, {}), passive=True)
-    return not isinstance(error, ChannelNotFoundEntity) or _is_only_down(error)
+async def exists(connection: Connection, queue: str) -> bool:
+    """Return `True` if the queue exists in RabbitMQ.
+
+    Raises:
+        BrokerUnavailable: The connection was lost.
+    """
+    error = await _try_declare(connection, BrokerQueue(queue, {}), passive=True)
+    return not isinstance(error, ChannelNotFoundEntity) or _is_node_down(error)
 
 
-async def _refusal(link: Connection, part: Part, *, passive: bool) -> Exception | None:
-    channel = await link.channel()
+async def _try_declare(connection: Connection, resource: Resource, *, passive: bool) -> Exception | None:
+    channel = await connection.channel()
     try:
-        await _declare(channel, part, passive=passive)
-    except _REFUSALS as error:
+        await _declare(channel, resource, passive=passive)
+    except _REJECTIONS as error:
         return error
     else:
         return None
@@ -145,13 +153,13 @@ async def _refusal(link: Connection, part: Part, *, passive: bool) -> Exception 
         await close_channel(channel)
 
 
-def _is_only_down(error: Exception) -> bool:
-    """Whether the queue exists on a node that is down. RabbitMQ answers "not found" in that case too."""
+def _is_node_down(error: Exception) -> bool:
+    """Return `True` if "not found" only means that the queue's node is down."""
     return "home node" in str(error)
 
 
-async def _declare(channel: AbstractChannel, part: Part, *, passive: bool) -> None:
-    match part:
+async def _declare(channel: AbstractChannel, resource: Resource, *, passive: bool) -> None:
+    match resource:
         case Exchange(name, kind, arguments):
             await call_driver(
                 channel.exchange_declare(
@@ -165,44 +173,48 @@ async def _declare(channel: AbstractChannel, part: Part, *, passive: bool) -> No
             await call_driver(bind(target, source, key))
 
 
-def _difference(part: Part, error: Exception) -> Difference:
-    said = one_line(str(error))
+def _build_difference(resource: Resource, error: Exception) -> Difference:
+    message = one_line(str(error))
     if isinstance(error, ChannelNotFoundEntity):
-        return Difference(part=str(part), kind="missing", detail=said)
+        return Difference(resource=str(resource), kind="missing", detail=message)
     if not isinstance(error, ChannelPreconditionFailed):
-        return Difference(part=str(part), kind="refused", detail=said)
-    found = _INEQUIVALENT.search(said)
-    argument, wanted, other = (None, None, None) if found is None else found.group("argument", "wanted", "found")
+        return Difference(resource=str(resource), kind="denied", detail=message)
+    match = _INEQUIVALENT.search(message)
+    argument, expected, actual = (None, None, None) if match is None else match.group("argument", "expected", "actual")
     return Difference(
-        part=str(part),
+        resource=str(resource),
         kind="differs",
         argument=argument,
-        expected=wanted and wanted.strip("'"),
-        actual=other and other.strip("'"),
-        detail=said,
+        expected=expected and expected.strip("'"),
+        actual=actual and actual.strip("'"),
+        detail=message,
     )
 
 
-def _advice(difference: Difference, part: Part, *, declare_missing: bool) -> str:
+def _suggest_fix(difference: Difference, resource: Resource, *, declare_missing: bool) -> str:
     if difference.kind == "missing":
         return (
-            "run `actorjobs topology apply` as a user with the right to configure, with the application (--app) or the "
-            "queue's name (-Q)"
+            "Run `actorjobs topology apply` as a user with the configure permission, passing the application (--app) "
+            "or the queue name (-Q)."
         )
-    if difference.kind == "refused" and not declare_missing:
-        return "RabbitMQ from 4.2.6 on shows a part only to users with some right to it: let this user write to it"
-    if difference.kind == "refused":
-        right = f"write {part.target} and read {part.source}" if isinstance(part, Binding) else f"configure {part.name}"
+    if difference.kind == "denied" and not declare_missing:
+        return "Since RabbitMQ 4.2.6, a user needs a permission on a resource to see it. Grant write access."
+    if difference.kind == "denied":
+        permission = (
+            f"write {resource.target} and read {resource.source}"
+            if isinstance(resource, Binding)
+            else f"configure {resource.name}"
+        )
         return (
-            f"this user lacks the right to {right}: grant it, or run `actorjobs topology apply` as an administrator "
-            "and set ACTORJOBS_BROKER_DECLARE=false"
+            f"This user lacks permission to {permission}. Grant it, or run `actorjobs topology apply` as an "
+            "administrator and set ACTORJOBS_BROKER_DECLARE=false."
         )
-    return "delete it and let it be made again, or set broker_on_mismatch=use"
+    return "Delete it so that it can be redeclared, or set broker_on_mismatch=use."
 
 
-def describe_part(part: Part) -> str:
-    """The part in one line."""
-    match part:
+def describe_resource(resource: Resource) -> str:
+    """Describe a resource on one line."""
+    match resource:
         case Exchange(name, kind, _):
             return f"exchange {name} ({kind})"
         case BrokerQueue(name, arguments):

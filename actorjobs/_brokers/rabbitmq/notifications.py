@@ -1,5 +1,8 @@
-"""Publishes and consumes notifications. There is one kind of message: a queue has so many new runs. It names no run;
-workers ask the store."""
+"""Publish and consume RabbitMQ notifications.
+
+A notification contains only the number of new runs in a queue. It identifies no run, so
+workers claim the runs from the store.
+"""
 
 from __future__ import annotations
 
@@ -28,78 +31,94 @@ from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
 logger = logging.getLogger("actorjobs.broker")
 
 MESSAGE_TYPE = "actorjobs.notification"
-MOST_DIGITS = 9
+MAX_DIGITS = 9
 
-MOST_PENDING = 1000
-"""How many pairs of queue and delay may wait for a connection. Workers find the others by polling."""
+MAX_PENDING = 1000
+"""The maximum number of unsent (queue, delay) pairs. Polling covers any excess."""
 GATHER_SECONDS = 0.002
-"""The pause after each round, in which notifications add up."""
+"""The pause between publishing rounds, during which notifications are coalesced."""
 BLOCKED_SECONDS = 0.25
-REFUSED_SECONDS = 10.0
-"""How long a refusal is shown. Only another notification can tell whether it still holds."""
+REJECTION_SECONDS = 10.0
+"""The time for which a rejected publish is reported as an error.
+
+The error must expire, because only another publish can show that it is resolved.
+"""
 BUSY_SECONDS = 0.2
-"""After so long without waiting for work, a pool gets no more notifications. Other workers get them."""
+"""The time after which a busy pool stops consuming, so other workers are notified."""
 
 
 class Publisher:
-    """Publishes notifications. While one is being sent, the next ones for the same queue are added up. Nothing is
-    confirmed, because a lost notification delays a run by only one poll."""
+    """A publisher that coalesces pending notifications with the same queue and delay.
+
+    It does not use publisher confirms, because a lost notification delays a run only
+    until the next poll.
+    """
 
     def __init__(self, declarer: Declarer) -> None:
         self._declarer = declarer
         self._pending: dict[tuple[str, int], int] = {}
-        self._has_news = asyncio.Event()
+        self._has_pending = asyncio.Event()
         self.is_idle = asyncio.Event()
-        """Set while nothing waits to be sent."""
+        """An event that is set while no notifications are pending."""
         self.is_idle.set()
-        self.published = self.dropped = 0
+        self.published = 0
+        self.dropped = 0
         self.is_blocked = False
-        """RabbitMQ accepts nothing from this connection, because it has no memory or disk left."""
-        self._refusal = ""
-        self._refused_at = -REFUSED_SECONDS
+        """Whether a memory or disk alarm has blocked the connection."""
+        self._rejection = ""
+        self._rejected_at = -REJECTION_SECONDS
 
     @property
     def last_error(self) -> str | None:
-        """Why notifications cannot be published at present."""
+        """The reason that publishing is currently failing, or `None`."""
         if self.is_blocked:
-            return "RabbitMQ takes nothing: it has no memory or disk left (connection blocked)"
-        return self._refusal if time.monotonic() - self._refused_at < REFUSED_SECONDS else None
+            return "RabbitMQ has blocked the connection because it is low on memory or disk space."
+        return self._rejection if time.monotonic() - self._rejected_at < REJECTION_SECONDS else None
 
     def put(self, queue: str, count: int, delay: float) -> None:
-        """Publish soon that so many runs are due in so many seconds."""
+        """Buffer a notification that `count` runs are due in `delay` seconds."""
         key = (queue, delay_to_units(delay))
-        if key not in self._pending and len(self._pending) >= MOST_PENDING:
+        if key not in self._pending and len(self._pending) >= MAX_PENDING:
             self.dropped += 1
             return
         self._pending[key] = self._pending.get(key, 0) + count
-        self._has_news.set()
+        self._has_pending.set()
         self.is_idle.clear()
 
-    async def work(self, link: Connection) -> None:
-        """Publish until the connection is lost. `BrokerUnavailable`, `ChannelRejected`, `TopologyMismatch`."""
-        channel, declared = await link.channel(), set[str]()
-        ended = on_close(channel, self._has_news.set)
-        while not ended.done():
-            await self._has_news.wait()
-            while self._pending and not ended.done():
-                if self.is_blocked or await link.is_blocked():
-                    await self._unblocked(link)
-                queue, units = oldest = next(iter(self._pending))
+    async def work(self, connection: Connection) -> None:
+        """Publish notifications until an error occurs.
+
+        Raises:
+            BrokerUnavailable: The connection was lost, or the channel was closed.
+            ChannelRejected: The broker rejected a request.
+            TopologyMismatch: A work queue cannot be declared or used.
+        """
+        channel = await connection.channel()
+        declared: set[str] = set()
+        closed = on_close(channel, self._has_pending.set)
+        while not closed.done():
+            await self._has_pending.wait()
+            while self._pending and not closed.done():
+                if self.is_blocked or await connection.is_blocked():
+                    await self._wait_until_unblocked(connection)
+                oldest = next(iter(self._pending))
+                queue, units = oldest
                 count = self._pending.pop(oldest)
                 if queue not in declared:
-                    await self._declarer.queue(link, queue)
+                    await self._declarer.queue(connection, queue)
                     declared.add(queue)
                 await self._publish(channel, queue, units, count)
-            self._has_news.clear()
+            self._has_pending.clear()
             if not self._pending:
                 self.is_idle.set()
             await asyncio.sleep(GATHER_SECONDS)
-        # RabbitMQ refuses a message by closing the channel
-        self._refusal, self._refused_at = f"RabbitMQ refused a notification: {describe_close(ended)}", time.monotonic()
-        raise BrokerUnavailable(self._refusal)
+        # RabbitMQ rejects a message by closing the channel.
+        self._rejection = f"RabbitMQ rejected a notification: {describe_close(closed)}"
+        self._rejected_at = time.monotonic()
+        raise BrokerUnavailable(self._rejection)
 
-    async def _unblocked(self, link: Connection) -> None:
-        while await link.is_blocked():
+    async def _wait_until_unblocked(self, connection: Connection) -> None:
+        while await connection.is_blocked():
             self.is_blocked = True
             await asyncio.sleep(BLOCKED_SECONDS)
         self.is_blocked = False
@@ -115,33 +134,38 @@ class Publisher:
 
 
 class QueueConsumer:
-    """Consumes the notifications of one queue while its pool has free slots and nothing to do.
+    """A consumer of one queue's notifications, active while its pool is waiting for work.
 
-    The prefetch is the number of the pool's slots. A notification is acknowledged when the pool can act on it. If
-    the pool is busy for `BUSY_SECONDS`, the notifications return to the queue."""
+    The prefetch count equals the pool's size. A notification is acknowledged once the
+    pool is ready to claim. If the pool stays busy for `BUSY_SECONDS`, unacknowledged
+    notifications are requeued.
+    """
 
     def __init__(self, *, queue: str, name: str, wake: Callable[[str], None], clock: Clock) -> None:
-        """`name` is the queue's name in RabbitMQ. `wake(queue)` wakes its pool."""
+        """Create a consumer of the RabbitMQ queue `name` that calls `wake(queue)`."""
         self.queue = queue
         self.name = name
         self.last_error: str | None = None
-        """Why no notifications arrive at present."""
-        self.received = self.foreign = 0
+        """The reason that consuming is currently failing, or `None`."""
+        self.received = 0
+        self.foreign = 0
         self._wake = wake
         self._clock = clock
         self._slots = 1
-        self._named = 0
+        self._announced = 0
         self._is_waiting = asyncio.Event()
         self._is_busy = asyncio.Event()
         self._timer: Timer | None = None
         self._channel: AbstractChannel | None = None
 
     async def during(self, wait: Awaitable[object], slots: int) -> int:
-        """Consume while the pool waits for work. Returns how many runs it was notified of. `slots` is the number of all
-        its slots."""
+        """Consume while awaiting `wait`, and return the number of runs announced.
+
+        `slots` is the total number of slots in the pool.
+        """
         if slots != self._slots:
             self._slots = slots
-            self._is_busy.set()  # consume again with the new prefetch
+            self._is_busy.set()  # Restart the consumer with the new prefetch count.
         if self._timer is not None:
             self._timer.cancel()
         self._is_waiting.set()
@@ -150,50 +174,56 @@ class QueueConsumer:
         finally:
             self._is_waiting.clear()
             self._timer = self._clock.call_later(BUSY_SECONDS, self._is_busy.set)
-        named, self._named = self._named, 0
-        return named
+        announced = self._announced
+        self._announced = 0
+        return announced
 
-    async def consume(self, link: Connection) -> None:
-        """Consume until the pool is busy or the broker ends it. `ChannelRejected`, `BrokerUnavailable`."""
+    async def consume(self, connection: Connection) -> None:
+        """Consume until the pool is busy or the broker cancels the consumer.
+
+        Raises:
+            ChannelRejected: The broker rejected a request.
+            BrokerUnavailable: The connection was lost.
+        """
         await self._is_waiting.wait()
         self._is_busy.clear()
-        channel = self._channel = await link.channel()
-        ended = on_close(channel, self._is_busy.set)
+        channel = self._channel = await connection.channel()
+        closed = on_close(channel, self._is_busy.set)
         try:
             await call_driver(channel.basic_qos(prefetch_count=self._slots))
             with suppress_instrumentation():
-                await call_driver(channel.basic_consume(self.name, lambda message: self._received(channel, message)))
+                await call_driver(channel.basic_consume(self.name, lambda message: self._on_message(channel, message)))
             self.last_error = None
             await self._is_busy.wait()
         finally:
-            ended.cancel()
+            closed.cancel()
             self._channel = None
-            await close_channel(channel)  # messages that were not acknowledged return to the queue
+            await close_channel(channel)  # This requeues unacknowledged messages.
 
-    async def _received(self, channel: AbstractChannel, message: DeliveredMessage) -> None:
+    async def _on_message(self, channel: AbstractChannel, message: DeliveredMessage) -> None:
         await self._is_waiting.wait()
         if self._channel is not channel:
-            return  # acknowledging on a closed channel would end the connection
-        count = runs_named_by(message)
+            return  # Acknowledging on a closed channel would close the connection.
+        count = parse_run_count(message)
         if count is None:
             self.foreign += 1
-            logger.warning("queue %s: a message that is not ours was acknowledged and ignored", self.name)
+            logger.warning("Discarded a message that is not an actorjobs notification: queue=%s", self.name)
         else:
             self.received += 1
-            self._named += count
+            self._announced += count
             self._wake(self.queue)
         try:
             await call_driver(channel.basic_ack(message.delivery_tag or 0))
         except (BrokerUnavailable, ChannelRejected):
-            self._is_busy.set()  # a new channel, because this message would use up the prefetch
+            self._is_busy.set()  # Reopen the channel, or this message would keep using a prefetch slot.
 
 
-def runs_named_by(message: DeliveredMessage) -> int | None:
-    """The number of runs in a notification. None for any other message."""
+def parse_run_count(message: DeliveredMessage) -> int | None:
+    """Return the run count of a notification, or `None` for any other message."""
     if (
         message.header.properties.message_type != MESSAGE_TYPE
         or not message.body.isdigit()
-        or len(message.body) > MOST_DIGITS
+        or len(message.body) > MAX_DIGITS
     ):
         return None
     return int(message.body)

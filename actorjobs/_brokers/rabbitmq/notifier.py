@@ -1,4 +1,4 @@
-"""RabbitMQ tells workers that a queue has work. The store hands out the runs."""
+"""Deliver notifications through RabbitMQ. Workers still claim runs from the store."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ from actorjobs.errors import BrokerUnavailable, TopologyMismatch
 
 logger = logging.getLogger("actorjobs.broker")
 
-LAST_CHANCE_SECONDS = 5.0
-AGAIN_SECONDS = 0.5
-MISMATCH_SECONDS = 10.0
-DELAYS_SECONDS = 30.0
+FLUSH_TIMEOUT = 5.0
+RETRY_DELAY = 0.5
+MISMATCH_RETRY_DELAY = 10.0
+REDECLARE_INTERVAL = 30.0
 
 
 class RabbitNotifier(Notifier):
-    """Notifies through RabbitMQ, and through the store while RabbitMQ is away. See `Notifier`."""
+    """A notifier that uses RabbitMQ and falls back to the store during an outage."""
 
     def __init__(
         self,
         *,
-        address: BrokerUrl,
+        url: BrokerUrl,
         namespace: str,
         store: Store,
         clock: Clock,
@@ -45,37 +45,40 @@ class RabbitNotifier(Notifier):
         declare_missing: bool = True,
         on_mismatch: OnMismatch = "use",
     ) -> None:
-        """Set `declare_missing` to False for a user without the right to configure."""
+        """Create a notifier without connecting.
+
+        Pass `declare_missing=False` if the user lacks the `configure` permission.
+        """
         super().__init__(store=store, clock=clock, random=random)
-        self.address = address
+        self.url = url
         self.topology = Topology(namespace)
         self._declarer = Declarer(self.topology, declare_missing=declare_missing, on_mismatch=on_mismatch)
         self._publisher = Publisher(self._declarer)
         self._consumers: dict[str, QueueConsumer] = {}
         self._name = new_id()[-12:]
-        self._publishing = self._session("publish", self._publish)
-        self._consuming = self._session("consume", self._consume)
+        self._publishing = self._create_session("publish", self._publish)
+        self._consuming = self._create_session("consume", self._consume)
 
-    def _session(self, role: str, work: Work) -> Session:
-        return Session(
-            role=role, address=self.address, name=self._name, work=work, clock=self._clock, random=self._random
-        )
+    def _create_session(self, role: str, work: Work) -> Session:
+        return Session(role=role, url=self.url, name=self._name, work=work, clock=self._clock, random=self._random)
 
     @property
     def health(self) -> Mapping[str, str]:
         sessions = [self._publishing, *([self._consuming] if self._consumers else [])]
-        found = {f"broker {one.role}": problem for one in sessions if (problem := one.health) is not None}
+        errors = {f"broker {session.role}": message for session in sessions if (message := session.health) is not None}
         if self._publisher.last_error is not None:
-            found["broker publish"] = self._publisher.last_error
-        found |= {
-            f"queue {one.queue}": one.last_error for one in self._consumers.values() if one.last_error is not None
+            errors["broker publish"] = self._publisher.last_error
+        errors |= {
+            f"queue {consumer.queue}": consumer.last_error
+            for consumer in self._consumers.values()
+            if consumer.last_error is not None
         }
-        return {**super().health, **found}
+        return {**super().health, **errors}
 
     @property
     def connection(self) -> AbstractConnection | None:
-        link = self._publishing.connection
-        return None if link is None else link.connection
+        connection = self._publishing.connection
+        return None if connection is None else connection.connection
 
     @property
     def stats(self) -> BrokerStats:
@@ -86,8 +89,8 @@ class RabbitNotifier(Notifier):
             notifications={
                 "published": self._publisher.published,
                 "dropped": self._publisher.dropped,
-                "received": sum(one.received for one in consumers),
-                "foreign": sum(one.foreign for one in consumers),
+                "received": sum(consumer.received for consumer in consumers),
+                "foreign": sum(consumer.foreign for consumer in consumers),
             },
         )
 
@@ -95,9 +98,9 @@ class RabbitNotifier(Notifier):
         self._publishing.start()
 
     async def close(self) -> None:
-        """Publish what is pending, for a few seconds at most, and disconnect."""
+        """Flush pending notifications for up to a few seconds, then disconnect."""
         with suppress(TimeoutError, BrokerUnavailable, TopologyMismatch):
-            async with asyncio.timeout(LAST_CHANCE_SECONDS):
+            async with asyncio.timeout(FLUSH_TIMEOUT):
                 if not self._publisher.is_idle.is_set():
                     await self._publishing.wait_for_first_attempt()
                 if self._is_connected:
@@ -107,7 +110,7 @@ class RabbitNotifier(Notifier):
     async def listen(self, queues: Sequence[str]) -> None:
         await super().listen(queues)
         for queue in queues:
-            if queue not in self._consumers:  # keep counting after a restart
+            if queue not in self._consumers:  # Keep the counters across restarts.
                 name = self.topology.work_queue(queue)
                 self._consumers[queue] = QueueConsumer(queue=queue, name=name, wake=self.wake, clock=self._clock)
         self._consuming.start()
@@ -123,67 +126,71 @@ class RabbitNotifier(Notifier):
 
     def notify(self, queue: str, count: int = 1, delay: float = 0.0) -> None:
         self._publisher.put(queue, count, delay)
-        self._tells_store = not self._is_connected
+        self._notify_via_store = not self._is_connected
         super().notify(queue, count, delay)
 
     async def wait(self, queue: str, slots: int, timeout: float | None) -> int:
-        consumer, waiting = self._consumers.get(queue), super().wait(queue, slots, timeout)
+        consumer = self._consumers.get(queue)
+        waiting = super().wait(queue, slots, timeout)
         return await (waiting if consumer is None else consumer.during(waiting, slots))
 
-    async def facts(self, queues: Sequence[str]) -> BrokerInfo:
-        async with connect_first(self.address, name=f"actorjobs:facts:{self._name}") as link:
-            known = [queue for queue in queues if await exists(link, self.topology.work_queue(queue))]
-            differences = await self._declarer.verify(link, known)
-            return BrokerInfo(version=link.version, differences=[str(one) for one in differences])
+    async def info(self, queues: Sequence[str]) -> BrokerInfo:
+        async with connect_first(self.url, name=f"actorjobs:info:{self._name}") as connection:
+            existing = [queue for queue in queues if await exists(connection, self.topology.work_queue(queue))]
+            differences = await self._declarer.verify(connection, existing)
+            return BrokerInfo(version=connection.version, differences=[str(difference) for difference in differences])
 
     @property
     def _is_connected(self) -> bool:
         return self._publishing.connection is not None and not self._publisher.is_blocked
 
-    async def _publish(self, link: Connection) -> None:
-        await self._declarer.ladder(link)
+    async def _publish(self, connection: Connection) -> None:
+        await self._declarer.ladder(connection)
         self._publishing.ready()
-        await self._publisher.work(link)
+        await self._publisher.work(connection)
 
-    async def _consume(self, link: Connection) -> None:
-        """One task for each queue. The first one that loses the connection ends the others."""
-        await self._declarer.ladder(link)
+    async def _consume(self, connection: Connection) -> None:
+        """Consume each queue in its own task, until one task loses the connection."""
+        await self._declarer.ladder(connection)
         for queue in self._consumers:
-            await self._declarer.queue(link, queue)
-        logger.info("broker: connected to RabbitMQ %s at %s", link.version, link.host)
+            await self._declarer.queue(connection, queue)
+        logger.info("Connected to RabbitMQ %s at %s", connection.version, connection.host)
         self._consuming.ready()
-        self.wake()  # notifications may have come while this process did not listen
-        keepers = (self._keep_consuming(link, one) for one in self._consumers.values())
-        await run_concurrently(self._keep_delays(link), *keepers)
+        self.wake()  # Notifications may have been missed while disconnected.
+        consumer_loops = (self._keep_consuming(connection, consumer) for consumer in self._consumers.values())
+        await run_concurrently(self._maintain_delay_queues(connection), *consumer_loops)
 
-    async def _keep_delays(self, link: Connection) -> None:
-        """Declare the queues for delays again and again, because somebody may delete them."""
+    async def _maintain_delay_queues(self, connection: Connection) -> None:
+        """Redeclare the delay queues periodically, in case they have been deleted."""
         while True:
-            await self._clock.sleep(DELAYS_SECONDS)
+            await self._clock.sleep(REDECLARE_INTERVAL)
             with suppress(TopologyMismatch):
-                await self._declarer.ladder(link)
+                await self._declarer.ladder(connection)
 
-    async def _keep_consuming(self, link: Connection, consumer: QueueConsumer) -> None:
-        """A problem with one queue does not stop the others. Its runs are found by polling."""
+    async def _keep_consuming(self, connection: Connection, consumer: QueueConsumer) -> None:
+        """Consume one queue, retrying after errors without affecting other queues.
+
+        In the meantime, the queue's runs are found by polling.
+        """
         while True:
             try:
-                await consumer.consume(link)
+                await consumer.consume(connection)
             except ChannelAccessRefused as error:
-                await self._rest(consumer, error, MISMATCH_SECONDS)
-            except ChannelRejected as error:  # the queue may have been deleted
-                await self._rest(consumer, error, AGAIN_SECONDS)
-                await self._declare_again(link, consumer)
+                await self._back_off(consumer, error, MISMATCH_RETRY_DELAY)
+            except ChannelRejected as error:  # The queue may have been deleted.
+                await self._back_off(consumer, error, RETRY_DELAY)
+                await self._redeclare(connection, consumer)
 
-    async def _declare_again(self, link: Connection, consumer: QueueConsumer) -> None:
+    async def _redeclare(self, connection: Connection, consumer: QueueConsumer) -> None:
         try:
-            await self._declarer.ladder(link)
-            await self._declarer.queue(link, consumer.queue)
+            await self._declarer.ladder(connection)
+            await self._declarer.queue(connection, consumer.queue)
         except TopologyMismatch as error:
-            await self._rest(consumer, error, MISMATCH_SECONDS)
+            await self._back_off(consumer, error, MISMATCH_RETRY_DELAY)
 
-    async def _rest(self, consumer: QueueConsumer, error: Exception, seconds: float) -> None:
-        problem = f"RabbitMQ does not deliver its notifications: {error}"
-        if consumer.last_error != problem:
-            logger.warning("queue %s: %s", consumer.queue, problem)
-        consumer.last_error = problem
+    async def _back_off(self, consumer: QueueConsumer, error: Exception, seconds: float) -> None:
+        message = f"Cannot consume notifications from RabbitMQ: {error}"
+        if consumer.last_error != message:
+            logger.warning("Queue %s: %s", consumer.queue, message)
+        consumer.last_error = message
         await self._clock.sleep(self._random.uniform(seconds / 2, seconds))

@@ -1,11 +1,13 @@
-"""The exchanges, queues and bindings that must exist in RabbitMQ, as data. The same for RabbitMQ 3.10 to 4.x.
+"""Describe the required exchanges, queues, and bindings for RabbitMQ 3.10 to 4.x.
 
-A queue cannot be changed. So a changed argument needs a new version in the names.
+Queue arguments are immutable, so changing one requires a new version in the name
+prefix.
 
-A delayed notification waits in several queues, each with one time to live for all its messages, so that none waits
-behind another. The delay is written in binary, in units of 100 ms. Each bit that is set is a queue to wait in. A
-binding between exchanges skips the bits that are not set. Notifications arrive up to 200 ms early. The worker then asks
-the store when the run is due.
+Delays use a ladder of queues, each with a fixed TTL, so that no message is stuck behind
+a message with a longer delay. The routing key encodes the delay in binary, in units of
+100 ms. A notification waits in one queue for each set bit, and exchange-to-exchange
+bindings skip the unset bits. It arrives up to 200 ms early, and the worker then gets
+the exact due time from the store.
 """
 
 from __future__ import annotations
@@ -15,12 +17,15 @@ from dataclasses import dataclass, field
 from typing import Any
 
 LEVELS = 14
-"""The longest delay is 27 minutes. Workers find later runs by polling."""
+"""The number of delay queues, enough for delays of up to 27 minutes.
+
+Runs with longer delays are found by polling.
+"""
 UNIT_SECONDS = 0.1
 
 QUORUM = {"x-queue-type": "quorum"}
-MOST_NOTIFICATIONS = 1000
-"""Beyond this length the oldest notifications are dropped, because they say nothing that new ones do not."""
+MAX_NOTIFICATIONS = 1000
+"""The maximum queue length. The oldest notifications are redundant and are dropped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +53,7 @@ class BrokerQueue:
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """Routes from an exchange to a queue or to another exchange."""
+    """A route from an exchange to a queue or to another exchange."""
 
     source: str
     target: str
@@ -59,12 +64,14 @@ class Binding:
         return f"binding of {self.target} to {self.source}"
 
 
-Part = Exchange | BrokerQueue | Binding
+Resource = Exchange | BrokerQueue | Binding
 
 
 class Topology:
-    """The parts of one namespace, in the order of their declaration. A namespace has no colon, so two of them never
-    share a name."""
+    """The RabbitMQ resources of one namespace, in declaration order.
+
+    A namespace cannot contain a colon, so names never collide across namespaces.
+    """
 
     def __init__(self, namespace: str) -> None:
         self.prefix = f"aj.v1:{namespace}:"
@@ -74,50 +81,53 @@ class Topology:
         return f"{self.prefix}q.{queue}"
 
     def delay(self, level: int) -> str:
-        """The exchange and the queue of one level."""
+        """Return the name that a delay level's exchange and queue share."""
         return f"{self.prefix}delay.{level:02d}"
 
     def route(self, queue: str, units: int) -> tuple[str, str]:
-        """The exchange and the routing key for a notification of this queue: the bits of the delay, most significant
-        first, then the work queue."""
+        """Return the exchange and routing key for a notification.
+
+        A delayed notification's key is the bits of the delay, most significant first,
+        followed by the queue name.
+        """
         if units == 0:
             return "", self.work_queue(queue)
         return self.delay(units.bit_length() - 1), ".".join(format(units, f"0{LEVELS}b")) + "." + queue
 
-    def ladder(self) -> Sequence[Part]:
-        """The queues for delays, which all work queues share."""
+    def ladder(self) -> Sequence[Resource]:
+        """Return the resources for delays, which all work queues share."""
         levels = range(LEVELS)
         return [
             Exchange(self.delay_out, "topic"),
             *(Exchange(self.delay(level), "topic") for level in levels),
-            *(BrokerQueue(self.delay(level), self._delayed(level)) for level in levels),
-            *(Binding(self.delay(level), self.delay(level), waits_here(level)) for level in levels),
+            *(BrokerQueue(self.delay(level), self._delay_arguments(level)) for level in levels),
+            *(Binding(self.delay(level), self.delay(level), wait_binding_key(level)) for level in levels),
             *(
-                Binding(self.delay(level), self._below(level), passes_by(level), targets_queue=False)
+                Binding(self.delay(level), self._next_exchange(level), skip_binding_key(level), targets_queue=False)
                 for level in levels
             ),
         ]
 
-    def queue(self, queue: str) -> Sequence[Part]:
-        """The queue that workers consume from, and its binding to the last level."""
+    def queue(self, queue: str) -> Sequence[Resource]:
+        """Return a work queue and its binding to the end of the delay ladder."""
         name = self.work_queue(queue)
         arguments = {
             **QUORUM,
-            "x-max-length": MOST_NOTIFICATIONS,
+            "x-max-length": MAX_NOTIFICATIONS,
             "x-overflow": "drop-head",
             "x-queue-leader-locator": "balanced",
         }
-        return [BrokerQueue(name, arguments), Binding(self.delay_out, name, arrives_at(queue))]
+        return [BrokerQueue(name, arguments), Binding(self.delay_out, name, queue_binding_key(queue))]
 
-    def _delayed(self, level: int) -> dict[str, Any]:
-        return {**QUORUM, "x-message-ttl": ttl_ms(level), "x-dead-letter-exchange": self._below(level)}
+    def _delay_arguments(self, level: int) -> dict[str, Any]:
+        return {**QUORUM, "x-message-ttl": ttl_ms(level), "x-dead-letter-exchange": self._next_exchange(level)}
 
-    def _below(self, level: int) -> str:
+    def _next_exchange(self, level: int) -> str:
         return self.delay(level - 1) if level else self.delay_out
 
 
 def delay_to_units(seconds: float) -> int:
-    """The delay in units for a run that is due in so many seconds."""
+    """Convert a delay to ladder units, rounding so that the notification is early."""
     return min(max(int(seconds / UNIT_SECONDS) - 1, 0), (1 << LEVELS) - 1)
 
 
@@ -125,16 +135,16 @@ def ttl_ms(level: int) -> int:
     return round(1000 * UNIT_SECONDS) << level
 
 
-def waits_here(level: int) -> str:
-    """Matches notifications that wait on this level."""
+def wait_binding_key(level: int) -> str:
+    """Return the binding key for notifications that wait at this level."""
     return "*." * (LEVELS - 1 - level) + "1.#"
 
 
-def passes_by(level: int) -> str:
-    """Matches notifications that skip this level."""
+def skip_binding_key(level: int) -> str:
+    """Return the binding key for notifications that skip this level."""
     return "*." * (LEVELS - 1 - level) + "0.#"
 
 
-def arrives_at(queue: str) -> str:
-    """Matches notifications for exactly this queue. (`#.b` would match `a.b` too.)"""
+def queue_binding_key(queue: str) -> str:
+    """Return the binding key for exactly this queue. `#.b` would also match `a.b`."""
     return "*." * LEVELS + queue

@@ -1,4 +1,7 @@
-"""The address of the broker: `amqp[s]://user:password@host[:port][,host[:port]...]/vhost?option=value`."""
+"""Parse broker URLs.
+
+The format is `amqp[s]://user:password@host[:port][,host[:port]...]/vhost?option=value`.
+"""
 
 from __future__ import annotations
 
@@ -13,19 +16,26 @@ from actorjobs.errors import InvalidOption
 SCHEMES = {"amqp": 5672, "amqps": 5671}
 FILES = ("cafile", "capath", "certfile", "keyfile")
 OPTIONS = (*FILES, "no_verify_ssl")
-"""The options after the question mark: files for TLS, and the one that turns verification off."""
+"""The supported query parameters, all of which configure TLS."""
 
 HEARTBEAT_SECONDS = 10
-"""Three missed heartbeats mean a dead connection. (The driver's default would take three minutes.)"""
+"""The AMQP heartbeat interval.
 
-_PARTS = re.compile(r"(?:([^:/?#]+):)?(?://([^/?#]*))?([^?#]*)(?:\?([^#]*))?(?:#(.*))?", re.DOTALL)
-"""From RFC 3986, appendix B. Python's `urlsplit` refuses several hosts if one is an IPv6 address, since early 2025."""
+A connection is dead after three missed heartbeats, which would take three minutes with
+the driver's default.
+"""
+
+_URL = re.compile(r"(?:([^:/?#]+):)?(?://([^/?#]*))?([^?#]*)(?:\?([^#]*))?(?:#(.*))?", re.DOTALL)
+"""The URL pattern from RFC 3986, appendix B.
+
+Since early 2025, `urlsplit` rejects a list of hosts that includes an IPv6 address.
+"""
 _HOST = re.compile(r"(?P<name>\[[0-9a-fA-F:.]+\]|[^\[\]:/@\s]+)(?::(?P<port>\d{1,5}))?")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerUrl:
-    """One broker, or a cluster of several hosts. Its text never shows the password."""
+    """The URL of a broker or cluster. Its `str` and `repr` omit the password."""
 
     scheme: str
     hosts: tuple[tuple[str, int], ...]
@@ -35,14 +45,14 @@ class BrokerUrl:
     options: Mapping[str, str]
 
     def url(self, host: str, port: int) -> str:
-        """The address of one host for the driver, with the password."""
+        """Return the driver's URL for one host, including the password."""
         login = f"{quote(self.user, safe='')}:{quote(self.password, safe='')}"
         options = urlencode({**self.options, "heartbeat": HEARTBEAT_SECONDS})
         return f"{self.scheme}://{login}@{host}:{port}/{quote(self.vhost, safe='')}?{options}"
 
     @property
     def missing_files(self) -> list[str]:
-        """The options that name a missing file or folder."""
+        """The options that point to a missing file or directory."""
         files = [(name, path) for name, path in self.options.items() if name in FILES]
         return [f"{name}={path}" for name, path in files if not Path(path).exists()]
 
@@ -52,41 +62,51 @@ class BrokerUrl:
 
 
 def parse_broker_url(text: str) -> BrokerUrl:
-    """The broker at this address. `InvalidOption` without the password if it is invalid."""
-    shape = "amqp://user:password@host:5672,otherhost:5672/vhost"
-    found = _PARTS.fullmatch(text)
-    assert found is not None, "it matches any text"
-    scheme, authority, path, query, fragment = (part or "" for part in found.groups())
+    """Parse a broker URL.
+
+    Raises:
+        InvalidOption: The URL is invalid. The message never includes the password.
+    """
+    example = "amqp://user:password@host:5672,otherhost:5672/vhost"
+    match = _URL.fullmatch(text)
+    assert match is not None, "The pattern matches any string."
+    scheme, authority, path, query, fragment = (group or "" for group in match.groups())
     scheme = scheme.lower()
     if "@" in f"{path}?{query}#{fragment}" or authority.count("@") > 1:
-        # if it were split in the wrong place, a part of the password would be shown
+        # Splitting at the wrong "@" would expose part of the password in messages.
         raise InvalidOption(
-            "broker address: an @ in the wrong place; in a password write @ as %40, / as %2F, ? as %3F and # as %23"
+            "The broker URL contains a misplaced '@'. "
+            "In a password, encode '@' as %40, '/' as %2F, '?' as %3F and '#' as %23."
         )
     if scheme not in SCHEMES:
-        raise InvalidOption(f"broker address: RabbitMQ is the only broker, as in {shape}; 'embedded' means none")
+        raise InvalidOption(
+            f"Unsupported broker URL. Expected a RabbitMQ URL such as {example}, or 'embedded' for no broker."
+        )
     login, _, hosts = authority.rpartition("@")
     user, has_password, password = login.partition(":")
-    given = dict(parse_qsl(query, keep_blank_values=True))
-    for name in given:
+    options = dict(parse_qsl(query, keep_blank_values=True))
+    for name in options:
         if name not in OPTIONS:
-            raise InvalidOption(f"broker address: an unknown option; there are {', '.join(OPTIONS)}")
-    if given.get("no_verify_ssl", "0") not in ("0", "1"):
-        raise InvalidOption("broker address: no_verify_ssl is 0 or 1")
-    if given and scheme != "amqps":
-        raise InvalidOption("broker address: its options are about TLS, so its scheme must be amqps")
+            raise InvalidOption(f"Unknown option in the broker URL. Expected one of: {', '.join(OPTIONS)}.")
+    if options.get("no_verify_ssl", "0") not in ("0", "1"):
+        raise InvalidOption("Expected no_verify_ssl in the broker URL to be 0 or 1.")
+    if options and scheme != "amqps":
+        raise InvalidOption("The broker URL has TLS options, so its scheme must be amqps.")
     return BrokerUrl(
         scheme=scheme,
-        hosts=tuple(_host(one, SCHEMES[scheme]) for one in hosts.split(",")),
+        hosts=tuple(_parse_host(host, SCHEMES[scheme]) for host in hosts.split(",")),
         user=unquote(user) or "guest",
         password=unquote(password) if has_password else "guest",
         vhost=unquote(path[1:]) or "/",
-        options=given,
+        options=options,
     )
 
 
-def _host(text: str, default_port: int) -> tuple[str, int]:
-    found = _HOST.fullmatch(text)
-    if found is None or not 0 < int(found["port"] or default_port) < 65536:
-        raise InvalidOption("broker address: each host is a name or an address, if needed with a port, as in host:5672")
-    return found["name"], int(found["port"] or default_port)
+def _parse_host(text: str, default_port: int) -> tuple[str, int]:
+    match = _HOST.fullmatch(text)
+    if match is None or not 0 < int(match["port"] or default_port) < 65536:
+        raise InvalidOption(
+            "Expected each host in the broker URL to be a hostname or IP address with an optional port, "
+            "such as host:5672."
+        )
+    return match["name"], int(match["port"] or default_port)

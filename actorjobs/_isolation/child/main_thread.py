@@ -1,5 +1,8 @@
-"""The main thread of a child process as the place for `def` handlers. Only there can code set signal handlers, and only
-there does a signal interrupt a call that waits."""
+"""Run `def` handlers in the main thread of a child process.
+
+Only the main thread can install signal handlers, and only there does a signal interrupt
+a blocking call.
+"""
 
 from __future__ import annotations
 
@@ -14,25 +17,28 @@ T = TypeVar("T")
 
 
 class MainThread(Executor):
-    """Calls what is submitted in the thread of `serve`, one after the other."""
+    """An executor that runs calls one at a time in the thread that calls `serve`."""
 
     def __init__(self) -> None:
-        self._calls = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]()
+        self._calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        future = Future[T]()
+        future: Future[T] = Future()
         self._calls.put((future, partial(fn, *args, **kwargs)))
         return future
 
-    def serve(self, beside: Callable[[], object]) -> None:
-        """Until `beside` has ended, which gets a thread of its own. Raises its error."""
-        ended = Future[object]()
-        ended.add_done_callback(lambda _: self._calls.put(None))
-        threading.Thread(target=_call, args=(ended, beside), name="event-loop", daemon=True).start()
+    def serve(self, background: Callable[[], object]) -> None:
+        """Run `background` in a new thread, and execute calls until it finishes.
+
+        Any error from `background` is re-raised.
+        """
+        finished: Future[object] = Future()
+        finished.add_done_callback(lambda _: self._calls.put(None))
+        threading.Thread(target=_call, args=(finished, background), name="event-loop", daemon=True).start()
         while (call := self._calls.get()) is not None:
             _call(*call)
-            del call  # it holds the payload and the result
-        ended.result()
+            del call  # Do not keep the payload and the result alive while waiting.
+        finished.result()
 
 
 def _call(future: Future[T], work: Callable[[], T]) -> None:

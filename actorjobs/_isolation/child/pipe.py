@@ -1,4 +1,4 @@
-"""The child's end of the pipe to its worker: a thread that reads, and what handlers ask for."""
+"""The child's end of the pipe to its worker, and the clients that use it."""
 
 from __future__ import annotations
 
@@ -27,41 +27,42 @@ from actorjobs.errors import ContextMissing, InvalidOption
 from actorjobs.telemetry._tracing.tracer import Tracer
 
 POLL_INTERVAL: Final = 1.0
-"""How often a child checks that its descriptors are still open."""
-MOST_IN_MESSAGE: Final = 20
-"""Runs with payload and result. More might make a message too large."""
+"""Seconds between checks that the child's file descriptors are still open."""
+MAX_RUNS_PER_MESSAGE: Final = 20
+"""The maximum number of runs per page, which limits the size of the response."""
 DISCONNECTED: Final = 74
-"""The exit status of a child whose handler has closed the pipe: `EX_IOERR`."""
+"""The exit status (`EX_IOERR`) of a child whose handler has closed the pipe."""
 
 
 class Pipe:
-    """Messages to and from the worker. This process ends when the worker ends."""
+    """The connection to the worker. This process exits when the worker does."""
 
     def __init__(self, fd: int) -> None:
         self._socket: socket.socket | None = socket.socket(fileno=fd)
         self._socket.set_inheritable(False)
-        self._pipe_needs = {fd: _kind(fd)}
-        self._needed = self._pipe_needs
-        self._sending = threading.Lock()
-        self._numbers = itertools.count(1)
-        self._asked: dict[int, Future[Any]] = {}
+        self._pipe_descriptors = {fd: _identify_file(fd)}
+        self._descriptors = self._pipe_descriptors
+        self._send_lock = threading.Lock()
+        self._request_ids = itertools.count(1)
+        self._pending: dict[int, Future[Any]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._messages: asyncio.Queue[Message] = asyncio.Queue()
-        os.register_at_fork(after_in_child=self._leave_to_parent)
+        os.register_at_fork(after_in_child=self._close_after_fork)
 
-    def _leave_to_parent(self) -> None:
-        """A process that the handler forks must not use the pipe or keep it open."""
+    def _close_after_fork(self) -> None:
+        """Close the socket, which a forked process must not use or keep open."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None
 
     def send(self, message: Mapping[str, Any]) -> bool:
-        """Send a message, from any thread. False in a process without a pipe."""
+        """Send a message from any thread, or return `False` if there is no pipe."""
         if self._socket is None:
             return False
         data = pack(message)
-        read_size(data[: HEADER.size])  # the worker would kill this process for a message that is too large
-        with self._sending:
+        # Check the size here, because the worker would kill this process for an oversized message.
+        read_size(data[: HEADER.size])
+        with self._send_lock:
             self._check_descriptors()
             try:
                 self._socket.sendall(data)
@@ -70,83 +71,90 @@ class Pipe:
         return True
 
     def _check_descriptors(self) -> None:
-        """End this process if a handler has closed the pipe or what the event loop needs. Another file may have got the
-        same number, and must not be written to."""
-        if any(_kind(fd) != kind for fd, kind in self._needed.items()):
-            os._exit(DISCONNECTED)  # the worker ends what this process has started
+        """Exit if a handler has closed the pipe or one of the event loop's descriptors.
+
+        The descriptor's number may have been reused for another file, which must not be
+        written to.
+        """
+        if any(_identify_file(fd) != identity for fd, identity in self._descriptors.items()):
+            os._exit(DISCONNECTED)  # The worker kills this process's subprocesses.
 
     def receive(self) -> Message:
-        return unpack(self._exactly(read_size(self._exactly(HEADER.size))))
+        return unpack(self._read_exactly(read_size(self._read_exactly(HEADER.size))))
 
-    def _exactly(self, size: int) -> bytes:
+    def _read_exactly(self, size: int) -> bytes:
         data = bytearray()
         while len(data) < size:
-            more = b"" if self._socket is None else self._socket.recv(size - len(data))
-            if not more:
+            chunk = b"" if self._socket is None else self._socket.recv(size - len(data))
+            if not chunk:
                 raise EOFError
-            data += more
+            data += chunk
         return bytes(data)
 
     def listen(self) -> None:
-        """Read messages in a separate thread, because handlers may block the event loop."""
+        """Read messages in a thread, because handlers may block the event loop."""
         threading.Thread(target=self._listen, daemon=True, name="worker-pipe").start()
 
     def _listen(self) -> None:
         try:
             while True:
                 self._await_message()
-                self._heard(self.receive())
+                self._on_message(self.receive())
         finally:
             terminate()
 
     def _await_message(self) -> None:
         poll = select.poll()
-        poll.register(next(iter(self._pipe_needs)), select.POLLIN)
+        poll.register(next(iter(self._pipe_descriptors)), select.POLLIN)
         while True:
-            is_there = poll.poll(POLL_INTERVAL * 1000)
+            events = poll.poll(POLL_INTERVAL * 1000)
             self._check_descriptors()
-            if is_there:
+            if events:
                 return
 
-    def _heard(self, message: Message) -> None:
-        if message["say"] != "answer":
+    def _on_message(self, message: Message) -> None:
+        if message["kind"] != "response":
             assert self._loop is not None
             self._loop.call_soon_threadsafe(self._messages.put_nowait, message)
-        elif (future := self._asked.pop(message["number"], None)) is not None:
-            if "failure" in message:
-                future.set_exception(decode_error(message["failure"]))
+        elif (future := self._pending.pop(message["request_id"], None)) is not None:
+            if "error" in message:
+                future.set_exception(decode_error(message["error"]))
             else:
                 future.set_result(message["value"])
 
     def attach(self) -> None:
         """Deliver messages to the running event loop."""
         self._loop = asyncio.get_running_loop()
-        self._needed = self._pipe_needs | {fd: _kind(fd) for fd in _descriptors_of(self._loop)}
+        self._descriptors = self._pipe_descriptors | {
+            fd: _identify_file(fd) for fd in _get_loop_descriptors(self._loop)
+        }
 
     def detach(self) -> None:
-        """The event loop ends, so its descriptors may be closed."""
-        self._needed = self._pipe_needs
+        """Stop checking the event loop's descriptors, because the loop is closing."""
+        self._descriptors = self._pipe_descriptors
 
     async def next_message(self) -> Message:
         return await self._messages.get()
 
-    def request(self, run: int, what: str, **facts: Any) -> Future[Any]:
-        """Ask the worker to do something for this run, from any thread. The future holds the answer or the error."""
+    def request(self, run: int, method: str, **params: Any) -> Future[Any]:
+        """Send a request from any thread, and return a future for the response."""
         self.check()
         future: Future[Any] = Future()
         future.set_running_or_notify_cancel()
-        number = next(self._numbers)
-        self._asked[number] = future
-        self.send({"say": "ask", "what": what, "run": run, "number": number, **facts})
+        request_id = next(self._request_ids)
+        self._pending[request_id] = future
+        self.send({"kind": "request", "method": method, "run": run, "request_id": request_id, **params})
         return future
 
     def check(self) -> None:
-        """`ContextMissing` in a process without a pipe."""
+        """Raise `ContextMissing` if this is a forked process, which has no pipe."""
         if self._socket is None:
-            raise ContextMissing("a process forked by a handler cannot speak for it: let the handler say it")
+            raise ContextMissing(
+                "A process forked by a handler cannot use the handler's context. Make this call from the handler."
+            )
 
     @property
-    def is_loops_thread(self) -> bool:
+    def is_loop_thread(self) -> bool:
         try:
             return asyncio.get_running_loop() is self._loop
         except RuntimeError:
@@ -154,43 +162,50 @@ class Pipe:
 
 
 class Requests:
-    """The requests of one attempt. Tasks that it left running cannot ask in the name of a later one."""
+    """A channel for the requests of one attempt.
+
+    Requests carry the attempt's sequence number, so that a leaked task cannot make
+    requests on behalf of a later attempt.
+    """
 
     def __init__(self, pipe: Pipe, run: int) -> None:
         self.pipe = pipe
         self._run = run
 
-    def send(self, what: str, **facts: Any) -> Future[Any]:
-        return self.pipe.request(self._run, what, **facts)
+    def send(self, method: str, **params: Any) -> Future[Any]:
+        return self.pipe.request(self._run, method, **params)
 
-    async def request(self, what: str, **facts: Any) -> Any:
-        return await asyncio.wrap_future(self.send(what, **facts))
+    async def request(self, method: str, **params: Any) -> Any:
+        return await asyncio.wrap_future(self.send(method, **params))
 
 
-def _kind(fd: int) -> tuple[int, int] | None:
-    """The identity of the open file. None if the descriptor is closed."""
+def _identify_file(fd: int) -> tuple[int, int] | None:
+    """Return the descriptor's device and inode, or `None` if it is closed."""
     try:
-        facts = os.fstat(fd)
+        stat = os.fstat(fd)
     except OSError:
         return None
-    return facts.st_dev, facts.st_ino
+    return stat.st_dev, stat.st_ino
 
 
-def _descriptors_of(loop: asyncio.AbstractEventLoop) -> list[int]:
-    """An event loop that loses these neither wakes up nor fails. No public function returns them."""
-    parts: list[Any] = [getattr(loop, name, None) for name in ("_selector", "_ssock", "_csock")]
-    return [part.fileno() for part in parts if hasattr(part, "fileno")]
+def _get_loop_descriptors(loop: asyncio.AbstractEventLoop) -> list[int]:
+    """Return the event loop's internal file descriptors, which no public API exposes.
+
+    A loop that loses these descriptors hangs without raising an error.
+    """
+    resources: list[Any] = [getattr(loop, name, None) for name in ("_selector", "_ssock", "_csock")]
+    return [resource.fileno() for resource in resources if hasattr(resource, "fileno")]
 
 
 def terminate() -> None:
-    """End this process and all that it has started."""
+    """Kill this process and all of its subprocesses."""
     if os.getpgrp() == os.getpid():
         os.killpg(0, signal.SIGKILL)
     os._exit(1)
 
 
 class PipeBackend:
-    """Writes progress and checkpoints through the worker."""
+    """The backend that saves progress and checkpoints through the worker."""
 
     def __init__(self, requests: Requests, steps: Callable[[], StepBackend]) -> None:
         self.steps = steps
@@ -204,7 +219,7 @@ class PipeBackend:
         await self._requests.request("checkpoint", state=dict(state))
 
     async def complete_in(self, tx: Transaction, result: Any) -> None:
-        raise InvalidOption("complete_in() does not work in a child process: leave out isolation=")
+        raise InvalidOption("complete_in() is not supported in a child process. Remove isolation= from the job.")
 
     def run_on_loop(self, make: Callable[[], Awaitable[Any]]) -> Any:
         self._requests.pipe.check()
@@ -212,7 +227,7 @@ class PipeBackend:
 
 
 class PipeDispatcher:
-    """Dispatches through the worker's runtime."""
+    """A dispatcher that delegates to the worker's runtime."""
 
     def __init__(self, requests: Requests, jobs: frozenset[str], tracer: Tracer | None = None) -> None:
         self._requests = requests
@@ -228,37 +243,37 @@ class PipeDispatcher:
         return (await self.accept_many([envelope], tx=tx))[0]
 
     async def accept_many(self, envelopes: Sequence[Envelope], *, tx: Transaction | None = None) -> Sequence[Accepted]:
-        async def accept(some: Sequence[Envelope]) -> Sequence[Accepted]:
-            written = [_written(envelope, tx) for envelope in some]
-            answers = await self._requests.request("accept", envelopes=written, trace=self._trace)
-            return [Accepted(**answer) for answer in answers]
+        async def accept(pending: Sequence[Envelope]) -> Sequence[Accepted]:
+            encoded = [_encode_envelope(envelope, tx) for envelope in pending]
+            results = await self._requests.request("accept", envelopes=encoded, trace=self._trace)
+            return [Accepted(**result) for result in results]
 
         return await accept_once(envelopes, accept)
 
     def accept_sync(self, envelope: Envelope, *, tx: Transaction | None = None) -> Accepted:
-        written = _written(envelope, tx)
-        if self._requests.pipe.is_loops_thread:
-            raise InvalidOption("this would block the event loop: use await here")
-        return Accepted(**self._requests.send("accept", envelopes=[written], trace=self._trace).result()[0])
+        encoded = _encode_envelope(envelope, tx)
+        if self._requests.pipe.is_loop_thread:
+            raise InvalidOption("Cannot make a blocking call on the event loop. Use `await` instead.")
+        return Accepted(**self._requests.send("accept", envelopes=[encoded], trace=self._trace).result()[0])
 
     @property
     def _trace(self) -> Mapping[str, str] | None:
-        """The current span, as the parent of the worker's span."""
-        return None if self._tracer is None else self._tracer.carried()
+        """The current trace context, which becomes the parent of the worker's span."""
+        return None if self._tracer is None else self._tracer.inject_context()
 
 
-def _written(envelope: Envelope, tx: Transaction | None) -> dict[str, Any]:
+def _encode_envelope(envelope: Envelope, tx: Transaction | None) -> dict[str, Any]:
     if tx is not None:
         raise InvalidOption(
-            "a transaction of a child process does not reach its worker: dispatch without tx=, or through a runtime "
-            "of your own (async with runtime.client())"
+            "A child process cannot pass a transaction to its worker. Dispatch without tx=, or open a separate "
+            "client with `async with runtime.client()`."
         )
-    # only what was set: the runtime adds its defaults
+    # Omit unset fields, so that the worker's runtime applies its defaults.
     return {**envelope.model_dump(mode="json", exclude_unset=True), "id": envelope.id}
 
 
 class PipeReader:
-    """Reads and manages runs through the worker's runtime."""
+    """A client that reads and manages runs through the worker's runtime."""
 
     def __init__(self, requests: Requests) -> None:
         self._requests = requests
@@ -276,11 +291,11 @@ class PipeReader:
         return str(await self._requests.request("replay", run_id=run_id, delay=delay, reason=reason))
 
     def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
-        raise InvalidOption("events() does not work in a child process: use run() or result()")
+        raise InvalidOption("events() is not supported in a child process. Use run() or result() instead.")
 
 
 class PipeBatches:
-    """Reads batches through the worker's runtime."""
+    """A client that reads batches through the worker's runtime."""
 
     def __init__(self, requests: Requests) -> None:
         self._requests = requests
@@ -291,8 +306,8 @@ class PipeBatches:
     async def page(
         self, batch_id: str, state: RunState, *, limit: int, cursor: str | None
     ) -> tuple[Sequence[Run], str | None]:
-        few = min(limit, MOST_IN_MESSAGE)
-        page = await self._requests.request("page", batch_id=batch_id, state=state, limit=few, cursor=cursor)
+        page_size = min(limit, MAX_RUNS_PER_MESSAGE)
+        page = await self._requests.request("page", batch_id=batch_id, state=state, limit=page_size, cursor=cursor)
         return [request_handler.decode_run(run) for run in page["runs"]], page["cursor"]
 
     def fill(
@@ -306,7 +321,9 @@ class PipeBatches:
         catch: Callbacks,
         finally_: Callbacks,
     ) -> AbstractAsyncContextManager[Batch]:
-        raise InvalidOption("a child process makes no batches: dispatch a job that does, and runs in the worker")
+        raise InvalidOption(
+            "A child process cannot create batches. Create the batch in a job that does not use isolation=."
+        )
 
     def skip_to(self, batch: Batch) -> AcceptMany:
-        raise InvalidOption("a child process does not know what an earlier attempt has dispatched")
+        raise InvalidOption("A child process cannot determine which runs an earlier attempt dispatched.")

@@ -1,4 +1,4 @@
-"""The limits of a child process, and whether it has come so near to them that another one should take its place."""
+"""Apply a child process's resource limits, and detect when it should be recycled."""
 
 from __future__ import annotations
 
@@ -11,33 +11,42 @@ from typing import Final
 from actorjobs import _codec as codec
 from actorjobs.errors import InvalidOption
 
-_NOTHING_LEFT: Final = frozenset({errno.ENOMEM, errno.EMFILE, errno.ENFILE})
+_EXHAUSTION_ERRNOS: Final = frozenset({errno.ENOMEM, errno.EMFILE, errno.ENFILE})
 
 
 class ResourceLimits:
-    """Each is None if there is none."""
+    """The memory, CPU time, and open file limits of a child. `None` means no limit."""
 
     def __init__(self, *, memory: int | None, cpu: float | None, files: int | None) -> None:
         self._memory = memory
         self._cpu = cpu
         self._files = files
-        self._memory_before = self._files_before = 0
+        self._baseline_memory = 0
+        self._baseline_files = 0
 
     def apply(self) -> None:
-        """Apply the limits after the import of the application, which may need more."""
-        self._memory_before, self._files_before = _address_space(), _open_files()
+        """Apply the memory and open file limits.
+
+        Call this after importing the application, because the import may need more than
+        the limits allow.
+
+        Raises:
+            InvalidOption: The process already uses at least the memory limit.
+        """
+        self._baseline_memory = _read_address_space()
+        self._baseline_files = _count_open_files()
         if self._memory is not None:
-            if self._memory_before >= self._memory:
+            if self._baseline_memory >= self._memory:
                 raise InvalidOption(
-                    f"memory={self._memory:,} bytes is less than the {self._memory_before:,} that the child process "
-                    "takes up before its first run"
+                    f"Expected memory= to exceed the {self._baseline_memory:,} bytes that the child process uses "
+                    f"before its first run, got {self._memory:,}. Increase the limit."
                 )
-            _lower(resource.RLIMIT_AS, self._memory)
+            _lower_limit(resource.RLIMIT_AS, self._memory)
         if self._files is not None:
-            _lower(resource.RLIMIT_NOFILE, self._files)
+            _lower_limit(resource.RLIMIT_NOFILE, self._files)
 
     def apply_cpu(self) -> None:
-        """Allow so many more seconds of processor time, rounded up to whole ones."""
+        """Allow another `cpu` seconds of CPU time, rounded up to a whole second."""
         if self._cpu is not None:
             usage = resource.getrusage(resource.RUSAGE_SELF)
             soft = math.ceil(usage.ru_utime + usage.ru_stime + self._cpu)
@@ -45,37 +54,40 @@ class ResourceLimits:
             resource.setrlimit(resource.RLIMIT_CPU, (soft if hard == resource.RLIM_INFINITY else min(soft, hard), hard))
 
     def is_near_limit(self) -> bool:
-        """Whether earlier runs have kept more than half of the memory or of the files that there were for runs."""
-        return (self._memory is not None and 2 * _address_space() > self._memory_before + self._memory) or (
-            self._files is not None and 2 * _open_files() > self._files_before + self._files
+        """Return whether earlier runs leaked over half of the spare memory or files."""
+        return (self._memory is not None and 2 * _read_address_space() > self._baseline_memory + self._memory) or (
+            self._files is not None and 2 * _count_open_files() > self._baseline_files + self._files
         )
 
 
 def is_resource_error(error: BaseException) -> bool:
-    """Whether there was no memory or no descriptor left: the next run might meet the same."""
+    """Return whether memory or descriptors ran out, which could affect the next run."""
     return any(
-        isinstance(one, MemoryError) or (isinstance(one, OSError) and one.errno in _NOTHING_LEFT)
-        for one in codec.walk_exceptions(error)
+        isinstance(cause, MemoryError) or (isinstance(cause, OSError) and cause.errno in _EXHAUSTION_ERRNOS)
+        for cause in codec.walk_exceptions(error)
     )
 
 
-def _lower(kind: int, value: int) -> None:
-    """Lower both limits, so that the handler cannot raise them again. A tighter limit from outside stays."""
+def _lower_limit(kind: int, value: int) -> None:
+    """Lower the soft and hard limits, so that the handler cannot raise them again.
+
+    An existing hard limit that is lower stays in effect.
+    """
     hard = resource.getrlimit(kind)[1]
     value = value if hard == resource.RLIM_INFINITY else min(value, hard)
     resource.setrlimit(kind, (value, value))
 
 
 def resident_memory(pid: int) -> int:
-    """The bytes that a process has in memory; 0 if it has ended, or the system does not tell."""
-    return _pages(str(pid), 1) * resource.getpagesize()
+    """Return a process's resident memory in bytes, or 0 if it cannot be read."""
+    return _read_pages(str(pid), 1) * resource.getpagesize()
 
 
-def _address_space() -> int:
-    return _pages("self", 0) * resource.getpagesize()
+def _read_address_space() -> int:
+    return _read_pages("self", 0) * resource.getpagesize()
 
 
-def _pages(process: str, field: int) -> int:
+def _read_pages(process: str, field: int) -> int:
     try:
         with open(f"/proc/{process}/statm") as file:
             return int(file.read().split()[field])
@@ -83,8 +95,8 @@ def _pages(process: str, field: int) -> int:
         return 0
 
 
-def _open_files() -> int:
+def _count_open_files() -> int:
     try:
         return len(os.listdir("/proc/self/fd"))
-    except OSError:  # also when all are in use
+    except OSError:  # Listing the directory also fails if no descriptor is free.
         return 0

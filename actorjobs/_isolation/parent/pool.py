@@ -1,5 +1,7 @@
-"""The child processes of a runtime. It starts one when a run needs it, reuses it, and ends it after a minute without
-work."""
+"""A runtime's pool of child processes.
+
+A child is started on demand, reused, and shut down after a minute of inactivity.
+"""
 
 from __future__ import annotations
 
@@ -24,65 +26,71 @@ from actorjobs._tasks import start_task
 from actorjobs.errors import ProcessDied
 
 IDLE_SECONDS: Final = 60.0
-LEAVE_SECONDS: Final = 2.0
+SHUTDOWN_TIMEOUT: Final = 2.0
 
 
 class ProcessPool:
-    """Performs each attempt in a child of its own. There are never more children than runs at the same time.
+    """A pool that gives each attempt exclusive use of a child process.
 
-    A child is reused only for jobs of its kind. Its times are real ones, also under a virtual clock.
+    There are never more children than concurrent runs. A child is reused only for jobs
+    with the same `ChildKind`. The pool's timers use real time, even on a virtual clock.
     """
 
-    def __init__(self, core: Services, *, setup: ChildSetup, dispatcher: BatchDispatcher) -> None:
+    def __init__(self, services: Services, *, setup: ChildSetup, dispatcher: BatchDispatcher) -> None:
         self._dispatcher = dispatcher
         self._setup = setup
-        self._context = core
-        self._tracer = core.tracer if core.tracer.is_on else None
+        self._services = services
+        self._tracer = services.tracer if services.tracer.is_on else None
         self._loop = asyncio.get_running_loop()
         self._spawning: set[asyncio.Task[ChildProcess]] = set()
         self._children: set[ChildProcess] = set()
         self._orphans: set[ChildProcess] = set()
-        """Children that are still starting although the run that needed them has ended."""
+        """Children that are still starting although their attempt was canceled."""
         self._idle: dict[ChildProcess, asyncio.TimerHandle] = {}
         self._is_closed = False
 
     async def perform(
         self, definition: Definition, claim: Claim, ctx: JobContext[Any], on_start: Callable[[], None]
     ) -> CallResult:
-        """The result of an attempt, classified in the child, which knows the exceptions. `on_start` is called when the
-        child has begun. Raises only `CancelledError`, after the child was killed."""
+        """Perform an attempt in a child process, and return its result or error.
+
+        The child classifies the handler's errors, because only the child has the
+        exception objects. `on_start` is called when the child starts the attempt. This
+        method raises only `CancelledError`, after killing the child.
+        """
         try:
-            trace = None if self._tracer is None else self._tracer.carried()
-            message = encode_attempt_message(definition, claim, ctx, dice=self._context.random.random(), trace=trace)
+            trace = None if self._tracer is None else self._tracer.inject_context()
+            message = encode_attempt_message(definition, claim, ctx, jitter=self._services.random.random(), trace=trace)
             handler = RequestHandler(ctx, self._dispatcher, on_start, self._tracer)
             kind = ChildKind(definition.isolation or Process(), definition.is_async)
             return await self._perform(kind, message, handler)
-        except ProcessDied as death:
-            return death.with_traceback(None)  # the traceback of this process says nothing about it
+        except ProcessDied as error:
+            return error.with_traceback(None)  # The worker's traceback is irrelevant to the child's death.
         except Exception as error:
             return error
 
     async def _perform(self, kind: ChildKind, message: Message, handler: RequestHandler) -> CallResult:
-        began, deadline = self._loop.time(), message["deadline"]
+        started_at = self._loop.time()
+        deadline = message["deadline"]
         while True:
-            child = self._next_idle(kind)
+            child = self._take_idle(kind)
             is_new = child is None
             if child is None:
                 child = await self._new_child(kind)
-            if deadline is not None:  # the time counts from here
-                waited = timedelta(seconds=self._loop.time() - began)
+            if deadline is not None:  # The timeout excludes the time spent waiting for a child.
+                waited = timedelta(seconds=self._loop.time() - started_at)
                 message["deadline"] = (datetime.fromisoformat(deadline) + waited).isoformat()
             try:
                 result = await child.perform(message, handler)
             finally:
-                self._keep(child)
+                self._release(child)
             if result is not None:
                 return result
             if is_new:
-                raise ProcessDied("the child process ended before it could begin")
+                raise ProcessDied("The child process exited before it started the attempt.")
 
-    def _next_idle(self, kind: ChildKind) -> ChildProcess | None:
-        """The child that worked last, so that the others can become idle and end."""
+    def _take_idle(self, kind: ChildKind) -> ChildProcess | None:
+        """Take the most recently used idle child, so that the others can time out."""
         for child in reversed(self._idle):
             if child.kind == kind and child.is_reusable:
                 self._idle.pop(child).cancel()
@@ -90,7 +98,10 @@ class ProcessPool:
         return None
 
     async def _new_child(self, kind: ChildKind) -> ChildProcess:
-        """A new child that can perform runs. If this is canceled, the child is kept for the next run."""
+        """Start a child and return it once it is ready.
+
+        If this call is canceled, the child is kept for the next run.
+        """
         child = next((orphan for orphan in self._orphans if orphan.kind == kind), None)
         if child is None:
             child = await self._spawn(kind)
@@ -109,33 +120,33 @@ class ProcessPool:
     async def _spawn(self, kind: ChildKind) -> ChildProcess:
         spawning = start_task(ChildProcess.spawn(self._setup.message(), kind), context=Context())
         self._spawning.add(spawning)
-        spawning.add_done_callback(self._spawned)
+        spawning.add_done_callback(self._on_spawned)
         try:
             return await asyncio.shield(spawning)
         except OSError as error:
-            raise ProcessDied(f"no child process can be started: {error}") from error
+            raise ProcessDied(f"Failed to start a child process: {error}") from error
         except asyncio.CancelledError:
-            spawning.add_done_callback(lambda task: None if _failed(task) else self._orphan(task.result()))
+            spawning.add_done_callback(lambda task: None if _has_failed(task) else self._orphan(task.result()))
             raise
 
-    def _spawned(self, spawning: asyncio.Task[ChildProcess]) -> None:
+    def _on_spawned(self, spawning: asyncio.Task[ChildProcess]) -> None:
         self._spawning.discard(spawning)
-        if not _failed(spawning):
+        if not _has_failed(spawning):
             child = spawning.result()
             self._children.add(child)
             child.exited.add_done_callback(lambda _task: self._forget(child))
 
     def _orphan(self, child: ChildProcess) -> None:
         self._orphans.add(child)
-        child.when_started(partial(self._keep_orphan, child))
+        child.when_started(partial(self._release_orphan, child))
 
-    def _keep_orphan(self, child: ChildProcess) -> None:
+    def _release_orphan(self, child: ChildProcess) -> None:
         if child in self._orphans:
             self._orphans.discard(child)
-            self._keep(child)
+            self._release(child)
 
-    def _keep(self, child: ChildProcess) -> None:
-        """Keep the child for another run, or end it if it should not perform one."""
+    def _release(self, child: ChildProcess) -> None:
+        """Return the child to the pool, or stop it if it should not be reused."""
         if not child.is_reusable or self._is_closed:
             if not child.exited.done():
                 child.kill()
@@ -149,8 +160,8 @@ class ProcessPool:
         if timer is not None:
             timer.cancel()
         child.shut_down()
-        last = self._loop.call_later(LEAVE_SECONDS, child.kill)
-        child.exited.add_done_callback(lambda _task: last.cancel())
+        kill_timer = self._loop.call_later(SHUTDOWN_TIMEOUT, child.kill)
+        child.exited.add_done_callback(lambda _task: kill_timer.cancel())
 
     def _forget(self, child: ChildProcess) -> None:
         self._children.discard(child)
@@ -160,7 +171,10 @@ class ProcessPool:
             timer.cancel()
 
     async def close(self) -> None:
-        """End all children. Idle ones first leave the application's context, which may take two seconds."""
+        """Stop all children.
+
+        Idle children get two seconds to exit the application's context.
+        """
         self._is_closed = True
         await asyncio.gather(*self._spawning, return_exceptions=True)
         for child in list(self._children):
@@ -172,8 +186,8 @@ class ProcessPool:
             await asyncio.wait({child.exited for child in self._children})
 
     def __repr__(self) -> str:
-        return f"<process_pool of {len(self._children)} child processes, {len(self._idle)} idle>"
+        return f"<ProcessPool children={len(self._children)} idle={len(self._idle)}>"
 
 
-def _failed(task: asyncio.Task[ChildProcess]) -> bool:
+def _has_failed(task: asyncio.Task[ChildProcess]) -> bool:
     return task.cancelled() or task.exception() is not None

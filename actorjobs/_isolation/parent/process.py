@@ -1,4 +1,4 @@
-"""One child process, as its worker sees it."""
+"""The worker's handle for one child process."""
 
 from __future__ import annotations
 
@@ -25,28 +25,34 @@ from actorjobs._tasks import start_task
 from actorjobs.errors import ContextMissing, ProcessDied
 
 START_SECONDS: Final = 60.0
-EXIT_SECONDS: Final = 0.5
-"""How long a child that has closed its pipe may take to exit, so that its exit status is known."""
-DRAIN_SECONDS: Final = 0.5
-"""How long to read after the child's end, if processes that it forked keep the pipe open."""
+EXIT_TIMEOUT: Final = 0.5
+"""Seconds to wait for a child's exit status after it has closed its pipe."""
+DRAIN_TIMEOUT: Final = 0.5
+"""Seconds to keep reading after a child exits, if its forks hold the pipe open."""
 
-_PROGRAM: Final = (
+_BOOTSTRAP_CODE: Final = (
     "import sys; sys.path[:] = sys.argv[3:]; from actorjobs._isolation.child.main import main; "
     "main(int(sys.argv[1]), int(sys.argv[2]))"
 )
-_HINTS: Final = {signal.SIGKILL: ": probably out of memory", signal.SIGXCPU: ": its cpu= seconds are used up"}
+_HINTS: Final = {signal.SIGKILL: " (probably out of memory)", signal.SIGXCPU: " (it exceeded its cpu= limit)"}
 
 
 class ChildKind(NamedTuple):
-    """What the jobs that share a child have in common. Its main thread has the event loop, or the `def` handlers."""
+    """The settings that jobs must have in common to share a child process.
+
+    `is_async` determines whether the child's main thread runs the event loop or the
+    `def` handlers.
+    """
 
     limits: Process
     is_async: bool
 
 
 class ChildProcess:
-    """Starts, performs one run at a time, and ends. `gone` is done when the child and all that it started have
-    ended."""
+    """A child process that performs one run at a time.
+
+    The `exited` task finishes once the child and all of its subprocesses have exited.
+    """
 
     def __init__(
         self,
@@ -64,56 +70,65 @@ class ChildProcess:
         self._started: asyncio.Future[ProcessDied | None] = self._loop.create_future()
         self._result: asyncio.Future[AttemptResult | None] = self._loop.create_future()
         self._handler: RequestHandler | None = None
-        self._asks: set[asyncio.Task[None]] = set()
+        self._requests: set[asyncio.Task[None]] = set()
         self._fault: str | None = None
         self._runs = 0
-        self._was_taken = False
+        self._has_started_run = False
         self._is_killed = False
-        self._says_worn = False
-        self._is_over = False
-        # Context(): messages of the child belong to no run
-        self.exited = start_task(self._attend(), name=f"child {self.pid}", context=Context())
+        self._requested_recycle = False
+        self._is_reaped = False
+        # Use an empty context, because the child outlives the run that starts it.
+        self.exited = start_task(self._supervise(), name=f"child {self.pid}", context=Context())
 
     @classmethod
     async def spawn(cls, setup: Message, kind: ChildKind) -> ChildProcess:
-        """Start the interpreter. `OSError` when the system cannot start another process."""
-        limited = {"memory": kind.limits.memory, "cpu": kind.limits.cpu, "files": kind.limits.files}
-        first_words = messages.pack({**setup, "limits": limited, "is_async": kind.is_async})
-        ours, theirs = socket.socketpair()
-        with theirs:
-            reader, writer = await asyncio.open_unix_connection(sock=ours)
+        """Start a child interpreter.
+
+        Raises:
+            OSError: The system cannot start another process.
+        """
+        limits = {"memory": kind.limits.memory, "cpu": kind.limits.cpu, "files": kind.limits.files}
+        setup_message = messages.pack({**setup, "limits": limits, "is_async": kind.is_async})
+        parent_socket, child_socket = socket.socketpair()
+        with child_socket:
+            reader, writer = await asyncio.open_unix_connection(sock=parent_socket)
             try:
-                # In this thread, because a child gets its parent-death signal when the thread ends that started it.
+                # Spawn from this thread, because a child receives its parent-death
+                # signal when the thread that started it exits.
                 process = await asyncio.create_subprocess_exec(
-                    *_command(theirs.fileno()),
-                    pass_fds=(theirs.fileno(),),
+                    *_build_command(child_socket.fileno()),
+                    pass_fds=(child_socket.fileno(),),
                     stdin=subprocess.DEVNULL,
                     start_new_session=True,
                 )
             except BaseException:
                 writer.close()
                 raise
-        writer.write(first_words)
+        writer.write(setup_message)
         return cls(process, reader, writer, kind)
 
     @property
     def is_reusable(self) -> bool:
-        """Whether it can perform another run."""
+        """Whether the child can perform another run."""
         started = self._started.done() and self._started.result() is None
         return started and self._handler is None and not self._is_killed and not self.exited.done()
 
     @property
     def should_recycle(self) -> bool:
-        """Whether another child should take its place: after so many runs, or near its limits."""
-        most = self.kind.limits.recycle_after
-        return self._says_worn or (most is not None and self._runs >= most)
+        """Whether the child has reached `recycle_after` runs or is near its limits."""
+        max_runs = self.kind.limits.recycle_after
+        return self._requested_recycle or (max_runs is not None and self._runs >= max_runs)
 
     async def started(self) -> None:
-        """Return when it can perform runs. `ProcessDied` if it cannot start."""
+        """Wait until the child is ready to perform runs.
+
+        Raises:
+            ProcessDied: The child failed to start.
+        """
         await asyncio.wait({self._started}, timeout=START_SECONDS)
         if not self._started.done():
             self.kill()
-            raise ProcessDied(f"the child process did not start within {START_SECONDS:g} s")
+            raise ProcessDied(f"The child process did not start within {START_SECONDS:g} s.")
         failure = self._started.result()
         if failure is not None:
             raise failure
@@ -122,26 +137,30 @@ class ChildProcess:
         self._started.add_done_callback(lambda _future: call())
 
     async def perform(self, message: Message, handler: RequestHandler) -> AttemptResult | None:
-        """The result of an attempt. None if the child ended before it had begun the run. `ProcessDied` if it ended
-        later.
+        """Return an attempt's result, or `None` if the child exited before starting it.
 
-        When this is canceled, it kills the child. If the child had sent a result before, that is returned.
+        Canceling this call kills the child. If the child had already sent a result,
+        that result is still returned.
+
+        Raises:
+            ProcessDied: The child exited during the attempt.
         """
         self._runs += 1
-        self._was_taken = False
-        self._handler, self._result = handler, self._loop.create_future()
+        self._has_started_run = False
+        self._handler = handler
+        self._result = self._loop.create_future()
         try:
             self._send({**message, "run": self._runs})
             return await self._await_result()
         finally:
             self._handler = None
-            for ask in self._asks:
-                ask.cancel()
+            for task in self._requests:
+                task.cancel()
 
     async def _await_result(self) -> AttemptResult | None:
-        ends: tuple[asyncio.Future[Any], ...] = (self._result, self.exited)
+        futures: tuple[asyncio.Future[Any], ...] = (self._result, self.exited)
         try:
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             self.kill()
             await asyncio.shield(self.exited)
@@ -149,18 +168,18 @@ class ChildProcess:
                 raise
         if self._result.done():
             return self._result.result()
-        if not self._was_taken:
+        if not self._has_started_run:
             return None
-        raise ProcessDied(self._how_it_ended())
+        raise ProcessDied(f"The child process {self._describe_exit()}.")
 
     def shut_down(self) -> None:
-        """Ask an idle child to leave the application's context and exit."""
-        self._send({"say": "leave"})
+        """Request that an idle child close the application's context and exit."""
+        self._send({"kind": "shutdown"})
 
     def kill(self) -> None:
-        """Kill it with every process that it has started."""
+        """Kill the child and all of its subprocesses."""
         self._is_killed = True
-        if not self._is_over:  # later another process may have this id
+        if not self._is_reaped:  # Once the child is reaped, its process ID may be reused.
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
 
@@ -168,21 +187,19 @@ class ChildProcess:
         if not self.exited.done() and not self._writer.is_closing():
             self._writer.write(messages.pack(message))
 
-    # the life of the process
-
-    async def _attend(self) -> None:
+    async def _supervise(self) -> None:
         reading = start_task(self._listen())
         exiting = start_task(self._process.wait())
         try:
             await asyncio.wait({reading, exiting}, return_when=asyncio.FIRST_COMPLETED)
             if self._fault is None:
-                await asyncio.wait({exiting}, timeout=EXIT_SECONDS)
+                await asyncio.wait({exiting}, timeout=EXIT_TIMEOUT)
                 if not exiting.done():
                     self._fault = "it closed its pipe to the worker"
-            self.kill()  # processes that it started may still run
+            self.kill()  # Its subprocesses may still be running.
             await exiting
-            self._is_over = True
-            await asyncio.wait({reading}, timeout=DRAIN_SECONDS)
+            self._is_reaped = True
+            await asyncio.wait({reading}, timeout=DRAIN_TIMEOUT)
         finally:
             self.kill()
             reading.cancel()
@@ -190,99 +207,115 @@ class ChildProcess:
             await asyncio.wait({reading})
             with suppress(OSError):
                 await self._writer.wait_closed()
-            self._start(ProcessDied(f"the child process did not start: {self._how_it_ended()}"))
+            self._resolve_start(ProcessDied(f"The child process did not start. It {self._describe_exit()}."))
 
     async def _listen(self) -> None:
         try:
             while True:
-                self._hear(await messages.read(self._reader))
+                self._on_message(await messages.read(self._reader))
         except (asyncio.IncompleteReadError, OSError):
             pass
-        except ProtocolError as garbled:
-            self._fault = str(garbled)
+        except ProtocolError:
+            self._fault = "it sent an invalid message"
 
-    def _hear(self, message: Message) -> None:
+    def _on_message(self, message: Message) -> None:
         try:
-            match message["say"]:
+            match message["kind"]:
                 case "ready":
-                    self._start(None)
-                case "unready":
-                    self._start(_failed_start(message))
-                case "taken" if message["run"] == self._runs and self._handler is not None:
-                    self._was_taken = True
+                    self._resolve_start(None)
+                case "start_failed":
+                    self._resolve_start(_start_error(message))
+                case "started" if message["run"] == self._runs and self._handler is not None:
+                    self._has_started_run = True
                     self._handler.on_start()
-                case "ended" if message["run"] == self._runs and not self._result.done():
-                    self._says_worn = message["should_recycle"] is True
+                case "result" if message["run"] == self._runs and not self._result.done():
+                    self._requested_recycle = message["should_recycle"] is True
                     self._result.set_result(decode_result_message(message))
-                case "ask":
-                    self._begin(message, self._handler if message["run"] == self._runs else None)
+                case "request":
+                    self._start_request(message, self._handler if message["run"] == self._runs else None)
                 case "log":
                     variables = Context() if self._handler is None else self._handler.variables.copy()
-                    variables.run(
-                        replay_record, message["record"]
-                    )  # so that filters see which run the record belongs to
+                    # Use the run's context, so that log filters can attribute the record to the run.
+                    variables.run(replay_record, message["record"])
                 case _:
-                    raise ProtocolError("it sent an invalid message")
-        except Exception:  # invalid messages may raise anything
-            raise ProtocolError("it sent an invalid message") from None
+                    raise ProtocolError("Received an invalid message.")
+        except Exception:  # An invalid message can cause any kind of exception.
+            raise ProtocolError("Received an invalid message.") from None
 
-    def _start(self, failure: ProcessDied | None) -> None:
+    def _resolve_start(self, failure: ProcessDied | None) -> None:
         if not self._started.done():
             self._started.set_result(failure)
 
-    def _begin(self, ask: Message, handler: RequestHandler | None) -> None:
+    def _start_request(self, request: Message, handler: RequestHandler | None) -> None:
         context = None if handler is None else handler.variables.copy()
-        task = start_task(self._answer(ask, handler), context=context)
-        self._asks.add(task)
-        task.add_done_callback(self._asks.discard)
+        task = start_task(self._respond(request, handler), context=context)
+        self._requests.add(task)
+        task.add_done_callback(self._requests.discard)
 
-    async def _answer(self, ask: Message, handler: RequestHandler | None) -> None:
-        answer: Message = {"say": "answer", "number": ask.get("number")}
+    async def _respond(self, request: Message, handler: RequestHandler | None) -> None:
+        response: Message = {"kind": "response", "request_id": request.get("request_id")}
         try:
             if handler is None:
-                raise _over()
-            answer["value"] = await handler.handle(ask)
+                raise _attempt_finished_error()
+            response["value"] = await handler.handle(request)
         except asyncio.CancelledError:
-            answer["failure"] = encode_error(_over())
+            response["error"] = encode_error(_attempt_finished_error())
         except Exception as error:
-            answer["failure"] = encode_error(error)
-        self._send(answer)
+            response["error"] = encode_error(error)
+        self._send(response)
 
-    def _how_it_ended(self) -> str:
+    def _describe_exit(self) -> str:
+        """Describe the exit as a verb phrase, such as "was killed by SIGKILL"."""
         if self._fault is not None:
-            return f"the child process was killed: {self._fault}"
+            return f"was killed because {self._fault}"
         status = self._process.returncode or 0
         if status >= 0:
-            hint = ": probably it closed descriptors that were not its own" if status == DISCONNECTED else ""
-            return f"the child process ended with exit status {status} in the middle of its run{hint}"
+            hint = " (it probably closed file descriptors that it did not own)" if status == DISCONNECTED else ""
+            return f"exited unexpectedly with status {status}{hint}"
         try:
             number = signal.Signals(-status)
         except ValueError:
-            return f"the child process was killed by signal {-status}"
-        return f"the child process was killed by {number.name}{_HINTS.get(number, '')}"
+            return f"was killed by signal {-status}"
+        return f"was killed by {number.name}{_HINTS.get(number, '')}"
 
     def __repr__(self) -> str:
-        state = "gone" if self.exited.done() else "at work" if self._handler else "idle"
-        return f"<child process {self.pid}, {state}, {self._runs} runs>"
+        if self.exited.done():
+            state = "exited"
+        elif self._handler:
+            state = "running"
+        else:
+            state = "idle"
+        return f"<ChildProcess pid={self.pid} state={state} runs={self._runs}>"
 
 
-def _over() -> ContextMissing:
-    return ContextMissing("the attempt has ended: nothing can be done on its behalf any more")
+def _attempt_finished_error() -> ContextMissing:
+    return ContextMissing("The attempt has finished, so its context can no longer be used.")
 
 
-def _command(fd: int) -> list[str]:
-    # With the path of this process, so that the child finds the same library, and nothing in its current directory
-    # first.
-    return [sys.executable, *_flags(), "-c", _PROGRAM, str(fd), str(os.getpid()), *map(str, sys.path)]
+def _build_command(fd: int) -> list[str]:
+    # Pass this process's `sys.path`, so that the child imports the same library and its
+    # working directory does not shadow any module.
+    return [
+        sys.executable,
+        *_get_interpreter_flags(),
+        "-c",
+        _BOOTSTRAP_CODE,
+        str(fd),
+        str(os.getpid()),
+        *map(str, sys.path),
+    ]
 
 
-def _flags() -> list[str]:
-    """The interpreter's options, as `multiprocessing` passes them on. No public function returns them."""
-    tell: Callable[[], list[str]] | None = getattr(subprocess, "_args_from_interpreter_flags", None)
-    return [] if tell is None else tell()
+def _get_interpreter_flags() -> list[str]:
+    """Return the interpreter options that `multiprocessing` would pass to a child.
+
+    There is no public API for them.
+    """
+    get_flags: Callable[[], list[str]] | None = getattr(subprocess, "_args_from_interpreter_flags", None)
+    return [] if get_flags is None else get_flags()
 
 
-def _failed_start(message: Message) -> ProcessDied:
-    failure = ProcessDied(f"the child process did not start: {message['name']}: {message['message']}")
+def _start_error(message: Message) -> ProcessDied:
+    failure = ProcessDied(f"The child process did not start: {message['name']}: {message['message']}")
     failure.add_note(str(message["stack"])[-1000:])
     return failure

@@ -21,7 +21,7 @@ from actorjobs._model.run import Outcome
 
 
 class AttemptFailed(Exception):
-    """An attempt in a child process did not succeed. Passes through the middleware in this process."""
+    """An exception that reports a child's unsuccessful attempt to the middleware."""
 
     def __init__(self, result: AttemptResult) -> None:
         error = result.error
@@ -30,19 +30,19 @@ class AttemptFailed(Exception):
 
 
 class ChildProcessRunner:
-    """Runs the handler in a child process, and its middleware in this process."""
+    """A runner that calls the handler in a child, and its middleware in the worker."""
 
     is_isolated = True
 
-    def __init__(self, core: Services, pool: ProcessPool) -> None:
-        self._dispatcher = core.dispatcher
-        self._middleware = core.hooks.middleware
+    def __init__(self, services: Services, pool: ProcessPool) -> None:
+        self._dispatcher = services.dispatcher
+        self._middleware = services.hooks.middleware
         self._pool = pool
 
     async def run(self, attempt: RunningAttempt, definition: Definition) -> CallResult:
         """Return the handler's result or error. The child validates the payload."""
         ctx = attempt.ctx
-        bind_handler(ContextInternals(ctx), self._dispatcher, is_here=False)
+        bind_handler(ContextInternals(ctx), self._dispatcher, local=False)
         perform = partial(self._pool.perform, definition, attempt.claim, ctx, attempt.child_started)
         if not self._middleware:
             return await perform()

@@ -17,7 +17,7 @@ CHECK_INTERVAL = 0.5
 
 
 class LeaseGuard:
-    """Cancels handlers when the worker's lease is overdue or has been revoked."""
+    """A watchdog that cancels handlers when the lease is overdue or revoked."""
 
     def __init__(self, lease: Lease, pools: Sequence[Pool], executor: Executor) -> None:
         self._lease = lease
@@ -31,7 +31,7 @@ class LeaseGuard:
 
     def declared_dead(self, owner: str) -> None:
         """Cancel the attempts that were claimed under a revoked lease."""
-        logger.error("worker %s was declared dead: its runs are canceled, it goes on under a new id", owner)
+        logger.error("Worker %s was declared dead. Canceling its runs and continuing under a new ID.", owner)
         for attempt in list(self._executor.running.values()):
             if attempt.claim.owner == owner:
                 attempt.cancel(CancelReason.LOST)
@@ -42,7 +42,7 @@ class LeaseGuard:
         self._is_overdue = age >= CANCEL_AFTER_SECONDS
         if self._is_overdue and self._executor.running:
             if not was_overdue:
-                logger.error("the lease could not be renewed for %.1f s: running work is canceled", age)
+                logger.error("The lease has not been renewed for %.1f s. Canceling running handlers.", age)
             cancel_work(self._pools, self._executor, CancelReason.LOST)
         if age >= ABANDON_AFTER_SECONDS:
             self._lease.surrender()

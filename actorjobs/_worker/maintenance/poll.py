@@ -18,17 +18,17 @@ from actorjobs._worker.maintenance.task import Maintenance, MaintenanceTask
 
 POLL_INTERVAL = 0.9
 BUSY_POLL_INTERVAL = 0.5
-_NAME = "control"
+_TASK_NAME = "poll"
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Poller:
-    """Applies pauses, limits and cancellations, and wakes the pools that have work.
+    """The task that applies pauses, limits, and cancellations, and wakes pools.
 
     Every poll reads the complete state, so a lost notification does no harm.
     """
 
-    core: Services
+    services: Services
     lease: Lease
     pools: Sequence[Pool]
     executor: Executor
@@ -38,51 +38,51 @@ class Poller:
 
     @property
     def task(self) -> MaintenanceTask:
-        return MaintenanceTask(name=_NAME, interval=POLL_INTERVAL, run=self._poll, virtual_interval=0)
+        return MaintenanceTask(name=_TASK_NAME, interval=POLL_INTERVAL, run=self._poll, virtual_interval=0)
 
     @property
     def listener(self) -> Listener:
         """The callbacks with which the notifier triggers a poll."""
-        poll_now = partial(self.maintenance.run_soon, _NAME)
-        return Listener(owner=lambda: self.lease.owner, has_room=self._has_free_slot, poll_now=poll_now)
+        poll_now = partial(self.maintenance.run_soon, _TASK_NAME)
+        return Listener(owner=lambda: self.lease.owner, has_free_slot=self._has_free_slot, poll_now=poll_now)
 
     def _has_free_slot(self, queue: str) -> bool:
         [pool] = (pool for pool in self.pools if pool.queue == queue)
         return pool.fetcher.is_running and pool.unavailable_reason is None and not pool.load.is_full
 
     async def _poll(self) -> float | None:
-        notifier = self.core.notifier
+        notifier = self.services.notifier
         try:
             may_have_runs = self.executor.running or self.maintenance.may_have_work("reconcile")
             if self.lease.is_polling_leader or may_have_runs or not notifier.can_skip_poll():
                 await self._query()
         except Exception:
-            notifier.wake()  # each pool then queries the store itself
+            notifier.wake()  # Each pool then queries the store itself.
             raise
         finally:
             await self.status.publish()
         return BUSY_POLL_INTERVAL if self.executor.running else None
 
     async def _query(self) -> None:
-        store = self.core.store
+        store = self.services.store
         owner = self.lease.owner
         for_all = self.lease.is_polling_leader and store.has_notifications
-        self.maintenance.reported = None  # if the query fails, every task runs
+        self.maintenance.reported = None  # If the query fails, every maintenance task runs.
         result = await store.queues.poll(owner or "", None if for_all else [pool.queue for pool in self.pools])
         self.maintenance.reported = result.sweeps
         if result.is_dead and owner is not None and owner == self.lease.owner:
             self.lease.end()
             self.on_declared_dead(owner)
         self._apply(result)
-        self.core.notifier.record_poll(result, for_all=for_all)
+        self.services.notifier.record_poll(result, for_all=for_all)
 
     def _apply(self, result: PollResult) -> None:
         for pool in self.pools:
             pool.apply_settings(result.queues.get(pool.queue))
-        partitions = self.core.registry.partitions
+        partitions = self.services.registry.partitions
         if result.limits != partitions.settings:
             partitions.settings = result.limits
             for queue in result.limited:
-                self.core.notifier.wake(queue)
+                self.services.notifier.wake(queue)
         for run_id in result.cancel:
             self.executor.cancel(run_id, CancelReason.CANCELED)

@@ -15,34 +15,34 @@ RETENTION_INTERVAL = 300.0
 PURGE_LIMIT = 2000
 
 
-def expiry_task(core: Services) -> MaintenanceTask:
+def expiry_task(services: Services) -> MaintenanceTask:
     return MaintenanceTask(
-        name="expiry", interval=EXPIRY_INTERVAL, run=partial(expire, core), on_demand=True, virtual_interval=0
+        name="expiry", interval=EXPIRY_INTERVAL, run=partial(expire, services), on_demand=True, virtual_interval=0
     )
 
 
-def retention_task(core: Services, keep: Mapping[RunState, float | None]) -> MaintenanceTask:
-    """Return the task that deletes runs `keep[state]` seconds after they finish."""
+def retention_task(services: Services, retention: Mapping[RunState, float | None]) -> MaintenanceTask:
+    """Return the task that deletes finished runs after `retention[state]` seconds."""
     return MaintenanceTask(
         name="retention",
         interval=RETENTION_INTERVAL,
-        run=partial(_purge, core, keep),
+        run=partial(_purge, services, retention),
         leader_only=True,
         virtual_interval=RETENTION_INTERVAL,
     )
 
 
-async def expire(core: Services) -> bool:
+async def expire(services: Services) -> bool:
     """Expire overdue runs. Return `True` if there may be more."""
-    expired = await core.store.retention.expire(EXPIRE_LIMIT)
+    expired = await services.store.retention.expire(EXPIRE_LIMIT)
     for run in expired:
-        core.events.run_changed("expired", run)
+        services.events.run_changed("expired", run)
     return len(expired) == EXPIRE_LIMIT
 
 
-async def _purge(core: Services, keep: Mapping[RunState, float | None]) -> bool:
-    began = core.clock.monotonic()
-    purged = await core.store.retention.purge(keep, PURGE_LIMIT)
+async def _purge(services: Services, retention: Mapping[RunState, float | None]) -> bool:
+    started_at = services.clock.monotonic()
+    purged = await services.store.retention.purge(retention, PURGE_LIMIT)
     if purged.has_more:
-        await throttle(core.clock, began, share=1 / 8)  # leave the database to dispatches and claims
+        await throttle(services.clock, started_at, share=1 / 8)  # Leave database capacity for dispatches and claims.
     return purged.has_more

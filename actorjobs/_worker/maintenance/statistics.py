@@ -1,4 +1,4 @@
-"""Record the attempt counts and the backlog that the dashboard charts."""
+"""Record the attempt counts and the backlog for the dashboard's charts."""
 
 from __future__ import annotations
 
@@ -22,12 +22,15 @@ _FAILURES = frozenset({Outcome.FAILED, Outcome.TIMED_OUT, Outcome.LOST})
 
 
 class AttemptCounts(Subscriber):
-    """Counts the attempts that end in this process, for the record of the whole fleet. Workers write them every ten
-    seconds. What a process has not written when it dies is not counted."""
+    """A subscriber that counts this process's attempts for the shared statistics.
+
+    Workers write their counts every ten seconds. Unwritten counts are lost if the
+    process dies.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._counted: dict[tuple[str, str], AttemptStats] = {}
+        self._stats: dict[tuple[str, str], AttemptStats] = {}
 
     @property
     def task(self) -> MaintenanceTask:
@@ -38,22 +41,27 @@ class AttemptCounts(Subscriber):
         if state is None or not (has_succeeded or settlement.outcome in _FAILURES):
             return
         key = (settlement.claim.queue, settlement.claim.job)
-        counted = self._counted.get(key)
-        if counted is None:
-            counted = self._counted[key] = AttemptStats(within=[0] * (len(DURATION_BUCKETS) + 1))
+        stats = self._stats.get(key)
+        if stats is None:
+            stats = AttemptStats(within=[0] * (len(DURATION_BUCKETS) + 1))
+            self._stats[key] = stats
         if has_succeeded:
-            counted.succeeded += 1
+            stats.succeeded += 1
         else:
-            counted.failed += 1
-            counted.dead_lettered += state is RunState.DEAD_LETTERED
+            stats.failed += 1
+            stats.dead_lettered += state is RunState.DEAD_LETTERED
         if settlement.seconds is not None:
-            counted.within[bisect_left(DURATION_BUCKETS, settlement.seconds)] += 1
+            stats.within[bisect_left(DURATION_BUCKETS, settlement.seconds)] += 1
 
     async def write(self) -> None:
-        """Write what was counted. If that fails, the counts are lost: it may have been written after all."""
-        counted, self._counted = self._counted, {}
-        if counted:
-            await self._store.statistics.add(counted)
+        """Write the counts to the store.
+
+        A failed write is not retried, because it may have been committed anyway.
+        """
+        stats = self._stats
+        self._stats = {}
+        if stats:
+            await self._store.statistics.add(stats)
 
     async def close(self) -> None:
         """Write the remaining counts if the store is available."""
@@ -62,32 +70,37 @@ class AttemptCounts(Subscriber):
 
 
 class BacklogRecorder:
-    """Records the backlog of each queue once a minute."""
+    """The task that records each queue's backlog once a minute."""
 
-    def __init__(self, core: Services) -> None:
-        self._context = core
+    def __init__(self, services: Services) -> None:
+        self._services = services
         self._due_at = 0.0
 
     @property
     def task(self) -> MaintenanceTask:
         return MaintenanceTask(
-            name="waiting runs", interval=BACKLOG_INTERVAL, run=self.write, leader_only=True, virtual_interval=0
+            name="backlog history", interval=BACKLOG_INTERVAL, run=self.write, leader_only=True, virtual_interval=0
         )
 
     async def write(self) -> float:
-        """Write what waits, if that is due. Returns the seconds until the next time. Where very many runs wait, that is
-        some minutes, so that it takes a twentieth of the time at most."""
-        clock = self._context.clock
-        if (began := clock.monotonic()) >= self._due_at:
+        """Record the backlog if a sample is due, and return the seconds until the next.
+
+        With a very large backlog, the interval grows to several minutes so that
+        counting takes at most 5% of the time.
+        """
+        clock = self._services.clock
+        started_at = clock.monotonic()
+        if started_at >= self._due_at:
             seconds = 0.0
             try:
                 seconds = await self._count()
-            finally:  # also when it took too long
-                took = clock.monotonic() - began
-                self._due_at = began + took + max(seconds, 19 * took)
+            finally:  # Back off even if the count timed out.
+                elapsed = clock.monotonic() - started_at
+                self._due_at = started_at + elapsed + max(seconds, 19 * elapsed)
         return self._due_at - clock.monotonic()
 
     async def _count(self) -> float:
-        store = self._context.store
+        store = self._services.store
         now = await store.statistics.record_backlog(await store.queues.ready())
-        return BACKLOG_INTERVAL + 1.0 - now.second  # just after the minute begins, so that none is left out
+        # Aim for just after the start of the next minute, so that no minute is skipped.
+        return BACKLOG_INTERVAL + 1.0 - now.second

@@ -23,21 +23,25 @@ class WorkerStatus:
         metadata: WorkerMetadata,
         errors: Callable[[], Mapping[str, str]],
     ) -> None:
-        """`metadata` has the fields that never change. `errors()` returns errors by component."""
+        """Create the status.
+
+        `metadata` holds the fields that never change. `errors()` returns the current
+        errors by component.
+        """
         self._store = store
         self._lease = lease
         self._pools = pools
         self._metadata = metadata
-        self._problems = errors
+        self._errors = errors
         self._published: tuple[str, WorkerMetadata] | None = None
 
     @property
     def health(self) -> dict[str, str]:
         """All current errors, by component. Empty if the worker is healthy."""
-        errors = dict(self._problems()) | {f"queue {queue}": error for queue, error in self._holds.items()}
+        errors = dict(self._errors()) | {f"queue {queue}": error for queue, error in self._unavailable_queues.items()}
         if self._lease.claiming_owner is None:
-            cause = self._lease.last_error or "the store is unavailable"
-            errors["lease"] = f"not renewed for {self._lease.age:.0f} s: {cause}"
+            cause = self._lease.last_error or "The store is unavailable."
+            errors["lease"] = f"Not renewed for {self._lease.age:.0f} s: {cause}"
         return errors
 
     @property
@@ -50,13 +54,15 @@ class WorkerStatus:
         }
 
     @property
-    def _holds(self) -> dict[str, str]:
+    def _unavailable_queues(self) -> dict[str, str]:
         return {pool.queue: pool.unavailable_reason for pool in self._pools if pool.unavailable_reason is not None}
 
     async def publish(self) -> None:
         """Write the status to the worker's row if it has changed."""
         queues = {pool.queue: pool.load.concurrency for pool in self._pools}
-        metadata = replace(self._metadata, queues=queues, unavailable_queues=self._holds, errors=dict(self._problems()))
+        metadata = replace(
+            self._metadata, queues=queues, unavailable_queues=self._unavailable_queues, errors=dict(self._errors())
+        )
         owner = self._lease.owner
         if owner is not None and self._published != (owner, metadata):
             await self._store.workers.update_metadata(owner, metadata)

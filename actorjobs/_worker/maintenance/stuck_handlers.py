@@ -1,4 +1,4 @@
-"""Names the handlers that hold all slots of a queue for long while other runs wait. They may hang."""
+"""Log possibly stuck handlers that occupy all of a queue's slots while runs wait."""
 
 from __future__ import annotations
 
@@ -18,67 +18,71 @@ logger = logging.getLogger("actorjobs.worker")
 
 CHECK_INTERVAL = 5.0
 LONG_SECONDS = 60.0
-MOST_NAMED = 5
+MAX_LOGGED_HANDLERS = 5
 STACK_FRAMES = 8
 
 
 class StuckHandlerMonitor:
-    """Logs each queue once, until one of its slots was free again."""
+    """A monitor that reports a queue once each time it gets stuck."""
 
-    def __init__(self, core: Services, *, pools: Sequence[Pool], running: Mapping[str, RunningAttempt]) -> None:
-        """`running` are the attempts of this process by run id."""
-        self._store = core.store
+    def __init__(self, services: Services, *, pools: Sequence[Pool], running: Mapping[str, RunningAttempt]) -> None:
+        """Create the monitor. `running` holds this process's attempts, by run ID."""
+        self._store = services.store
         self._pools = pools
         self._running = running
-        self._named = frozenset[str]()
+        self._reported: frozenset[str] = frozenset()
 
     @property
     def task(self) -> MaintenanceTask:
-        return MaintenanceTask(name="slots", interval=CHECK_INTERVAL, run=self._check)
+        return MaintenanceTask(name="stuck handlers", interval=CHECK_INTERVAL, run=self._check)
 
     async def _check(self) -> None:
-        held = {pool.queue: holders for pool in self._pools if (holders := self._holders(pool))}
-        self._named &= held.keys()
-        if held.keys() <= self._named:
+        stuck = {pool.queue: attempts for pool in self._pools if (attempts := self._find_stuck(pool))}
+        self._reported &= stuck.keys()
+        if stuck.keys() <= self._reported:
             return
         for queue in await self._store.queues.list():
-            if queue.waiting and queue.name in held.keys() - self._named:
-                self._named |= {queue.name}
-                _name(queue.name, held[queue.name])
+            if queue.waiting and queue.name in stuck.keys() - self._reported:
+                self._reported |= {queue.name}
+                _log_stuck(queue.name, stuck[queue.name])
 
-    def _holders(self, pool: Pool) -> list[RunningAttempt]:
-        """The handlers that have all slots for long, the oldest first."""
-        attempts = [one for one in self._running.values() if one.claim.queue == pool.queue and not one.has_lent_slot]
-        if not pool.load.is_full or any(one.seconds < LONG_SECONDS for one in attempts):
+    def _find_stuck(self, pool: Pool) -> list[RunningAttempt]:
+        """Return the attempts, oldest first, if they have all held slots too long."""
+        attempts = [
+            attempt
+            for attempt in self._running.values()
+            if attempt.claim.queue == pool.queue and not attempt.has_lent_slot
+        ]
+        if not pool.load.is_full or any(attempt.seconds < LONG_SECONDS for attempt in attempts):
             return []
-        return sorted(attempts, key=lambda one: -one.seconds)
+        return sorted(attempts, key=lambda attempt: -attempt.seconds)
 
 
-def _name(queue: str, holders: Sequence[RunningAttempt]) -> None:
-    for one in holders[:MOST_NAMED]:
+def _log_stuck(queue: str, attempts: Sequence[RunningAttempt]) -> None:
+    for attempt in attempts[:MAX_LOGGED_HANDLERS]:
         logger.warning(
-            "run %s (%s) has been running for %.0f s, and queue %s has no free slot (%d taken). Stack:\n%s",
-            one.claim.run_id,
-            one.claim.job,
-            one.seconds,
+            "Run %s (%s) has been running for %.0f s, and queue %s has no free slots (%d in use). Stack:\n%s",
+            attempt.claim.run_id,
+            attempt.claim.job,
+            attempt.seconds,
             queue,
-            len(holders),
-            _stack_of(one),
+            len(attempts),
+            _format_stack(attempt),
         )
 
 
-def _stack_of(attempt: RunningAttempt) -> str:
+def _format_stack(attempt: RunningAttempt) -> str:
     if attempt.is_cancelable and not attempt.is_on_loop:
         return "(in a child process)"
-    frames = frames_in_thread(attempt.ctx) or [*_awaiting(attempt.coroutine)]
+    frames = frames_in_thread(attempt.ctx) or list(_walk_await_chain(attempt.coroutine))
     summary = traceback.StackSummary.extract((frame, frame.f_lineno) for frame in frames[-STACK_FRAMES:])
     return "".join(summary.format())
 
 
-def _awaiting(work: Any) -> Iterator[FrameType]:
-    """The frames of a suspended coroutine and of those that it waits for, the innermost last."""
-    while work is not None:
-        frame = getattr(work, "cr_frame", None) or getattr(work, "gi_frame", None)
+def _walk_await_chain(awaitable: Any) -> Iterator[FrameType]:
+    """Yield the frames of a suspended coroutine's await chain, innermost last."""
+    while awaitable is not None:
+        frame = getattr(awaitable, "cr_frame", None) or getattr(awaitable, "gi_frame", None)
         if frame is not None:
             yield frame
-        work = getattr(work, "cr_await", None) or getattr(work, "gi_yieldfrom", None)
+        awaitable = getattr(awaitable, "cr_await", None) or getattr(awaitable, "gi_yieldfrom", None)

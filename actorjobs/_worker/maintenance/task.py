@@ -15,7 +15,7 @@ from actorjobs._tasks import Periodic
 from actorjobs._worker.lease import Lease
 
 FALLBACK_INTERVAL = 60.0
-"""Seconds after which an on-demand task runs even if no poll has reported work for it."""
+"""Seconds after which an on-demand task runs even if no poll has reported work."""
 MAX_THROTTLE_SECONDS = 20.0
 
 
@@ -26,41 +26,48 @@ class MaintenanceTask:
     name: str
     """The name in logs, metrics and health reports."""
     interval: float
-    """Seconds between runs."""
+    """Seconds between calls."""
     run: Callable[[], Coroutine[Any, Any, bool | float | None]]
-    """Returns `True` to run again immediately, or a number of seconds to run again sooner."""
+    """The task's function.
+
+    It can return `True` to run again immediately, or a number of seconds to run again
+    sooner than `interval`.
+    """
     leader_only: bool = False
-    """Run only on the oldest active worker."""
+    """Whether to run only on the oldest active worker."""
     on_demand: bool = False
-    """Run only on the few workers that poll for the fleet, when the poll reports work under this name."""
+    """Whether to run only on polling leaders, when a poll reports work for `name`."""
     virtual_interval: float | None = None
-    """Minimum seconds between runs on a virtual clock. `None` skips the task there."""
+    """Minimum seconds between calls on a virtual clock, or `None` to skip the task."""
     stops_virtual_clock: bool = False
-    """Make a virtual clock stop after the number of seconds that `run` returns."""
+    """Whether the delay that `run` returns sets a timer on a virtual clock.
+
+    The clock then pauses at that time as it advances, so that the task can run.
+    """
 
 
 class Maintenance:
     """The maintenance tasks of one worker.
 
     On the system clock, each task repeats on its own timer. Stepping a virtual clock
-    through all those timers would take hours, so there `catch_up` runs the tasks.
+    through all of those timers would take hours, so `catch_up` runs the tasks instead.
     """
 
-    def __init__(self, core: Services, lease: Lease) -> None:
-        self._clock = core.clock
-        self._random = core.random
+    def __init__(self, services: Services, lease: Lease) -> None:
+        self._clock = services.clock
+        self._random = services.random
         self._lease = lease
         self._tasks: list[MaintenanceTask] = []
         self._last_run: dict[str, float] = {}
-        self._created_at = core.clock.monotonic()
+        self._created_at = services.clock.monotonic()
         self._stops: dict[str, Timer] = {}
         self.periodics: dict[str, Periodic] = {}
         """The timers of the tasks, by name. Empty on a virtual clock."""
         self.reported: Collection[str] | None = None
-        """The names of the tasks for which the last poll found work. `None` if unknown."""
+        """The task names that the last poll found work for, or `None` if unknown."""
 
     def add(self, *tasks: MaintenanceTask) -> None:
-        """Add tasks before the worker starts. A virtual clock runs them in this order."""
+        """Add tasks before the worker starts. A virtual clock runs them in order."""
         self._tasks += tasks
         if self._clock.is_virtual:
             return
@@ -98,7 +105,10 @@ class Maintenance:
             stack.push_async_callback(periodic.stop)
 
     async def catch_up(self, on_stop: Callable[[], None]) -> None:
-        """Do the work that is due on a virtual clock, and call `on_stop` when more is due."""
+        """Run the tasks that are due on a virtual clock.
+
+        `on_stop` is called when the clock reaches the time at which more work is due.
+        """
         for task in self._tasks:
             now = self._clock.monotonic()
             elapsed = now - self._last_run.get(task.name, self._created_at)
@@ -126,7 +136,7 @@ class Maintenance:
         return await task.run()
 
 
-async def throttle(clock: Clock, began: float, *, share: float) -> None:
-    """Sleep so that the work done since `began` takes at most this share of the time."""
-    elapsed = clock.monotonic() - began
+async def throttle(clock: Clock, started_at: float, *, share: float) -> None:
+    """Sleep so that the work since `started_at` takes at most `share` of the time."""
+    elapsed = clock.monotonic() - started_at
     await clock.sleep(min(elapsed / share - elapsed, MAX_THROTTLE_SECONDS))

@@ -1,5 +1,7 @@
-"""Names the jobs whose runs wait because no living worker knows them: most often somebody has forgotten to register
-one."""
+"""Warn about runs that are waiting because no active worker has their job.
+
+The usual cause is a job that was not registered.
+"""
 
 from __future__ import annotations
 
@@ -14,40 +16,40 @@ from actorjobs._worker.maintenance.task import MaintenanceTask
 logger = logging.getLogger("actorjobs.worker")
 
 CHECK_INTERVAL = 10.0
-SOON_SECONDS = 1.0
-MOST_LOOKED_AT = 20
+INITIAL_DELAY = 1.0
+MAX_RUNS_CHECKED = 20
 
 
 class UnknownJobs:
-    """Logs each job once."""
+    """A check that logs each unknown job once."""
 
-    def __init__(self, core: Services, *, pools: Sequence[Pool]) -> None:
-        self._store = core.store
-        self._notifier = core.notifier
+    def __init__(self, services: Services, *, pools: Sequence[Pool]) -> None:
+        self._store = services.store
+        self._notifier = services.notifier
         self._pools = pools
-        self._known = set(core.registry.jobs)
-        """Including those that were logged."""
-        self._is_first = True
+        self._ignored_jobs = set(services.registry.jobs)
+        """The jobs that are registered or have already been logged."""
+        self._is_first_check = True
 
     @property
     def task(self) -> MaintenanceTask:
-        return MaintenanceTask(name="check for unknown jobs", interval=CHECK_INTERVAL, run=self._check)
+        return MaintenanceTask(name="unknown jobs", interval=CHECK_INTERVAL, run=self._check)
 
     async def _check(self) -> float | None:
-        if self._is_first:  # the store does not know yet what this worker serves, and has much to do at the start
-            self._is_first = False
-            return SOON_SECONDS
+        if self._is_first_check:  # At startup, the store is busy and does not have this worker's metadata yet.
+            self._is_first_check = False
+            return INITIAL_DELAY
         for pool in self._pools:
             if not self._notifier.is_overdue(pool.queue) or pool.load.is_full:
-                continue  # if it is full, much may wait here, and searching it would take long
-            runs = await self._store.runs.due_with_unknown_jobs(pool.queue, self._known, MOST_LOOKED_AT)
-            fleet = active_metadata(await self._store.workers.list(), pool.queue) if runs else []
-            for run in runs if fleet else ():
-                if run.job not in self._known and not any(metadata.has_job(run.job) for metadata in fleet):
-                    self._known.add(run.job)
+                continue  # A full pool may have a large backlog, which would be slow to search.
+            runs = await self._store.runs.due_with_unknown_jobs(pool.queue, self._ignored_jobs, MAX_RUNS_CHECKED)
+            workers = active_metadata(await self._store.workers.list(), pool.queue) if runs else []
+            for run in runs if workers else ():
+                if run.job not in self._ignored_jobs and not any(metadata.has_job(run.job) for metadata in workers):
+                    self._ignored_jobs.add(run.job)
                     logger.warning(
-                        "run %s waits in queue %s, because no worker knows its job %s: add the job to "
-                        "Runtime(jobs=[...]), or start a worker that has it",
+                        "Run %s is waiting in queue %s because no active worker has registered its job %s. "
+                        "Add the job to Runtime(jobs=[...]), or start a worker that has it.",
                         run.id,
                         pool.queue,
                         run.job,

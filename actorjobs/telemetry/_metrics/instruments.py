@@ -1,7 +1,7 @@
-"""The instruments of a meter provider, made from the list of metrics.
+"""Create a meter provider's instruments from the metric catalog.
 
-Counters are plain numbers that the SDK reads when it exports, because calling an instrument for each run would cost
-more. Gauges are read the same way.
+Counters are plain numbers that the SDK reads at export time, which is cheaper than
+calling an instrument for every run. Gauges are read the same way.
 """
 
 from __future__ import annotations
@@ -21,49 +21,54 @@ from actorjobs.telemetry._metrics.catalog import METRICS, InstrumentKind, Metric
 
 __all__ = ["MeterProvider", "Meters", "Reading", "Values", "get_meters"]
 
-MOST_SERIES: Final = 2000
-"""The SDK's default limit of series for each metric. Further ones are reported together."""
+MAX_SERIES: Final = 2000
+"""The SDK's default cardinality limit. Further series share one overflow series."""
 
 _BOUNDS: Final = "explicit_bucket_boundaries_advisory"
-_TAKES_BOUNDS: Final = _BOUNDS in signature(Meter.create_histogram).parameters
-"""OpenTelemetry has that since 1.30. Before, the SDK's own bounds are used unless a view has others."""
+_SUPPORTS_BOUNDS: Final = _BOUNDS in signature(Meter.create_histogram).parameters
+"""Whether histograms accept bucket boundaries, which requires OpenTelemetry 1.30.
+
+Older versions use the SDK's default buckets unless a view overrides them.
+"""
 
 Values: TypeAlias = tuple[str | None, ...]
-"""The values of a metric's attributes, in their order. None omits one."""
+"""A metric's attribute values in catalog order. `None` omits an attribute."""
 
 Attributes: TypeAlias = dict[str, str | bool]
 
 Reading: TypeAlias = Mapping[Metric, Mapping[Values, float]]
-"""The present values of gauges and sums."""
+"""The current values of gauges and sums."""
 
 
 class _Series:
-    """The attributes of each series, created once."""
+    """A cache of the attribute dictionary for each series of a metric."""
 
     def __init__(self, metric: Metric) -> None:
         self._names = metric.attributes
-        self._known: dict[Values | None, Attributes] = {None: {"otel.metric.overflow": True}}
+        self._cache: dict[Values | None, Attributes] = {None: {"otel.metric.overflow": True}}
 
     def attributes(self, values: Values | None) -> Attributes:
-        """`None` stands for all series beyond the limit."""
-        found = self._known.get(values)
-        if found is None:
-            if values is None or len(self._known) > MOST_SERIES:
-                return self._known[None]
+        """Return the attributes of a series. `None` selects the overflow series."""
+        attributes = self._cache.get(values)
+        if attributes is None:
+            if values is None or len(self._cache) > MAX_SERIES:
+                return self._cache[None]
             pairs = zip(self._names, values, strict=True)
-            found = self._known[values] = {name: value for name, value in pairs if value is not None}
-        return found
+            self._cache[values] = {name: value for name, value in pairs if value is not None}
+            return self._cache[values]
+        return attributes
 
 
-class _Count:
+class _Counter:
     def __init__(self, metric: Metric) -> None:
         self._series = _Series(metric)
         self._lock = threading.Lock()
         self._counts: dict[Values | None, int] = {}
 
     def add(self, values: Values, count: int) -> None:
-        with self._lock:  # dispatches with `tx=` are counted in the caller's thread
-            key = values if values in self._counts or len(self._counts) < MOST_SERIES else None
+        # Dispatches with `tx=` can be counted from the caller's thread.
+        with self._lock:
+            key = values if values in self._counts or len(self._counts) < MAX_SERIES else None
             self._counts[key] = self._counts.get(key, 0) + count
 
     def read(self, _options: CallbackOptions) -> Iterable[Observation]:
@@ -72,7 +77,7 @@ class _Count:
         return [Observation(count, self._series.attributes(values)) for values, count in counts]
 
 
-class _Durations:
+class _Histogram:
     def __init__(self, metric: Metric, histogram: Histogram) -> None:
         self._series = _Series(metric)
         self._histogram = histogram
@@ -82,29 +87,34 @@ class _Durations:
 
 
 class Meters:
-    """All instruments of one meter provider. Every runtime shares them, because the SDK would ignore a second set."""
+    """The instruments of one meter provider.
+
+    All runtimes share them, because the SDK would ignore a second set.
+    """
 
     def __init__(self, meter: Meter) -> None:
-        self._counts: dict[Metric, _Count] = {}
-        self._durations: dict[Metric, _Durations] = {}
+        self._counts: dict[Metric, _Counter] = {}
+        self._durations: dict[Metric, _Histogram] = {}
         self._sources: list[Callable[[], Reading]] = []
         for metric in METRICS:
-            self._make(meter, metric)
+            self._create_instrument(meter, metric)
 
-    def _make(self, meter: Meter, metric: Metric) -> None:
-        name, about = metric.name, metric.description
+    def _create_instrument(self, meter: Meter, metric: Metric) -> None:
+        name = metric.name
+        description = metric.description
         match metric.kind:
             case InstrumentKind.HISTOGRAM:
-                bounds: Any = {_BOUNDS: metric.bounds} if _TAKES_BOUNDS else {}
-                histogram = meter.create_histogram(name, metric.unit, about, **bounds)
-                self._durations[metric] = _Durations(metric, histogram)
+                bounds: Any = {_BOUNDS: metric.bounds} if _SUPPORTS_BOUNDS else {}
+                histogram = meter.create_histogram(name, metric.unit, description, **bounds)
+                self._durations[metric] = _Histogram(metric, histogram)
             case InstrumentKind.COUNTER:
-                count = self._counts[metric] = _Count(metric)
-                meter.create_observable_counter(name, [count.read], metric.unit, about)
+                count = _Counter(metric)
+                self._counts[metric] = count
+                meter.create_observable_counter(name, [count.read], metric.unit, description)
             case InstrumentKind.SUM:
-                meter.create_observable_up_down_counter(name, [self._reader(metric, _add)], metric.unit, about)
+                meter.create_observable_up_down_counter(name, [self._reader(metric, _add)], metric.unit, description)
             case InstrumentKind.GAUGE:
-                meter.create_observable_gauge(name, [self._reader(metric, max)], metric.unit, about)
+                meter.create_observable_gauge(name, [self._reader(metric, max)], metric.unit, description)
 
     def count(self, metric: Metric, values: Values, count: int = 1) -> None:
         self._counts[metric].add(values, count)
@@ -113,7 +123,10 @@ class Meters:
         self._durations[metric].record(seconds, values)
 
     def attach(self, source: Callable[[], Reading]) -> None:
-        """Read gauges and sums from `reading()`. The exporting thread calls it, so it must return at once."""
+        """Register a source of gauge and sum values.
+
+        The exporter's thread calls `source`, so it must not block.
+        """
         self._sources.append(source)
 
     def detach(self, source: Callable[[], Reading]) -> None:
@@ -135,8 +148,8 @@ class Meters:
         return read
 
 
-def _add(one: float, other: float) -> float:
-    return one + other
+def _add(left: float, right: float) -> float:
+    return left + right
 
 
 _lock = threading.Lock()
@@ -144,14 +157,17 @@ _meters: WeakKeyDictionary[MeterProvider, Meters] = WeakKeyDictionary()
 
 
 def get_meters(provider: MeterProvider | None) -> Meters | None:
-    """The instruments of this provider, or of the global one. None if no SDK records anything. A runtime asks when it
-    is opened."""
+    """Return the instruments of this provider, or of the global provider.
+
+    Return `None` if no SDK is configured. A runtime calls this when it opens.
+    """
     provider = provider or get_meter_provider()
     with _lock:
         if provider not in _meters:
             meter = provider.get_meter(SCOPE, _version(), schema_url=SCHEMA_URL)
             if type(meter).__module__.startswith("opentelemetry.metrics"):
-                return None  # the API's own provider, which does nothing
+                # This is the API's no-op provider.
+                return None
             _meters[provider] = Meters(meter)
         return _meters[provider]
 

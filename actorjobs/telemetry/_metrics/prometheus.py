@@ -1,4 +1,4 @@
-"""Serves metrics to Prometheus. Needs the extra `otel`. Only the command line uses it."""
+"""Serve Prometheus metrics for the CLI. Requires the `otel` extra."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ if TYPE_CHECKING:
 
 
 class MetricsServer:
-    """Serves `/metrics` on a port, by default on all interfaces. A separate thread answers, so a busy event loop does
-    not delay it."""
+    """An HTTP server for `/metrics`, listening on all interfaces by default.
+
+    It runs in its own thread, so a busy event loop does not delay scrapes.
+    """
 
     def __init__(self, *, port: int, host: str = "0.0.0.0") -> None:
         self.port = port
@@ -24,25 +26,33 @@ class MetricsServer:
         self._serving: tuple[WSGIServer, threading.Thread] | None = None
 
     def start(self) -> MetricReader:
-        """The reader for a meter provider. `InvalidOption` when the port is taken, the extra is missing, or the process
-        already has a provider that measures."""
+        """Start the server, and return the reader to pass to a meter provider.
+
+        Raises:
+            InvalidOption: The port is unavailable, the `otel` extra is missing, or the
+                process already has a meter provider.
+        """
         try:
             from opentelemetry.exporter.prometheus import PrometheusMetricReader
             from prometheus_client import start_http_server
         except ModuleNotFoundError as error:
-            raise InvalidOption(f"metrics for Prometheus need {error.name}: install actorjobs[otel]") from None
+            raise InvalidOption(f"Prometheus metrics require {error.name}. Install actorjobs[otel].") from None
         if get_meters(None) is not None:
-            raise InvalidOption("this process has a meter provider: give that one a reader, and leave the port out")
+            raise InvalidOption(
+                "This process already has a meter provider. Add a Prometheus reader to it, and omit the metrics port."
+            )
         try:
             self._serving = start_http_server(self.port, self._host)
         except OSError as error:
-            raise InvalidOption(f"metrics port {self.port} cannot be used: {error.strerror or error}") from None
-        # The global registry, so that the application's own `prometheus_client` metrics are served too.
+            raise InvalidOption(f"Cannot listen on metrics port {self.port}: {error.strerror or error}") from None
+        # The reader uses the global registry, so the application's own
+        # `prometheus_client` metrics are served too.
         return PrometheusMetricReader()
 
     def stop(self) -> None:
         if self._serving is not None:
-            (server, thread), self._serving = self._serving, None
+            server, thread = self._serving
+            self._serving = None
             server.shutdown()
             server.server_close()
             thread.join(1.0)

@@ -1,4 +1,4 @@
-"""Counts what happens to runs."""
+"""Record metrics for dispatches, attempts and finished runs."""
 
 from __future__ import annotations
 
@@ -28,113 +28,137 @@ PER_JOB = (
 
 
 class RunMetrics:
-    """Call each method once for each event. They take microseconds."""
+    """The metrics recorder for runs.
+
+    Call each method once per event. A call takes microseconds.
+    """
 
     def __init__(self, meters: Meters, *, destination: Destination, tenants: Collection[str] = ()) -> None:
-        """`destination` is the one that spans name. `tenants` are the tenants that appear by name."""
+        """Create a recorder that reports only the given `tenants` by name.
+
+        `destination` must be the same destination that the tracer uses.
+        """
         self._meters = meters
         self._destination = destination
         self._tenants = frozenset(tenants)
 
     def begin(self, queue: str, job: str) -> None:
-        """Start the counters of a job at 0. Prometheus cannot see an increase in a series that begins with the first
-        dead letter."""
+        """Initialize a job's counters to 0.
+
+        Prometheus cannot detect an increase in a series that first appears with the
+        value 1, so it would miss the first dead letter.
+        """
         for metric in PER_JOB:
             self._meters.count(metric, (queue, job), 0)
         for state in RunState:
             if state in TERMINAL:
                 self._meters.count(metrics.RUNS, (queue, job, None, state.value), 0)
 
-    # dispatches
-
     @contextmanager
-    def sending(self, envelopes: Sequence[Envelope]) -> Generator[list[Accepted]]:
-        """Measure the block as one dispatch. Put the answers into the list that it yields."""
-        began = time.perf_counter()
-        answers: list[Accepted] = []
+    def measure_dispatch(self, envelopes: Sequence[Envelope]) -> Generator[list[Accepted]]:
+        """Measure the block as one dispatch. The block must fill the yielded list."""
+        started = time.perf_counter()
+        results: list[Accepted] = []
         try:
-            yield answers
+            yield results
         except BaseException as error:
-            self.not_sent(envelopes, error, time.perf_counter() - began)
+            self.record_failed_dispatch(envelopes, error, time.perf_counter() - started)
             raise
-        self.sent(envelopes, answers, time.perf_counter() - began)
+        self.record_dispatch(envelopes, results, time.perf_counter() - started)
 
-    def sent(self, envelopes: Sequence[Envelope], answers: Sequence[Accepted], seconds: float) -> None:
-        """A dispatch was committed. Runs that existed before are not counted as sent."""
-        new = Counter[str]()
-        for envelope, answer in zip(envelopes, answers, strict=True):
-            if answer.existing:
+    def record_dispatch(self, envelopes: Sequence[Envelope], results: Sequence[Accepted], seconds: float) -> None:
+        """Record a committed dispatch. Existing runs are not counted as sent."""
+        new: Counter[str] = Counter()
+        for envelope, result in zip(envelopes, results, strict=True):
+            if result.existing:
                 self._meters.count(metrics.DEDUPLICATED, (envelope.queue, envelope.job))
             else:
                 new[envelope.queue] += 1
         for queue, count in new.items():
-            self._meters.count(metrics.SENT, self._of_client(SEND, queue), count)
-        self._operation(SEND, _only_queue(envelopes), None, seconds)
+            self._meters.count(metrics.SENT, self._client_attributes(SEND, queue), count)
+        self._record_operation(SEND, _common_queue(envelopes), None, seconds)
 
-    def not_sent(self, envelopes: Sequence[Envelope], error: BaseException, seconds: float) -> None:
-        kind = type(error).__name__
+    def record_failed_dispatch(self, envelopes: Sequence[Envelope], error: BaseException, seconds: float) -> None:
+        error_type = type(error).__name__
         for queue, count in Counter(envelope.queue for envelope in envelopes).items():
-            self._meters.count(metrics.SENT, self._of_client(SEND, queue, kind), count)
-        self._operation(SEND, _only_queue(envelopes), kind, seconds)
+            self._meters.count(metrics.SENT, self._client_attributes(SEND, queue, error_type), count)
+        self._record_operation(SEND, _common_queue(envelopes), error_type, seconds)
 
-    # attempts
-
-    def started(self, claim: Claim) -> None:
-        self._meters.count(metrics.CONSUMED, self._of_client(PROCESS, claim.queue))
+    def record_start(self, claim: Claim) -> None:
+        self._meters.count(metrics.CONSUMED, self._client_attributes(PROCESS, claim.queue))
         waited = (claim.claimed_at - claim.available_at).total_seconds()
-        self._meters.record(metrics.QUEUE_WAIT, max(waited, 0.0), self._run(claim.queue, claim.job, claim.tenant))
+        self._meters.record(
+            metrics.QUEUE_WAIT, max(waited, 0.0), self._run_attributes(claim.queue, claim.job, claim.tenant)
+        )
 
-    def recorded(self, queue: str, seconds: float, error: BaseException | None) -> None:
-        """The result of an attempt was committed, or cannot be recorded."""
-        self._operation(SETTLE, queue, None if error is None else type(error).__name__, seconds)
+    def record_commit(self, queue: str, seconds: float, error: BaseException | None) -> None:
+        """Record the duration of a settle operation, and its error if it failed."""
+        self._record_operation(SETTLE, queue, None if error is None else type(error).__name__, seconds)
 
-    def settled(self, settlement: Settlement, state: RunState | None) -> None:
-        """An attempt has ended. `state` is the run's state now, or None if another worker owned the run by then."""
+    def record_settlement(self, settlement: Settlement, state: RunState | None) -> None:
+        """Record a settled attempt.
+
+        `state` is the run's new state, or `None` if the worker no longer owned the run.
+        """
         claim = settlement.claim
-        queue, job = claim.queue, claim.job
+        queue = claim.queue
+        job = claim.job
         if state is None:
             self._meters.count(metrics.STALE_SETTLES, (queue, job))
             return
-        run = self._run(queue, job, claim.tenant)
+        attributes = self._run_attributes(queue, job, claim.tenant)
         if settlement.seconds is not None:
             failure = settlement.error if settlement.outcome in FAILURES else None
             error = None if failure is None else failure.name
-            self._meters.record(metrics.ATTEMPT_DURATION, settlement.seconds, (*run, settlement.outcome.value, error))
-            self._meters.record(metrics.PROCESS_DURATION, settlement.seconds, self._of_client(PROCESS, queue, error))
+            self._meters.record(
+                metrics.ATTEMPT_DURATION, settlement.seconds, (*attributes, settlement.outcome.value, error)
+            )
+            self._meters.record(
+                metrics.PROCESS_DURATION, settlement.seconds, self._client_attributes(PROCESS, queue, error)
+            )
         if settlement.outcome is Outcome.LOST:
             self._meters.count(metrics.LEASES_LOST, (queue, job))
         if state is RunState.RETRYING and settlement.decision.transition is Transition.RETRY:
             self._meters.count(metrics.RETRIES, (queue, job))
         if state in TERMINAL:
-            self._ended(run, state)
+            self._count_finished(attributes, state)
             if settlement.seconds is not None:
                 waited = max((claim.claimed_at - claim.inserted_at).total_seconds(), 0.0)
-                self._meters.record(metrics.RUN_DURATION, waited + settlement.seconds, (*run, state.value))
+                self._meters.record(metrics.RUN_DURATION, waited + settlement.seconds, (*attributes, state.value))
 
-    def ended(self, queue: str, job: str, tenant: str | None, state: RunState) -> None:
-        """A waiting run ended without another attempt: canceled or expired."""
-        self._ended(self._run(queue, job, tenant), state)
+    def record_finished(self, queue: str, job: str, tenant: str | None, state: RunState) -> None:
+        """Record a waiting run that was canceled or expired."""
+        self._count_finished(self._run_attributes(queue, job, tenant), state)
 
-    def _ended(self, run: tuple[str, str, str | None], state: RunState) -> None:
-        self._meters.count(metrics.RUNS, (*run, state.value))
+    def _count_finished(self, attributes: tuple[str, str, str | None], state: RunState) -> None:
+        self._meters.count(metrics.RUNS, (*attributes, state.value))
         if state is RunState.DEAD_LETTERED:
-            self._meters.count(metrics.DEAD_LETTERS, run[:2])
+            self._meters.count(metrics.DEAD_LETTERS, attributes[:2])
 
-    def _run(self, queue: str, job: str, tenant: str | None) -> tuple[str, str, str | None]:
+    def _run_attributes(self, queue: str, job: str, tenant: str | None) -> tuple[str, str, str | None]:
         if tenant is not None and tenant not in self._tenants:
             tenant = metrics.OTHER if self._tenants else None
         return queue, job, tenant
 
-    def _operation(self, operation: str, queue: str | None, error: str | None, seconds: float) -> None:
-        self._meters.record(metrics.OPERATION_DURATION, seconds, (*self._of_client(operation, queue, error), operation))
+    def _record_operation(self, operation: str, queue: str | None, error: str | None, seconds: float) -> None:
+        self._meters.record(
+            metrics.OPERATION_DURATION, seconds, (*self._client_attributes(operation, queue, error), operation)
+        )
 
-    def _of_client(self, operation: str, queue: str | None, error: str | None = None) -> tuple[Any, ...]:
-        """The attributes of the semantic conventions, in the order of the metrics."""
-        to = self._destination
-        return to.system, operation, None if queue is None else to.name(queue), to.host, to.port, error
+    def _client_attributes(self, operation: str, queue: str | None, error: str | None = None) -> tuple[Any, ...]:
+        """Return the semantic convention attributes in catalog order."""
+        destination = self._destination
+        return (
+            destination.system,
+            operation,
+            None if queue is None else destination.name(queue),
+            destination.host,
+            destination.port,
+            error,
+        )
 
 
-def _only_queue(envelopes: Sequence[Envelope]) -> str | None:
-    """The queue, if all envelopes have the same one."""
+def _common_queue(envelopes: Sequence[Envelope]) -> str | None:
+    """Return the queue that all envelopes share, or `None` if they differ."""
     queues = {envelope.queue for envelope in envelopes}
     return queues.pop() if len(queues) == 1 else None

@@ -1,4 +1,7 @@
-"""The attributes of spans for dispatches and attempts. Payload fields are shown only if they are marked."""
+"""Build the attributes of dispatch and attempt spans.
+
+Payload fields are included only if they are marked for tracing.
+"""
 
 from __future__ import annotations
 
@@ -16,34 +19,35 @@ from actorjobs._model.run import Envelope, ErrorInfo
 from actorjobs.telemetry import _conventions as names
 from actorjobs.telemetry._conventions import Destination
 
-LONGEST_SHOWN: Final = 256
-"""The most bytes of a payload field on a span."""
-MOST_KINDS: Final = 2048
+MAX_FIELD_BYTES: Final = 256
+"""The maximum size of a payload field on a span."""
+CACHE_SIZE: Final = 2048
 
 Attributes: TypeAlias = dict[str, str | int | float | bool]
 
 
 class AttributeBuilder:
-    """Creates the attributes. Those that all spans of a job share are created once."""
+    """A builder for span attributes that caches the attributes shared by a job."""
 
     def __init__(self, destination: Destination, get_definition: Callable[[str], Definition | None]) -> None:
         self._destination = destination
-        self._definition_of = get_definition
-        self.common = lru_cache(MOST_KINDS)(self._common)
-        self._traced = lru_cache(MOST_KINDS)(self._traced_fields)
-        self._hidden = lru_cache(MOST_KINDS)(self._hidden_fields)
+        self._get_definition = get_definition
+        self.common = lru_cache(CACHE_SIZE)(self._common)
+        self._traced = lru_cache(CACHE_SIZE)(self._traced_fields)
+        self._hidden = lru_cache(CACHE_SIZE)(self._hidden_fields)
 
     def dispatch(self, envelope: Envelope, operation: str) -> Attributes:
-        """The attributes of a dispatch."""
+        """Return the attributes of a dispatch span."""
         attributes = self._of_run(envelope.job, envelope.queue, operation, envelope.id)
         if envelope.replay_of:
             attributes[names.REPLAY_OF] = envelope.replay_of
-        if traced := self._traced(envelope.job):
-            attributes |= _shown(traced, envelope.payload, self._hidden(envelope.job))
-        return _extended(attributes, envelope.tenant, envelope.parent, envelope.priority)
+        traced = self._traced(envelope.job)
+        if traced:
+            attributes |= _payload_attributes(traced, envelope.payload, self._hidden(envelope.job))
+        return _add_optional_attributes(attributes, envelope.tenant, envelope.parent, envelope.priority)
 
     def attempt(self, claim: Claim, actor: str | None) -> Attributes:
-        """The attributes of an attempt. Without an actor, its worker died."""
+        """Return an attempt span's attributes. A lost attempt has no `actor`."""
         attributes = self._of_run(claim.job, claim.queue, names.PROCESS, claim.run_id)
         attributes[names.ATTEMPT_NUMBER] = claim.attempt
         attributes[names.ATTEMPT_MAX] = claim.max_attempts
@@ -51,47 +55,49 @@ class AttributeBuilder:
         attributes[names.WORKER_ID] = claim.owner
         if actor is not None:
             attributes[names.ACTOR_ID] = actor
-        if traced := self._traced(claim.job):
-            attributes |= _shown(traced, codec.decode(claim.payload), self._hidden(claim.job))
-        return _extended(attributes, claim.tenant, claim.parent, claim.priority)
+        traced = self._traced(claim.job)
+        if traced:
+            attributes |= _payload_attributes(traced, codec.decode(claim.payload), self._hidden(claim.job))
+        return _add_optional_attributes(attributes, claim.tenant, claim.parent, claim.priority)
 
     def _of_run(self, job: str, queue: str, operation: str, run_id: str) -> Attributes:
         attributes = self.common(job, queue, operation).copy()
-        attributes[names.MESSAGING_MESSAGE_ID] = attributes[names.RUN_ID] = run_id
+        attributes[names.MESSAGING_MESSAGE_ID] = run_id
+        attributes[names.RUN_ID] = run_id
         return attributes
 
     def _common(self, job: str, queue: str, operation: str) -> Attributes:
-        """The attributes that all spans of a job's operation share."""
-        place = self._destination.name(queue)
+        """Return the attributes shared by all spans of a job, queue and operation."""
+        destination_name = self._destination.name(queue)
         attributes: Attributes = {
             names.MESSAGING_SYSTEM: self._destination.system,
-            names.MESSAGING_DESTINATION_NAME: place,
+            names.MESSAGING_DESTINATION_NAME: destination_name,
             names.MESSAGING_OPERATION_NAME: operation,
             names.MESSAGING_OPERATION_TYPE: operation,
             names.JOB_NAME: job,
             names.QUEUE_NAME: queue,
         }
         if self._destination.system == names.RABBITMQ:
-            attributes[names.MESSAGING_RABBITMQ_DESTINATION_ROUTING_KEY] = place
+            attributes[names.MESSAGING_RABBITMQ_DESTINATION_ROUTING_KEY] = destination_name
         if self._destination.host is not None and self._destination.port is not None:
             attributes[names.SERVER_ADDRESS] = self._destination.host
             attributes[names.SERVER_PORT] = self._destination.port
-        definition = self._definition_of(job) if operation == names.PROCESS else None
+        definition = self._get_definition(job) if operation == names.PROCESS else None
         if definition is not None and definition.script:
             attributes[names.CODE_FUNCTION_NAME] = definition.script.replace(":", ".")
         return attributes
 
     def _traced_fields(self, job: str) -> Sequence[str]:
-        definition = self._definition_of(job)
+        definition = self._get_definition(job)
         return () if definition is None else definition.payload.traced
 
     def _hidden_fields(self, job: str) -> frozenset[str]:
-        definition = self._definition_of(job)
+        definition = self._get_definition(job)
         return frozenset() if definition is None else definition.hidden_fields
 
 
 def record(span: Span, error: ErrorInfo, *, is_failure: bool) -> None:
-    """Add an error as the record keeps it: shortened, and without passwords in addresses."""
+    """Add an error to the span in its stored form, truncated and with URLs redacted."""
     event = {
         names.EXCEPTION_TYPE: error.name,
         names.EXCEPTION_MESSAGE: error.message,
@@ -103,10 +109,10 @@ def record(span: Span, error: ErrorInfo, *, is_failure: bool) -> None:
         span.set_status(StatusCode.ERROR, f"{error.name}: {error.message}")
 
 
-def _extended(
+def _add_optional_attributes(
     attributes: Attributes, tenant: str | None, parent: str | None, priority: int = DEFAULT_PRIORITY
 ) -> Attributes:
-    """Add attributes that most runs do not have."""
+    """Add the attributes that most runs do not have."""
     if tenant:
         attributes[names.TENANT_ID] = tenant
     if parent:
@@ -116,14 +122,16 @@ def _extended(
     return attributes
 
 
-def _shown(fields: Sequence[str], payload: Any, hidden: frozenset[str]) -> Attributes:
-    """The payload fields that are marked to be shown, without the secrets in them."""
-    given = cast("Mapping[str, Any]", payload if isinstance(payload, dict) else {})
-    values = Redactor(hidden, payload).content({name: given[name] for name in fields if name in given})
-    return {f"{names.PAYLOAD}{name}": _plain(values[name]) for name in fields if values.get(name) is not None}
+def _payload_attributes(fields: Sequence[str], payload: Any, hidden: frozenset[str]) -> Attributes:
+    """Return the traced payload fields as attributes, with secrets redacted."""
+    mapping = cast("Mapping[str, Any]", payload if isinstance(payload, dict) else {})
+    values = Redactor(hidden, payload).content({name: mapping[name] for name in fields if name in mapping})
+    return {
+        f"{names.PAYLOAD}{name}": _to_attribute_value(values[name]) for name in fields if values.get(name) is not None
+    }
 
 
-def _plain(value: Any) -> str | int | float | bool:
+def _to_attribute_value(value: Any) -> str | int | float | bool:
     if isinstance(value, bool | float) or (isinstance(value, int) and -(1 << 63) <= value < 1 << 63):
         return value
-    return codec.clip(value if isinstance(value, str) else codec.encode(value), LONGEST_SHOWN)
+    return codec.clip(value if isinstance(value, str) else codec.encode(value), MAX_FIELD_BYTES)

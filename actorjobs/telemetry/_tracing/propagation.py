@@ -1,5 +1,8 @@
-"""Passes trace contexts on: from a request to its dispatches, from a dispatch to its attempts, and from a worker to its
-child processes."""
+"""Propagate trace context.
+
+Context flows from a request to its dispatches, from a dispatch to its attempts, and
+from a worker to its child processes.
+"""
 
 from __future__ import annotations
 
@@ -27,20 +30,20 @@ logger = logging.getLogger("actorjobs.telemetry")
 
 W3C: Final = CompositePropagator([TraceContextTextMapPropagator(), W3CBaggagePropagator()])
 
-LONGEST_BAGGAGE: Final = 8192
-"""The most characters of baggage that a run keeps."""
+MAX_BAGGAGE_LENGTH: Final = 8192
+"""The maximum length of the baggage stored with a run, in characters."""
 
 MAX_CONTINUATIONS: Final = 10
-"""After this many snoozes, sleeps or interruptions, each attempt starts its own trace."""
+"""The maximum number of snoozes, sleeps and interruptions that share one trace."""
 
 DEPTH: Final = "depth"
-"""The entry of the `tracestate` member that counts a run's ancestors in its trace."""
+"""The `tracestate` field that holds the number of a run's ancestors in its trace."""
 
 _LINEAGE_HEADER: Final = "actorjobs-lineage"
 
 
 class Lineage(NamedTuple):
-    """The job of a running attempt, and the number of its ancestors in its trace."""
+    """The running attempt's job, and how many ancestors its run has in the trace."""
 
     job: str
     depth: int
@@ -49,65 +52,68 @@ class Lineage(NamedTuple):
 lineage: ContextVar[Lineage | None] = ContextVar("actorjobs_lineage", default=None)
 
 
-class Creation:
-    """The trace context of a run's dispatch: the parent of its attempts, and what they link to."""
+class CreationContext:
+    """A dispatch's trace context, which gives attempts their parent and links."""
 
     def __init__(
-        self, traceparent: str | None, state: str | None, with_baggage: str | None = None, *, continuations: int = 0
+        self, traceparent: str | None, state: str | None, baggage_header: str | None = None, *, continuations: int = 0
     ) -> None:
         member = tracestate.read_member(state)
         self.traceparent = traceparent
-        self.around = Context()
+        self.parent_context = Context()
         self.links: list[Link] = []
-        if with_baggage:
-            self.around = propagator().extract({"baggage": with_baggage}, context=self.around)
-        dispatch = remote(traceparent, state)
+        if baggage_header:
+            self.parent_context = propagator().extract({"baggage": baggage_header}, context=self.parent_context)
+        dispatch = parse_traceparent(traceparent, state)
         self.depth = 0
         if dispatch is not None and member.relation in (None, "parent") and continuations <= MAX_CONTINUATIONS:
             depth = member.links.get(DEPTH, "")
             self.depth = int(depth) if depth.isdecimal() else 0
-            self.around = trace.set_span_in_context(NonRecordingSpan(dispatch), self.around)
+            self.parent_context = trace.set_span_in_context(NonRecordingSpan(dispatch), self.parent_context)
         if dispatch is not None and member.relation != "none":
             self.links.append(link(dispatch, names.LINK_CREATION))
         self.links += build_links(member)
 
 
 def inject_context() -> Mapping[str, str] | None:
-    """The current context as W3C headers. None without one."""
-    here = trace.get_current_span().get_span_context()
-    if not here.is_valid:
+    """Return the current context as W3C headers, or `None` if there is no span."""
+    span_context = trace.get_current_span().get_span_context()
+    if not span_context.is_valid:
         return None
-    parts = {"tracestate": tracestate.other_members(here.trace_state.to_header()), "baggage": current_baggage()}
-    if (running := lineage.get()) is not None:
+    parts = {"tracestate": tracestate.other_members(span_context.trace_state.to_header()), "baggage": current_baggage()}
+    running = lineage.get()
+    if running is not None:
         parts[_LINEAGE_HEADER] = f"{running.depth} {running.job}"
-    return {"traceparent": format_traceparent(here), **{name: value for name, value in parts.items() if value}}
+    return {"traceparent": format_traceparent(span_context), **{name: value for name, value in parts.items() if value}}
 
 
 def attach_context(headers: Mapping[str, str]) -> None:
-    """Make a context from another process the current one, for the rest of this `contextvars` context."""
-    creation = Creation(headers.get("traceparent"), headers.get("tracestate"), headers.get("baggage"))
-    context.attach(creation.around)
+    """Make another process's trace context current in this `contextvars` context."""
+    creation = CreationContext(headers.get("traceparent"), headers.get("tracestate"), headers.get("baggage"))
+    context.attach(creation.parent_context)
     depth, _, job = headers.get(_LINEAGE_HEADER, "").partition(" ")
     lineage.set(Lineage(job, int(depth)) if job else None)
 
 
 @contextmanager
 def within_trace_of(headers: Mapping[str, str]) -> Generator[None]:
-    """Runs dispatched in the block belong to the trace in the request's headers.
+    """Make the dispatches in the block part of the trace in a request's headers.
 
-    Does nothing if a span is current, because then an instrumentation has read the headers. Header names are lower
-    case.
+    Header names must be lowercase. If a span is already current, this does nothing,
+    because an instrumentation has read the headers.
     """
     if trace.get_current_span().get_span_context().is_valid:
         yield
         return
-    # with OTEL_PROPAGATORS=none, this returns the given context
-    around = propagator().extract(headers, context=context.get_current())
+    # With OTEL_PROPAGATORS=none, this returns the context unchanged.
+    extracted = propagator().extract(headers, context=context.get_current())
     fields: dict[str, str] = {}
-    W3C.inject(fields, around)
-    if (others := tracestate.other_members(fields.pop("tracestate", None))) is not None:
-        fields["tracestate"] = others  # a caller from outside must not choose how runs relate to their dispatch
-    token = context.attach(around)
+    W3C.inject(fields, extracted)
+    foreign_state = tracestate.other_members(fields.pop("tracestate", None))
+    if foreign_state is not None:
+        # An external caller must not control how runs relate to their dispatch.
+        fields["tracestate"] = foreign_state
+    token = context.attach(extracted)
     try:
         with dispatching_in(fields):
             yield
@@ -115,40 +121,43 @@ def within_trace_of(headers: Mapping[str, str]) -> Generator[None]:
         context.detach(token)
 
 
-def remote(traceparent: str | None, state: str | None = None) -> SpanContext | None:
-    """The span that a `traceparent` names. None if it names none."""
+def parse_traceparent(traceparent: str | None, state: str | None = None) -> SpanContext | None:
+    """Parse a `traceparent` into a remote span context, or return `None` if invalid."""
     try:
         _version, trace_id, span_id, flags = (traceparent or "").split("-")[:4]
-        found = SpanContext(
+        span_context = SpanContext(
             trace_id=int(trace_id, 16),
             span_id=int(span_id, 16),
             is_remote=True,
             trace_flags=TraceFlags(int(flags, 16)),
-            # our own member describes only this run, so calls of its handler must not pass it on
-            trace_state=TraceState.from_header([others]) if (others := tracestate.other_members(state)) else None,
+            # The actorjobs entry in `tracestate` describes only this run, so the
+            # handler's outgoing calls must not propagate it.
+            trace_state=TraceState.from_header([foreign_state])
+            if (foreign_state := tracestate.other_members(state))
+            else None,
         )
     except ValueError:
         return None
-    return found if found.is_valid else None
+    return span_context if span_context.is_valid else None
 
 
-def format_traceparent(here: SpanContext) -> str:
-    """The W3C `traceparent` of a span."""
-    return f"00-{here.trace_id:032x}-{here.span_id:016x}-{here.trace_flags:02x}"
+def format_traceparent(span_context: SpanContext) -> str:
+    """Format a span context as a W3C `traceparent`."""
+    return f"00-{span_context.trace_id:032x}-{span_context.span_id:016x}-{span_context.trace_flags:02x}"
 
 
 def current_baggage() -> str | None:
-    """The current baggage as the global propagator writes it. None if there is none or too much."""
+    """Serialize the current baggage, or return `None` if it is empty or too long."""
     if not baggage.get_all():
         return None
     headers: dict[str, str] = {}
-    propagator().inject(headers)  # pyright: ignore[reportArgumentType]  # its default setter is for any mapping
+    propagator().inject(headers)  # pyright: ignore[reportArgumentType]  # The default setter accepts any mapping.
     text = headers.get("baggage")
-    return text if text and len(text) <= LONGEST_BAGGAGE else None
+    return text if text and len(text) <= MAX_BAGGAGE_LENGTH else None
 
 
 def propagator() -> TextMapPropagator:
-    """The global propagator, or the one for W3C headers if `OTEL_PROPAGATORS` names a missing one."""
+    """Return the global propagator, or `W3C` if `OTEL_PROPAGATORS` is invalid."""
     try:
         from opentelemetry import propagate
     except ValueError as error:
@@ -158,26 +167,29 @@ def propagator() -> TextMapPropagator:
 
 
 @cache
-def _warn_once(why: str) -> None:
-    logger.warning("OTEL_PROPAGATORS cannot be followed (%s): W3C's formats are used", why)
+def _warn_once(reason: str) -> None:
+    logger.warning("Invalid OTEL_PROPAGATORS, falling back to the W3C propagators: %s", reason)
 
 
-def link(to: SpanContext, kind: str) -> Link:
-    """A link with one of the types in the conventions."""
-    return Link(to, {names.LINK_TYPE: kind})
+def link(target: SpanContext, kind: str) -> Link:
+    """Create a span link with the given link type."""
+    return Link(target, {names.LINK_TYPE: kind})
 
 
 def build_links(member: tracestate.Member) -> list[Link]:
-    """The links of a run besides the one to its dispatch."""
-    found = ((kind, remote(to)) for kind, to in member.links.items()) if member.links else ()
-    return [link(to, kind) for kind, to in found if to is not None]
+    """Build a run's span links, other than the link to its dispatch."""
+    targets = ((kind, parse_traceparent(target)) for kind, target in member.links.items()) if member.links else ()
+    return [link(target, kind) for kind, target in targets if target is not None]
 
 
 def link_to_attempt(attempt: Attempt | None, creation: str | None) -> Sequence[Link]:
-    """A link to the span of the attempt before, if it had one. The record does not say whether that span was sampled;
-    it assumes the same as for the dispatch."""
+    """Link to the previous attempt's span, if it had one.
+
+    The store does not record whether that span was sampled, so the dispatch's sampling
+    decision is assumed.
+    """
     if attempt is None or attempt.span_id is None or attempt.trace_id is None:
         return ()
     flags = creation[-2:] if creation and parse_trace_id(creation) == attempt.trace_id else "01"
-    before = remote(f"00-{attempt.trace_id}-{attempt.span_id}-{flags}")
-    return () if before is None else (link(before, names.LINK_PREVIOUS_ATTEMPT),)
+    previous = parse_traceparent(f"00-{attempt.trace_id}-{attempt.span_id}-{flags}")
+    return () if previous is None else (link(previous, names.LINK_PREVIOUS_ATTEMPT),)

@@ -19,7 +19,7 @@ _KEY: Final[str] = getattr(context, "_SUPPRESS_INSTRUMENTATION_KEY", _LEGACY_KEY
 def suppress_instrumentation(*, suppress: bool = True) -> Generator[None]:
     """Suppress instrumentation in the block, and in the tasks that it starts.
 
-    Inside the block, wrap calls of the application's code with `suppress=False`.
+    Inside the block, wrap calls to the application's code with `suppress=False`.
     """
     token = context.attach(Context({**context.get_current(), _KEY: suppress, _LEGACY_KEY: suppress}))
     try:

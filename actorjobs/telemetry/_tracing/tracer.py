@@ -1,6 +1,7 @@
-"""Spans: `send {job}` for a dispatch, `process {job}` for an attempt.
+"""Create spans: `send {job}` for a dispatch, and `process {job}` for an attempt.
 
-Without an SDK this costs almost nothing. Errors in an SDK's processors are logged and do not affect runs.
+Without an SDK, tracing costs almost nothing. Errors in span processors are logged and
+do not affect runs.
 """
 
 from __future__ import annotations
@@ -32,93 +33,107 @@ from actorjobs.telemetry._conventions import Destination
 from actorjobs.telemetry._tracing import propagation
 from actorjobs.telemetry._tracing.attributes import AttributeBuilder, Attributes, record
 from actorjobs.telemetry._tracing.propagation import (
-    Creation,
+    CreationContext,
     Lineage,
     build_links,
     current_baggage,
     format_traceparent,
     link,
     link_to_attempt,
-    remote,
+    parse_traceparent,
 )
 
 logger = logging.getLogger("actorjobs.telemetry")
 
-BULK: Final = 20
-"""From so many runs in one dispatch on, each run gets its own trace."""
+BULK_THRESHOLD: Final = 20
+"""In a dispatch of at least this many runs, each run gets its own trace."""
 
 MAX_DEPTH: Final = 10
-"""The generations of child runs that share a trace, so that a cycle of jobs cannot make it endless."""
+"""The maximum depth of child runs in a trace, in case jobs dispatch in a cycle."""
 
 FAILURES: Final = frozenset({Outcome.FAILED, Outcome.TIMED_OUT, Outcome.LOST})
-"""Outcomes with the status ERROR. The others were intended."""
+"""The outcomes that set the span status to ERROR. All others are intentional."""
 
 
 class Tracer:
-    """Creates the spans of an open runtime. `is_on` is False when no SDK records them; then `attempt` need not be
-    called."""
+    """The span factory of an open runtime.
+
+    `is_on` is `False` if no SDK records spans. Callers can then skip `attempt`.
+    """
 
     current_span = staticmethod(trace.get_current_span)
     no_span = trace.INVALID_SPAN
-    carried = staticmethod(propagation.inject_context)
+    inject_context = staticmethod(propagation.inject_context)
     attach_context = staticmethod(propagation.attach_context)
 
-    def __init__(self, tracer: trace.Tracer, describing: AttributeBuilder, *, is_on: bool) -> None:
+    def __init__(self, tracer: trace.Tracer, builder: AttributeBuilder, *, is_on: bool) -> None:
         self.is_on = is_on
         self._tracer = tracer
-        self._describing = describing
+        self._builder = builder
 
-    def sending(
+    def trace_dispatch(
         self, envelopes: Sequence[Envelope], *, is_batch: bool = False
     ) -> AbstractContextManager[Sequence[Envelope]]:
-        """Trace the block as a dispatch. Store the envelopes that it gives: they have the trace of their attempts. A
-        batch is one transaction. The caller's trace goes on even without an SDK."""
+        """Trace the block as a dispatch.
+
+        The block must store the envelopes that it receives, because they carry the
+        trace context for their attempts. `is_batch` means that they are committed in
+        one transaction. The caller's trace is propagated even without an SDK.
+        """
         if self.is_on or self.current_span() is not self.no_span:
-            kind = _Batch if is_batch and len(envelopes) > 1 else _Single
+            span_class = _BatchDispatchSpan if is_batch and len(envelopes) > 1 else _SingleDispatchSpan
             try:
-                return kind(self._tracer, self._describing, envelopes)
+                return span_class(self._tracer, self._builder, envelopes)
             except Exception:
-                logger.exception("a dispatch cannot be traced")
+                logger.exception("Failed to start a dispatch span")
         return nullcontext(envelopes)
 
-    def mark_existing(self, answer: Accepted) -> None:
-        """Say on the span of the present dispatch that its run existed before."""
-        trace.get_current_span().set_attributes({names.RUN_ID: answer.run_id, names.RUN_EXISTING: True})
+    def mark_existing(self, result: Accepted) -> None:
+        """Record on the current dispatch span that the run already existed."""
+        trace.get_current_span().set_attributes({names.RUN_ID: result.run_id, names.RUN_EXISTING: True})
 
     def attempt(self, claim: Claim, *, actor: str | None, previous: Attempt | None = None) -> AttemptSpan:
-        """Start the span of an attempt. `previous` is the attempt before, if there was one. Without an actor, the
-        worker died: then the span begins at the time of the claim."""
+        """Start the span of an attempt.
+
+        `actor` is `None` for an attempt whose worker died. Its span is backdated to the
+        time of the claim.
+        """
         continuations = claim.attempt - 1 - claim.failures - claim.lost_attempts
-        creation = Creation(claim.traceparent, claim.tracestate, claim.baggage, continuations=continuations)
+        creation = CreationContext(claim.traceparent, claim.tracestate, claim.baggage, continuations=continuations)
         span: Span = trace.INVALID_SPAN
         try:
             span = self._tracer.start_span(
                 f"{names.PROCESS} {claim.job}",
-                context=creation.around,
+                context=creation.parent_context,
                 kind=SpanKind.CONSUMER,
-                attributes=self._describing.attempt(claim, actor),
+                attributes=self._builder.attempt(claim, actor),
                 links=[*creation.links, *link_to_attempt(previous, creation.traceparent)],
                 start_time=int(claim.claimed_at.timestamp() * 1e9) if actor is None else None,
             )
         except Exception:
-            logger.exception("an attempt cannot be traced")
-        return AttemptSpan(span, creation.around, creation.traceparent, Lineage(claim.job, creation.depth))
+            logger.exception("Failed to start an attempt span")
+        return AttemptSpan(span, creation.parent_context, creation.traceparent, Lineage(claim.job, creation.depth))
 
     @contextmanager
     def step(self, name: str) -> Generator[None]:
-        """Trace the block as a step of the present attempt. Its span has the name up to the first `:` or `#`, which
-        separate what is different in each run."""
+        """Trace the block as a step of the current attempt.
+
+        The span name omits everything from the first `:` or `#`, because that part
+        varies between runs.
+        """
         span: Span = trace.INVALID_SPAN
         try:
-            kind = re.split("[:#]", name, maxsplit=1)[0]
-            span = self._tracer.start_span(f"step {kind}", attributes={names.STEP: name})
+            prefix = re.split("[:#]", name, maxsplit=1)[0]
+            span = self._tracer.start_span(f"step {prefix}", attributes={names.STEP: name})
         except Exception:
-            logger.exception("a step cannot be traced")
+            logger.exception("Failed to start a step span")
         with trace.use_span(span, end_on_exit=True, record_exception=False, set_status_on_exception=False):
             try:
                 yield
             except Exception as error:
-                if not isinstance(error, FlowControl):  # its message is shown by the attempt, without secrets
+                # Omit the message here. The attempt span records it with secrets
+                # redacted.
+                if not isinstance(error, FlowControl):
                     span.set_status(StatusCode.ERROR)
                     span.set_attribute(names.ERROR_TYPE, type(error).__qualname__)
                 raise
@@ -127,8 +142,10 @@ class Tracer:
 def open_tracing(
     provider: Any, *, destination: Destination, get_definition: Callable[[str], Definition | None]
 ) -> Tracer:
-    """The tracer for a runtime. `provider` is by default the global one. A provider that is installed later is used at
-    the next opening."""
+    """Create a runtime's tracer, using the global provider if `provider` is `None`.
+
+    A provider that is installed later takes effect when the runtime is next opened.
+    """
     provider = trace.get_tracer_provider() if provider is None else provider
     tracer = provider.get_tracer(names.SCOPE, installed_version(), schema_url=names.SCHEMA_URL)
     is_on = not isinstance(tracer, trace.NoOpTracer | trace.ProxyTracer)
@@ -136,35 +153,39 @@ def open_tracing(
 
 
 def open_carrier() -> Tracer:
-    """A tracer for child processes, which only passes contexts on. Their worker records the spans."""
-    nowhere = Destination(system=names.EMBEDDED, name=str)
-    return Tracer(trace.NoOpTracer(), AttributeBuilder(nowhere, lambda _job: None), is_on=False)
+    """Create a tracer for a child process, which only propagates context.
+
+    The worker records the spans.
+    """
+    destination = Destination(system=names.EMBEDDED, name=str)
+    return Tracer(trace.NoOpTracer(), AttributeBuilder(destination, lambda _job: None), is_on=False)
 
 
 class AttemptSpan:
-    """The span of an attempt. `traceparent` is the W3C header for calls that the attempt makes."""
+    """The span of an attempt. `traceparent` is the header for its outgoing calls."""
 
-    def __init__(self, span: Span, around: Context, creation: str | None, lineage: Lineage) -> None:
+    def __init__(self, span: Span, parent_context: Context, creation: str | None, lineage: Lineage) -> None:
         self._lineage = lineage
         self._span = span
-        self._context = trace.set_span_in_context(span, around)
-        here = span.get_span_context()
-        self.traceparent = format_traceparent(here) if here.is_valid else new_traceparent(creation)
+        self._context = trace.set_span_in_context(span, parent_context)
+        span_context = span.get_span_context()
+        self.traceparent = format_traceparent(span_context) if span_context.is_valid else new_traceparent(creation)
 
     def enter(self, variables: Variables) -> None:
-        """Make it the current span in these context variables."""
+        """Make this span current in the given `contextvars` context."""
         variables.run(context.attach, self._context)
         variables.run(propagation.lineage.set, self._lineage)
 
     def end(self, settlement: Settlement) -> None:
-        """End the span with the attempt's outcome. A span that never ends is never exported."""
+        """End the span with the attempt's outcome. Only ended spans are exported."""
         try:
             self._end(settlement)
         except Exception:
-            logger.exception("the end of an attempt cannot be traced")
+            logger.exception("Failed to end an attempt span")
 
     def _end(self, settlement: Settlement) -> None:
-        span, decision = self._span, settlement.decision
+        span = self._span
+        decision = settlement.decision
         if span.is_recording():
             attributes: Attributes = {
                 names.ATTEMPT_OUTCOME: settlement.outcome.value,
@@ -179,10 +200,9 @@ class AttemptSpan:
 
 
 class _DispatchSpan:
-    """Dispatches in progress. The span is current in this block.
+    """A context manager that makes a dispatch span current and records errors on it.
 
-    The block gets the envelopes to store, each with the trace context of its attempts. An error in the block is
-    recorded on the span.
+    It yields the envelopes to store, each with the trace context for its attempts.
     """
 
     def __init__(self, span: Span, envelopes: Sequence[Envelope]) -> None:
@@ -195,97 +215,108 @@ class _DispatchSpan:
         return self._envelopes
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if self._token is not None:
             context.detach(self._token)
         try:
-            # a canceled dispatch may have been accepted, so it is no failure
+            # A canceled dispatch may have been committed, so it does not count as a
+            # failure.
             if isinstance(error, Exception) and self._span.is_recording():
                 record(self._span, codec.truncate_error(error), is_failure=True)
             self._span.end()
         except Exception:
-            logger.exception("the end of a dispatch cannot be traced")
+            logger.exception("Failed to end a dispatch span")
 
 
-class _Single(_DispatchSpan):
-    """One dispatch. Its span is the parent of the attempts, or linked to them."""
+class _SingleDispatchSpan(_DispatchSpan):
+    """The span of one dispatch. Attempt spans are its children or link to it."""
 
-    def __init__(self, tracer: trace.Tracer, describing: AttributeBuilder, envelopes: Sequence[Envelope]) -> None:
-        span, envelope = _start(tracer, describing, envelopes[0], names.SEND)
+    def __init__(self, tracer: trace.Tracer, builder: AttributeBuilder, envelopes: Sequence[Envelope]) -> None:
+        span, envelope = _start_dispatch_span(tracer, builder, envelopes[0], names.SEND)
         super().__init__(span, [envelope])
 
 
-class _Batch(_DispatchSpan):
-    """Dispatches in one transaction: a span `create` for each run, and a span `send` that links to them."""
+class _BatchDispatchSpan(_DispatchSpan):
+    """A `send` span for one transaction, linked to a `create` span per run."""
 
-    def __init__(self, tracer: trace.Tracer, describing: AttributeBuilder, envelopes: Sequence[Envelope]) -> None:
-        is_bulk = len(envelopes) >= BULK
+    def __init__(self, tracer: trace.Tracer, builder: AttributeBuilder, envelopes: Sequence[Envelope]) -> None:
+        is_bulk = len(envelopes) >= BULK_THRESHOLD
         created: list[tuple[Span, Envelope]] = []
         try:
             for envelope in envelopes:
-                created.append(_start(tracer, describing, envelope, names.CREATE, is_bulk=is_bulk))
+                created.append(_start_dispatch_span(tracer, builder, envelope, names.CREATE, is_bulk=is_bulk))
         finally:
             for span, _envelope in created:
                 span.end()
-        kinds = {(envelope.job, envelope.queue) for envelope in envelopes}
-        common = [describing.common(job, queue, names.SEND) for job, queue in kinds]
-        alike = {key: value for key, value in common[0].items() if all(one.get(key) == value for one in common)}
-        job = alike.get(names.JOB_NAME)
+        routes = {(envelope.job, envelope.queue) for envelope in envelopes}
+        common = [builder.common(job, queue, names.SEND) for job, queue in routes]
+        shared = {key: value for key, value in common[0].items() if all(other.get(key) == value for other in common)}
+        job = shared.get(names.JOB_NAME)
         contexts = [span.get_span_context() for span, _envelope in created]
         sending = tracer.start_span(
             names.SEND if job is None else f"{names.SEND} {job}",
             kind=SpanKind.CLIENT,
-            attributes={**alike, names.MESSAGING_BATCH_MESSAGE_COUNT: len(envelopes)},
-            links=[link(one, names.LINK_CREATION) for one in contexts if one.is_valid],
+            attributes={**shared, names.MESSAGING_BATCH_MESSAGE_COUNT: len(envelopes)},
+            links=[link(span_context, names.LINK_CREATION) for span_context in contexts if span_context.is_valid],
         )
         super().__init__(sending, [envelope for _span, envelope in created])
 
 
-def _start(
-    tracer: trace.Tracer, describing: AttributeBuilder, envelope: Envelope, operation: str, *, is_bulk: bool = False
+def _start_dispatch_span(
+    tracer: trace.Tracer, builder: AttributeBuilder, envelope: Envelope, operation: str, *, is_bulk: bool = False
 ) -> tuple[Span, Envelope]:
-    """The span of one dispatch, and the envelope with its context."""
+    """Start the span of one dispatch, and return it with the updated envelope."""
     member = tracestate.read_member(envelope.tracestate)
     links = build_links(member)
     has_own_trace = "traceparent" in envelope.model_fields_set
-    if has_own_trace and (own := remote(envelope.traceparent, envelope.tracestate)) is not None:
-        links.append(link(own, names.LINK_CREATION))
+    if has_own_trace and (envelope_context := parse_traceparent(envelope.traceparent, envelope.tracestate)) is not None:
+        links.append(link(envelope_context, names.LINK_CREATION))
     span = tracer.start_span(
         f"{operation} {envelope.job}",
         kind=SpanKind.PRODUCER,
-        attributes=describing.dispatch(envelope, operation),
+        attributes=builder.dispatch(envelope, operation),
         links=links,
     )
     running = propagation.lineage.get()
-    relation = member.relation or _relation_of(envelope, running, is_bulk=is_bulk)
-    others = member.links if envelope.parent is None else {**member.links, **_link_to(envelope.parent)}
+    relation = member.relation or _choose_relation(envelope, running, is_bulk=is_bulk)
+    member_links = member.links if envelope.parent is None else {**member.links, **_parent_link(envelope.parent)}
     if running is not None and relation == "parent":
-        others = {**others, propagation.DEPTH: str(running.depth + 1)}
-    here = None if has_own_trace else span.get_span_context()
-    if here is not None and not here.is_valid:
-        here = trace.get_current_span().get_span_context()  # older releases of OpenTelemetry do so without an SDK
-    return span, _traced(envelope, here, relation, others)
+        member_links = {**member_links, propagation.DEPTH: str(running.depth + 1)}
+    span_context = None if has_own_trace else span.get_span_context()
+    if span_context is not None and not span_context.is_valid:
+        # Without an SDK, older OpenTelemetry versions return an invalid span instead of
+        # propagating the current one.
+        span_context = trace.get_current_span().get_span_context()
+    return span, _with_trace_context(envelope, span_context, relation, member_links)
 
 
-def _relation_of(envelope: Envelope, running: Lineage | None, *, is_bulk: bool) -> Relation:
-    """A delay would stretch a trace over days, and many runs would make it too big."""
+def _choose_relation(envelope: Envelope, running: Lineage | None, *, is_bulk: bool) -> Relation:
+    """Choose whether attempts are children of the dispatch span or only link to it.
+
+    A delay would stretch a trace over days, and a bulk dispatch would make it too big.
+    """
     if running is not None and (running.job == envelope.job or running.depth >= MAX_DEPTH):
-        return "link"  # recursion may never end
-    is_later = bool(envelope.delay) or envelope.run_at is not None
-    return "link" if is_later or is_bulk or envelope.replay_of is not None else "parent"
+        return "link"  # The recursion may be unbounded.
+    is_delayed = bool(envelope.delay) or envelope.run_at is not None
+    return "link" if is_delayed or is_bulk or envelope.replay_of is not None else "parent"
 
 
-def _traced(envelope: Envelope, here: SpanContext | None, relation: Relation, links: Mapping[str, str]) -> Envelope:
-    """The envelope with the trace context of its attempts: `here`, or the one that it came with."""
+def _with_trace_context(
+    envelope: Envelope, span_context: SpanContext | None, relation: Relation, links: Mapping[str, str]
+) -> Envelope:
+    """Return the envelope with the trace context for its attempts.
+
+    If `span_context` is `None`, the envelope keeps the context that it came with.
+    """
     changes: dict[str, Any] = {}
     state = envelope.tracestate
     if relation == "none":
         changes["traceparent"] = new_traceparent()
-    elif here is not None:
-        if here.is_valid:
-            changes["traceparent"] = format_traceparent(here)
-            state = here.trace_state.to_header() if here.trace_state else None
+    elif span_context is not None:
+        if span_context.is_valid:
+            changes["traceparent"] = format_traceparent(span_context)
+            state = span_context.trace_state.to_header() if span_context.trace_state else None
         if not envelope.baggage:
             changes["baggage"] = current_baggage()
     is_plain = relation == "parent" and not links
@@ -295,7 +326,7 @@ def _traced(envelope: Envelope, here: SpanContext | None, relation: Relation, li
     return envelope.model_copy(update=changes)
 
 
-def _link_to(parent: str) -> Mapping[str, str]:
+def _parent_link(parent: str) -> Mapping[str, str]:
     running = running_context()
     if running is None or running.run_id != parent or running.traceparent is None:
         return {}
