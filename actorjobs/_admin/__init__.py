@@ -1,1 +1,1 @@
-"""The management API: `runtime.runs`, `runtime.queues` and their siblings."""
+"""The management API: `runtime.runs`, `runtime.queues` and so on."""

@@ -1,4 +1,4 @@
-"""Writes and reads the audit trail: `runtime.audit`."""
+"""Read and write the audit log through `runtime.audit`."""
 
 from __future__ import annotations
 
@@ -20,29 +20,40 @@ from actorjobs._model.run import Run, RunFilter
 from actorjobs._model.transaction import Transaction
 from actorjobs._store.admin.audit import PURGE_BATCH_SIZE, new_audit_entry
 from actorjobs._store.records import AuditEntry
+from actorjobs._support.text import plural
 from actorjobs._support.validation import check_integer
 from actorjobs.errors import ActorJobsError, InvalidOption
 
 logger = logging.getLogger("actorjobs.audit")
 
 MAX_PAGE_SIZE: Final = 1000
-LONGEST_VERB: Final = 32
+MAX_ACTION_LENGTH: Final = 32
 OMITTED: Final = "…"
-"""Stands for what may come from a payload."""
+"""The placeholder for a value that may come from a payload."""
 
-_is_covered = ContextVar("actorjobs_audit_covered", default=False)
+_is_suppressed = ContextVar("actorjobs_audit_suppressed", default=False)
 
 
 class Audit:
-    """Who changed what in this namespace. The methods of `runs`, `queues`, `limits`, `schedules` and `batches` write
-    their entries themselves, in the name that `actorjobs.acting_as` has set. Reading it needs what the
-    policy asks for a list of all runs."""
+    """The audit log of a namespace, available as `runtime.audit`.
 
-    def __init__(self, core: Services) -> None:
-        self._acts = core.store.audit
-        self._guard = core.guard
-        self._writes = GroupCommit[Mapping[str, Any], None]("audit trail", self._acts.add)
-        """Changes that are made at the same time share a commit."""
+    The log records who changed what, and why. The methods of `runtime.runs`, `queues`,
+    `limits`, `schedules`, `batches` and `privacy` write their own entries. Use
+    `actorjobs.acting_as` to set the principal, which defaults to `"code"`.
+
+    Example:
+        ```python
+        with actorjobs.acting_as("ann@example.org"):
+            await runtime.queues.pause("emails", reason="Provider outage")
+        [entry] = await runtime.audit.list(limit=1)
+        ```
+    """
+
+    def __init__(self, services: Services) -> None:
+        self._entries = services.store.audit
+        self._guard = services.guard
+        self._writes = GroupCommit[Mapping[str, Any], None]("audit log", self._entries.add)
+        """Writes the entries of concurrent changes in one commit."""
 
     async def list(
         self,
@@ -53,97 +64,206 @@ class Audit:
         limit: int = 100,
         cursor: int | None = None,
     ) -> Sequence[AuditEntry]:
-        """The newest entries first, at most 1,000. The id of the last one is the `cursor` for the next page."""
+        """List one page of audit entries, newest first.
+
+        Args:
+            since: Include only entries written at or after this timezone-aware time.
+            principal: Include only entries of this principal.
+            action: Include only entries with this action, such as `"cancel"`.
+            limit: The maximum number of entries, from 1 to 1,000.
+            cursor: The `id` of the last entry on the previous page.
+
+        Returns:
+            The entries. An empty page marks the end of the log.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+            PolicyDenied: The policy does not allow listing all runs.
+        """
         check_strings(principal=principal, action=action)
         check_integer(limit, "limit", low=1, high=MAX_PAGE_SIZE)
         if cursor is not None:
             check_integer(cursor, "cursor", low=0, high=2**63 - 1)
         await self._guard.runs()
-        verbs = None if action is None else [action]
-        return await self._acts.list(
-            limit, cursor=cursor, since=to_utc("since", since), principal=principal, actions=verbs
+        actions = None if action is None else [action]
+        return await self._entries.list(
+            limit, cursor=cursor, since=to_utc("since", since), principal=principal, actions=actions
         )
 
     async def export(self, *, since: datetime | None = None) -> AsyncIterator[AuditEntry]:
-        """All entries, the oldest first."""
-        since, cursor = to_utc("since", since), None
+        """Iterate over the whole audit log, oldest first.
+
+        Args:
+            since: Include only entries written at or after this timezone-aware time.
+
+        Yields:
+            Each entry.
+
+        Raises:
+            InvalidOption: `since` is not a timezone-aware `datetime`.
+            PolicyDenied: The policy does not allow listing all runs.
+        """
+        since = to_utc("since", since)
+        cursor = None
         await self._guard.runs()
-        while page := await self._acts.list(MAX_PAGE_SIZE, cursor=cursor, since=since, oldest_first=True):
+        while page := await self._entries.list(MAX_PAGE_SIZE, cursor=cursor, since=since, oldest_first=True):
             for entry in page:
                 yield entry
             cursor = page[-1].id
 
     async def purge(self, before: datetime) -> int:
-        """Delete the entries from before this time, put that on record, and return their number. `StorePermissionDenied` unless
-        the database user may delete them."""
+        """Delete old audit entries, and record the purge in a new entry.
+
+        Args:
+            before: Delete the entries written before this timezone-aware time.
+
+        Returns:
+            The number of deleted entries.
+
+        Raises:
+            InvalidOption: `before` is not a timezone-aware `datetime`.
+            PolicyDenied: The policy denies the `delete` action.
+            StorePermissionDenied: The database user lacks the privilege to delete audit
+                entries.
+        """
         until = to_utc("before", before)
         if until is None:
-            raise InvalidOption("purge needs a moment: datetime.now(UTC) - timedelta(days=365)")
+            raise InvalidOption(
+                "before must be a datetime, got None. Pass a time such as datetime.now(UTC) - timedelta(days=365)."
+            )
         await self._guard.batch("delete", None)
-        deleted = some = await self._acts.purge(until)
-        while some == PURGE_BATCH_SIZE:
-            some = await self._acts.purge(until)
-            deleted += some
-        await self.record("purge", f"{deleted} entries of the audit trail from before {until.isoformat()}")
+        count = await self._entries.purge(until)
+        deleted = count
+        while count == PURGE_BATCH_SIZE:
+            count = await self._entries.purge(until)
+            deleted += count
+        await self.record("purge", f"{plural(deleted, 'audit entry')} from before {until.isoformat()}")
         return deleted
 
     async def record(
         self, action: str, target: str, *, runs: int | None = None, reason: str | None = None, tenant: str | None = None
     ) -> None:
-        """Write an entry of your own: `act` is a verb of at most 32 characters, `target` what it was done to.
-        `StoreUnavailable` if it is not on record."""
-        check_text(action, "action", LONGEST_VERB)
+        """Write a custom audit entry for the current principal.
+
+        Args:
+            action: A verb of 1 to 32 characters, such as `"refund"`.
+            target: The object of the action, such as `"order 1042"`.
+            runs: The number of runs affected.
+            reason: An explanation of the action.
+            tenant: The tenant affected.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+            StoreUnavailable: The entry could not be written.
+        """
+        check_text(action, "action", MAX_ACTION_LENGTH)
         check_strings(target=target, reason=reason, tenant=tenant)
         if runs is not None:
             check_integer(runs, "runs", low=0, high=2**31 - 1)
-        await self._writes.put(new_audit_entry(_name(None), action, target, runs=runs, reason=reason, tenant=tenant))
+        await self._writes.put(
+            new_audit_entry(_principal_name(None), action, target, runs=runs, reason=reason, tenant=tenant)
+        )
 
     async def record_start(self, action: str, target: str, *, by: str | None = None, **details: Any) -> None:
-        """Record what is about to be done, unless it is a part of a larger change. `StoreUnavailable` if that fails:
-        then it must not be done."""
-        if not _is_covered.get():
-            await self._writes.put(new_audit_entry(_name(by), action, target, **details))
+        """Record a change before making it.
+
+        Nothing is written if the change is part of a larger operation that has its own
+        entry.
+
+        Args:
+            action: The action, such as `"cancel"`.
+            target: The object of the action.
+            by: The principal to record if none was set with `acting_as`.
+            **details: The `runs`, `reason` and `tenant` of the entry.
+
+        Raises:
+            StoreUnavailable: The entry could not be written. The caller must not make
+                the change.
+        """
+        if not _is_suppressed.get():
+            await self._writes.put(new_audit_entry(_principal_name(by), action, target, **details))
 
     async def record_done(self, action: str, target: str, *, by: str | None = None, **details: Any) -> None:
-        """The same for what has been done. If that fails, the entry goes to the log: after an error the caller would do
-        it again."""
+        """Record a change that has already been made.
+
+        If the entry cannot be written, it is logged instead. Raising an error would
+        make the caller repeat the change.
+
+        Args:
+            action: The action, such as `"pause"`.
+            target: The object of the action.
+            by: The principal to record if none was set with `acting_as`.
+            **details: The `runs`, `reason` and `tenant` of the entry.
+        """
         try:
             await self.record_start(action, target, by=by, **details)
         except ActorJobsError as error:
-            logger.error("not in the audit trail: %a did %s %a (%s)", _name(by), action, target, error)
+            logger.error(
+                "Failed to write audit entry: principal=%a action=%s target=%a: %s",
+                _principal_name(by),
+                action,
+                target,
+                error,
+            )
 
-    async def record_for_run(self, run: Run, action: str, more: str = "", **details: Any) -> None:
-        """The same for one run."""
+    async def record_for_run(self, run: Run, action: str, suffix: str = "", **details: Any) -> None:
+        """Record a completed change to one run.
+
+        A cancellation by a handler is routine and is not recorded, unless a principal
+        was set with `acting_as`.
+
+        Args:
+            run: The run that was changed.
+            action: The action, such as `"retry"`.
+            suffix: Text to append to the target.
+            **details: The `by` and `reason` arguments that describe the change.
+        """
         if not _is_routine(action):
-            await self.record_done(action, f"run {run.id} of {run.job}{more}", runs=1, tenant=run.tenant, **details)
+            await self.record_done(action, f"run {run.id} of {run.job}{suffix}", runs=1, tenant=run.tenant, **details)
 
     async def record_message(self, run_id: str, name: str, tx: Transaction | None) -> None:
-        """The same for a message. With `tx` the entry is a part of that transaction."""
+        """Record a message to a run, if a principal was set with `acting_as`.
+
+        Args:
+            run_id: The ID of the receiving run.
+            name: The name of the message.
+            tx: The transaction to write the entry in, or `None` for a separate one.
+        """
         if _is_routine("send"):
             return
         if tx is None:
-            await self.record_done("send", _message(run_id, name), runs=1)
+            await self.record_done("send", _message_target(run_id, name), runs=1)
         else:
-            await self._acts.add_in(new_audit_entry(_name(None), "send", _message(run_id, name), runs=1), tx)
+            await self._entries.add_in(
+                new_audit_entry(_principal_name(None), "send", _message_target(run_id, name), runs=1), tx
+            )
 
     def record_message_sync(self, run_id: str, name: str, tx: Transaction) -> None:
-        """The same in a synchronous transaction, in the caller's thread."""
+        """Record a message like `record_message`, but in the calling thread.
+
+        Args:
+            run_id: The ID of the receiving run.
+            name: The name of the message.
+            tx: The synchronous transaction to write the entry in.
+        """
         if not _is_routine("send"):
-            self._acts.add_sync(new_audit_entry(_name(None), "send", _message(run_id, name), runs=1), tx)
+            self._entries.add_sync(
+                new_audit_entry(_principal_name(None), "send", _message_target(run_id, name), runs=1), tx
+            )
 
 
 @contextmanager
 def suppress_entries() -> Generator[None]:
-    """The changes in this block are parts of one that has an entry: they get none of their own."""
-    token = _is_covered.set(True)
+    """Suppress entries for the steps of an operation that has its own entry."""
+    token = _is_suppressed.set(True)
     try:
         yield
     finally:
-        _is_covered.reset(token)
+        _is_suppressed.reset(token)
 
 
 def describe_criteria(where: RunFilter) -> str:
-    """The criteria in words, without what may come from a payload."""
+    """Format a filter as an audit target, omitting possible payload values."""
     terms: list[str] = []
     for field in fields(where):
         value: Any = getattr(where, field.name)
@@ -158,15 +278,15 @@ def describe_criteria(where: RunFilter) -> str:
     return f"runs with {' '.join(terms)}" if terms else "all runs"
 
 
-def _name(by: str | None) -> str:
-    operator = current_principal()
-    return by or "code" if operator is None else operator.name
+def _principal_name(by: str | None) -> str:
+    principal = current_principal()
+    return (by or "code") if principal is None else principal.name
 
 
-def _is_routine(act: str) -> bool:
-    """Whether code does this as a part of its work, maybe as often as it dispatches."""
-    return current_principal() is None and (act == "send" or (act == "cancel" and running_context() is not None))
+def _is_routine(action: str) -> bool:
+    """Return whether this is routine application work, too frequent to audit."""
+    return current_principal() is None and (action == "send" or (action == "cancel" and running_context() is not None))
 
 
-def _message(run_id: str, name: str) -> str:
+def _message_target(run_id: str, name: str) -> str:
     return f"message {name} to run {run_id}"

@@ -1,4 +1,4 @@
-"""Makes, reads and manages batches: `runtime.batch(...)` and `runtime.batches`."""
+"""Create, inspect and manage batches through `runtime.batch` and `runtime.batches`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from actorjobs._model.lifecycle import REOPENABLE, TERMINAL
 from actorjobs._model.run import Accepted, BatchInfo, Envelope, Outcome, Run, RunFilter, RunState, new_id
 from actorjobs._store import Store
 from actorjobs._store.sql.new_rows import fingerprint
-from actorjobs._store.workflows.batches import callback_batch_id
+from actorjobs._store.workflows.batches import callback_batch_ids
 from actorjobs._worker.dependencies import DependencyResolver
 from actorjobs.errors import DuplicateRun, InvalidOption, PayloadInvalid, PolicyDenied, RunNotFound, RunStateConflict
 
@@ -33,11 +33,22 @@ EVENT_POLL_SECONDS: Final = 0.2
 
 
 class Batches:
-    """The batches of this namespace. `RunNotFound` for one that does not exist."""
+    """The API for inspecting and managing batches, available as `runtime.batches`.
+
+    All methods are scoped to the runtime's namespace. To create a batch, use
+    `Runtime.batch`. See `docs/jobs/workflows.md`.
+
+    Example:
+        ```python
+        info = await runtime.batches.get(batch_id)
+        if info.ended_at is None:
+            await runtime.batches.cancel(batch_id, reason="Wrong input file")
+        ```
+    """
 
     def __init__(
         self,
-        core: Services,
+        services: Services,
         audit: Audit,
         *,
         runs: Runs,
@@ -46,8 +57,8 @@ class Batches:
         resolver: DependencyResolver,
     ) -> None:
         self._audit = audit
-        self._store = core.store
-        self._guard = core.guard
+        self._store = services.store
+        self._guard = services.guard
         self._dispatcher = dispatcher
         self._resolver = resolver
         self._pipeline = pipeline
@@ -65,108 +76,180 @@ class Batches:
         catch: Callbacks = None,
         finally_: Callbacks = None,
     ) -> AsyncGenerator[Batch]:
-        """See `Runtime.batch`."""
-        check_text(name, "the name of a batch", longest=128)
-        given = {"then": then, "catch": catch, "finally": finally_}
-        callbacks = {word: _envelopes(word, some) for word, some in given.items() if some is not None}
+        """Open a batch for dispatching, and seal it when the block exits normally.
+
+        This implements `Runtime.batch`, which describes batches in full.
+
+        Args:
+            name: The name of the batch, from 1 to 128 characters.
+            key: An idempotency key for the batch, from 1 to 255 characters.
+            outer: The batch to nest this batch in.
+            tenant: The tenant of the batch. Defaults to the current tenant.
+            then: The callbacks to dispatch when all runs have succeeded.
+            catch: The callbacks to dispatch when the first run fails permanently.
+            finally_: The callbacks to dispatch when the batch finishes, whatever the
+                outcome.
+
+        Yields:
+            The batch to dispatch runs to.
+
+        Raises:
+            InvalidOption: An argument or a callback is invalid.
+            RunStateConflict: `outer` has already finished.
+        """
+        check_text(name, "the batch name", max_length=128)
+        declared = {"then": then, "catch": catch, "finally": finally_}
+        callbacks = {
+            kind: _build_callback_envelopes(kind, group) for kind, group in declared.items() if group is not None
+        }
         if key is not None:
-            check_text(key, "the key of a batch", longest=255)
+            check_text(key, "the batch key", max_length=255)
         if tenant is not None:
             check_tenant(tenant)
         tenant = tenant or current_tenant()
-        tenants, handler, alike = resolve_batch_tenants(tenant), running_context() if key is None else None, ""
+        tenants = resolve_batch_tenants(tenant)
+        handler = running_context() if key is None else None
+        signature = ""
         has_steps = False
         if handler is not None:
-            calls = sorted((word, one.job, fingerprint(one)) for word, some in callbacks.items() for one in some)
-            rounds, has_steps = await self._rounds(handler)
-            around = None if outer is None else outer.first_id
-            alike = encode([name, tenant, calls, around, len(rounds), current_step.get()])
+            calls = sorted(
+                (kind, envelope.job, fingerprint(envelope)) for kind, group in callbacks.items() for envelope in group
+            )
+            rounds, has_steps = await self._load_rounds(handler)
+            outer_id = None if outer is None else outer.first_id
+            signature = encode([name, tenant, calls, outer_id, len(rounds), current_step.get()])
 
         async def enter() -> tuple[str, bool]:
-            """The id of the next batch, and whether an earlier attempt of this handler has made it."""
-            own_id = new_id()
+            """Return the next batch's ID, and whether the batch is resumed."""
+            new_batch_id = new_id()
 
-            async def make(known: str | None, key: str | None) -> str:
-                nonlocal own_id
-                if known is None:
-                    return await self._open(own_id, name, outer, tenant=tenant, key=key)
-                own_id = known  # what it has dispatched to it is recorded, too
-                await self._store.batches.resume_filling(known)
-                return known
+            async def open_or_resume(existing_id: str | None, key: str | None) -> str:
+                nonlocal new_batch_id
+                if existing_id is None:
+                    return await self._open(new_batch_id, name, outer, tenant=tenant, key=key)
+                # The handler's dispatches to this batch are recorded too, so they need
+                # not be matched against the runs of earlier attempts.
+                new_batch_id = existing_id
+                await self._store.batches.resume_filling(existing_id)
+                return existing_id
 
-            batch_id = await (make(None, key) if handler is None else ContextInternals(handler).make_batch(alike, make))
+            batch_id = await (
+                open_or_resume(None, key)
+                if handler is None
+                else ContextInternals(handler).make_batch(signature, open_or_resume)
+            )
             if callbacks:
-                await self._note(batch_id, callbacks, tenants)
-            return batch_id, handler is not None and batch_id != own_id and not has_steps
+                await self._store_callbacks(batch_id, callbacks, tenants)
+            return batch_id, handler is not None and batch_id != new_batch_id and not has_steps
 
-        batch_id, is_again = await enter()
-        batch = Batch(batch_id, self._dispatcher, tenants, resumed=is_again)
-        if is_again:
-            earlier = _Earlier(self._store, batch, self._dispatcher, enter=enter)
-            batch.accept_rest, batch.enter_next = earlier.accept_rest, earlier.enter_next
+        batch_id, is_resumed = await enter()
+        batch = Batch(batch_id, self._dispatcher, tenants, resumed=is_resumed)
+        if is_resumed:
+            prior = _PriorDispatches(self._store, batch, self._dispatcher, enter=enter)
+            batch.accept_remaining = prior.accept_remaining
+            batch.enter_next = prior.enter_next
         yield batch
         await self._seal(batch.id)
 
-    async def _open(self, own_id: str, name: str, outer: Batch | None, *, tenant: str | None, key: str | None) -> str:
+    async def _open(
+        self, new_batch_id: str, name: str, outer: Batch | None, *, tenant: str | None, key: str | None
+    ) -> str:
         parent = None if outer is None else outer.id
         try:
-            return await self._store.batches.open(own_id, name, parent=parent, tenant=tenant, key=key)
-        except RunStateConflict:  # the batch around it is over
+            return await self._store.batches.open(new_batch_id, name, parent=parent, tenant=tenant, key=key)
+        except RunStateConflict:  # The outer batch has finished.
             if outer is None or outer.enter_next is None or not await outer.enter_next():
                 raise
-        return await self._open(own_id, name, outer, tenant=tenant, key=key)
+        return await self._open(new_batch_id, name, outer, tenant=tenant, key=key)
 
-    async def _rounds(self, handler: JobContext[Any]) -> tuple[Sequence[datetime], bool]:
-        """When a handler has ended with `Snooze`, after which it begins anew unless it had not left a batch; whether it
-        has steps. Then it goes on, and each dispatch is a step."""
+    async def _load_rounds(self, handler: JobContext[Any]) -> tuple[Sequence[datetime], bool]:
+        """Return the end times of the handler's rounds, and whether it has steps.
+
+        A round is a series of attempts that ends when the handler snoozes. The next
+        attempt starts a new round, unless the handler was still filling a batch. A
+        handler with steps has no rounds, because it resumes where it stopped and each
+        dispatch is a step.
+        """
         if handler.attempt == 1 or (await self._store.steps.list_for_runs([handler.run_id]))[0]:
             return (), handler.attempt > 1
         attempts = await self._store.runs.attempts(handler.run_id)
-        ended = next((one.ended_at for one in reversed(attempts) if one.ended_at), None)
-        made = ended and await self._store.batches.interrupted(handler.run_id, ended)
-        if made:  # the attempt that made it has not ended its round
-            attempts = [one for one in attempts if (one.started_at or made) <= made][:-1]
+        last_ended_at = next((attempt.ended_at for attempt in reversed(attempts) if attempt.ended_at), None)
+        created_at = last_ended_at and await self._store.batches.find_interrupted_at(handler.run_id, last_ended_at)
+        # The attempt that created the interrupted batch did not complete its round.
+        if created_at:
+            attempts = [attempt for attempt in attempts if (attempt.started_at or created_at) <= created_at][:-1]
         return [
-            one.ended_at for one in attempts if one.outcome in (Outcome.SNOOZED, Outcome.SUSPENDED) and one.ended_at
+            attempt.ended_at
+            for attempt in attempts
+            if attempt.outcome in (Outcome.SNOOZED, Outcome.SUSPENDED) and attempt.ended_at
         ], False
 
     def skip_to(self, batch: Batch) -> AcceptMany:
-        """See `BatchClient`."""
-        earlier: list[_Earlier] = []
+        """Build a dispatch function that skips runs dispatched by earlier attempts.
 
-        async def accept_rest(envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
+        Args:
+            batch: An existing batch that the current handler is adding runs to.
+
+        Returns:
+            A function that dispatches only the new envelopes, and returns the existing
+            runs for the others.
+        """
+        prior: list[_PriorDispatches] = []
+
+        async def accept_remaining(envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
             handler = current_context()
-            if not earlier:
-                rounds, has_steps = await self._rounds(handler)
+            if not prior:
+                rounds, has_steps = await self._load_rounds(handler)
                 if has_steps:
                     batch.is_resumed = False
                     return await self._dispatcher.accept_many(envelopes)
                 since = max(rounds, default=None)
-                earlier.append(_Earlier(self._store, batch, self._dispatcher, parent=handler.run_id, since=since))
-            return await earlier[0].accept_rest(envelopes)
+                prior.append(_PriorDispatches(self._store, batch, self._dispatcher, parent=handler.run_id, since=since))
+            return await prior[0].accept_remaining(envelopes)
 
-        return accept_rest
+        return accept_remaining
 
-    async def _note(
+    async def _store_callbacks(
         self, batch_id: str, callbacks: Mapping[str, Sequence[Envelope]], tenants: Mapping[str | None, str | None]
     ) -> None:
-        """Keep the callbacks with the batch, which dispatches them when they are due. Middleware, policy and traces see
-        them now."""
+        """Store the callbacks with the batch, which dispatches them when they are due.
+
+        Middleware, the policy and tracing are applied to the callbacks now.
+        """
 
         async def commit(envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
-            by_word = groupby(envelopes, lambda one: (one.batch or "").partition(":")[0])
-            await self._store.batches.set_callbacks(batch_id, {word: [*some] for word, some in by_word})
-            return [Accepted(run_id=one.id, existing=False) for one in envelopes]
+            by_kind = groupby(envelopes, lambda envelope: (envelope.batch or "").partition(":")[0])
+            await self._store.batches.set_callbacks(batch_id, {kind: list(group) for kind, group in by_kind})
+            return [Accepted(run_id=envelope.id, existing=False) for envelope in envelopes]
 
-        def tied(one: Envelope, word: str) -> Envelope:
-            own = {"id": new_id(), "batch": f"{word}:{batch_id}", "tenant": tenants.get(one.tenant, one.tenant)}
-            return one.model_copy(update=own | {"unique": None})  # callbacks are never merged with others
+        def bind(envelope: Envelope, kind: str) -> Envelope:
+            changes = {
+                "id": new_id(),
+                "batch": f"{kind}:{batch_id}",
+                "tenant": tenants.get(envelope.tenant, envelope.tenant),
+            }
+            # Callbacks are never deduplicated.
+            return envelope.model_copy(update=changes | {"unique": None})
 
-        envelopes = [tied(one, word) for word, some in callbacks.items() for one in some]
+        envelopes = [bind(envelope, kind) for kind, group in callbacks.items() for envelope in group]
         await self._pipeline.accept_many(envelopes, commit=commit)
 
     async def seal(self, batch_id: str) -> BatchInfo:
-        """Let a batch end whose filling was given up: with the runs that it has."""
+        """Seal an abandoned batch, so that it can finish with the runs that it has.
+
+        A batch stays unsealed if the code that was filling it raised an error or
+        crashed.
+
+        Args:
+            batch_id: The ID of the batch.
+
+        Returns:
+            The batch after the change.
+
+        Raises:
+            RunNotFound: The batch does not exist.
+            PolicyDenied: The policy denies the `read` or `cancel` action.
+        """
         info = await self.get(batch_id)
         await self._guard.batch("cancel", info.tenant)
         await self._seal(batch_id)
@@ -178,7 +261,18 @@ class Batches:
         self._resolver.schedule_check(batch_ids=[batch_id])
 
     async def get(self, batch_id: str) -> BatchInfo:
-        """The batch with its progress, which is counted now."""
+        """Fetch a batch and count its current progress.
+
+        Args:
+            batch_id: The ID of the batch.
+
+        Returns:
+            A snapshot of the batch.
+
+        Raises:
+            RunNotFound: The batch does not exist.
+            PolicyDenied: The policy does not allow listing the runs of its tenant.
+        """
         info = await self._store.batches.get(batch_id)
         await self._guard.runs(tenant=info.tenant)
         return info
@@ -186,41 +280,97 @@ class Batches:
     async def list(
         self, *, name: str | None = None, limit: int = LIST_LIMIT, cursor: str | None = None
     ) -> Sequence[BatchInfo]:
-        """The newest batches first. The id of the last one is the `cursor` for the next page."""
-        found = await self._store.batches.list(name=name, limit=limit, cursor=cursor)
-        return [info for info in found if await self._guard.may_list(info.tenant)]
+        """List one page of batches, newest first.
+
+        Args:
+            name: Include only batches with this name.
+            limit: The maximum number of batches.
+            cursor: The ID of the last batch on the previous page.
+
+        Returns:
+            The batches, excluding any that the policy does not allow reading.
+        """
+        batches = await self._store.batches.list(name=name, limit=limit, cursor=cursor)
+        return [info for info in batches if await self._guard.may_list(info.tenant)]
 
     async def events(self, batch_id: str) -> AsyncIterator[BatchInfo]:
-        """The progress each time it has changed, until the batch has ended."""
-        seen: BatchInfo | None = None
+        """Stream the progress of a batch until it finishes.
+
+        The batch is polled about five times per second.
+
+        Args:
+            batch_id: The ID of the batch.
+
+        Yields:
+            The current state of the batch, then each state that differs from the
+            previous one.
+
+        Raises:
+            RunNotFound: The batch does not exist.
+            PolicyDenied: The policy does not allow listing the runs of its tenant.
+        """
+        previous: BatchInfo | None = None
         with slot_loan.get():
             while True:
                 info = await self.get(batch_id)
-                if info != seen:
+                if info != previous:
                     yield info
                 if info.ended_at is not None:
                     return
-                seen = info
+                previous = info
                 await asyncio.sleep(EVENT_POLL_SECONDS)
 
     async def page(
         self, batch_id: str, state: RunState, *, limit: int, cursor: str | None
     ) -> tuple[Sequence[Run], str | None]:
-        """Runs of the batch in the order of their dispatch, and the cursor of the next page. Those that were there
-        before they were added come last."""
-        for tenant in (await self._store.batches.tenants([batch_id])).values() if self._guard.is_on else ():
+        """List one page of a batch's runs in dispatch order.
+
+        Runs that already existed when they were added to the batch are appended to the
+        last page, which can therefore exceed `limit`.
+
+        Args:
+            batch_id: The ID of the batch.
+            state: The state of the runs to list.
+            limit: The page size.
+            cursor: The cursor of the previous page, or `None` for the first page.
+
+        Returns:
+            The runs and the next cursor, which is `None` on the last page.
+
+        Raises:
+            InvalidOption: `cursor` is invalid.
+            PolicyDenied: The policy does not allow listing the runs of its tenant.
+        """
+        for tenant in (await self._store.batches.tenants([batch_id])).values() if self._guard.is_enabled else ():
             await self._guard.runs(tenant=tenant)
         where = RunFilter(batch=batch_id, state=(state,))
         page = await self._store.runs.list(where, limit=limit, cursor=cursor, oldest_first=True)
-        found = [*page]
+        runs = list(page)
         if page.cursor is None:
-            others = await self._store.runs.get_each(await self._store.batches.list_adopted_runs(batch_id))
-            found += [run for run in others if isinstance(run, Run) and run.state is state]
-        return [run for run in found if await self._guard.may_read(run)], page.cursor
+            adopted = await self._store.runs.get_each(await self._store.batches.list_adopted_runs(batch_id))
+            runs += [run for run in adopted if isinstance(run, Run) and run.state is state]
+        return [run for run in runs if await self._guard.may_read(run)], page.cursor
 
     async def cancel(self, batch_id: str, *, reason: str | None = None, by: str | None = None) -> BatchInfo:
-        """Cancel all runs of the batch, and whatever waits for its success or its first failure. `finally_` still
-        runs."""
+        """Cancel a batch with its runs and nested batches.
+
+        Runs that are waiting for the batch to succeed, or for its first failure, are
+        canceled too. The `finally_` callbacks are still dispatched.
+
+        Args:
+            batch_id: The ID of the batch.
+            reason: An explanation to record with the change.
+            by: The name to record as the principal. In the audit log, a name set with
+                `acting_as` takes precedence.
+
+        Returns:
+            The batch after the change.
+
+        Raises:
+            RunNotFound: The batch does not exist.
+            InvalidOption: `reason` or `by` is not a string.
+            PolicyDenied: The policy denies the `read` or `cancel` action.
+        """
         info = await self.get(batch_id)
         await self._guard.batch("cancel", info.tenant)
         check_strings(reason=reason, by=by)
@@ -228,18 +378,37 @@ class Batches:
         if info.ended_at is None:
             await self._store.batches.cancel(batch_id)
             self._resolver.schedule_check(batch_ids=[batch_id])
-        why = f"it waited for {batch_id}, which was canceled" + (f": {reason}" if reason else "")
+        # `_store/workflows/successors.py` matches the beginning of this reason.
+        dependent_reason = f"it waited for {batch_id}, which was canceled" + (f": {reason}" if reason else "")
         with suppress_entries():
             for run_id in await self._store.dependencies.list_dependents(batch_id):
-                await self._runs.cancel(run_id, reason=why, by=by)
-            for inner in await self._store.batches.list_unfinished_children(batch_id):
-                await self.cancel(inner, reason=reason, by=by)
-            for own in (batch_id, f"then:{batch_id}"):
-                await self._runs.cancel_many(batch=own, reason=reason, by=by)
+                await self._runs.cancel(run_id, reason=dependent_reason, by=by)
+            for child_id in await self._store.batches.list_unfinished_children(batch_id):
+                await self.cancel(child_id, reason=reason, by=by)
+            for group_id in (batch_id, f"then:{batch_id}"):
+                await self._runs.cancel_many(batch=group_id, reason=reason, by=by)
         return await self.get(batch_id)
 
     async def retry(self, batch_id: str, *, reason: str | None = None, by: str | None = None) -> BatchInfo:
-        """Retry what has failed or was canceled. Then the batch goes on."""
+        """Retry the dead-lettered, canceled and expired runs of a batch.
+
+        This includes its callbacks and unfinished nested batches. The batch then
+        continues.
+
+        Args:
+            batch_id: The ID of the batch.
+            reason: An explanation to record with the change.
+            by: The name to record as the principal. In the audit log, a name set with
+                `acting_as` takes precedence.
+
+        Returns:
+            The batch after the change.
+
+        Raises:
+            RunNotFound: The batch does not exist.
+            InvalidOption: `reason` or `by` is not a string.
+            PolicyDenied: The policy denies the `read` or `retry` action.
+        """
         info = await self.get(batch_id)
         await self._guard.batch("retry", info.tenant)
         check_strings(reason=reason, by=by)
@@ -247,31 +416,38 @@ class Batches:
         async with self._runs.hold_batch(batch_id):
             await self._store.dependencies.resume(batch_id)
             with suppress_entries():
-                for inner in await self._store.batches.list_unfinished_children(batch_id):
-                    await self.retry(inner, reason=reason, by=by)
-                for own in (batch_id, *callback_batch_id(batch_id)):
-                    await self._runs.retry_many(batch=own, reason=reason, by=by)
+                for child_id in await self._store.batches.list_unfinished_children(batch_id):
+                    await self.retry(child_id, reason=reason, by=by)
+                for group_id in (batch_id, *callback_batch_ids(batch_id)):
+                    await self._runs.retry_many(batch=group_id, reason=reason, by=by)
                 for run_id in await self._store.batches.list_adopted_runs(batch_id):
-                    # It has not failed, is gone, has another run in its place, or belongs to somebody else.
+                    # Skip a run that has not failed, was deleted, has lost its unique
+                    # key, or is denied by the policy.
                     with suppress(RunStateConflict, RunNotFound, DuplicateRun, PolicyDenied):
                         await self._runs.retry(run_id, reason=reason, by=by)
         return await self.get(batch_id)
 
 
-def _envelopes(word: str, callbacks: Callback | Sequence[Callback]) -> Sequence[Envelope]:
-    """The runs that callbacks ask for."""
-    given = callbacks if isinstance(callbacks, list | tuple) else [cast("Callback", callbacks)]
+def _build_callback_envelopes(kind: str, callbacks: Callback | Sequence[Callback]) -> Sequence[Envelope]:
+    """Build and validate the envelopes for the callbacks of one kind."""
+    items = callbacks if isinstance(callbacks, list | tuple) else [cast("Callback", callbacks)]
     try:
-        envelopes = [build_request(callback).envelope for callback in given]
+        envelopes = [build_request(callback).envelope for callback in items]
     except (TypeError, PayloadInvalid):
-        raise InvalidOption(f"{word} takes a job without arguments, or job.envelope(payload)") from None
-    if any(one.after or one.idempotency_key is not None for one in envelopes):
-        raise InvalidOption(f"{word} starts when its batch gets there, and once: leave out after= and idempotency_key=")
+        raise InvalidOption(f"{kind} must be a job that takes no arguments, or job.envelope(payload).") from None
+    if any(envelope.after or envelope.idempotency_key is not None for envelope in envelopes):
+        raise InvalidOption(
+            f"{kind} callbacks do not support after= or idempotency_key=, because the batch dispatches each "
+            "callback once, when it is due. Remove these options."
+        )
     return envelopes
 
 
-class _Earlier:
-    """What earlier attempts of a handler have dispatched to a batch. Its runs are read as they are needed, in order."""
+class _PriorDispatches:
+    """A matcher that finds the runs that earlier attempts dispatched to a batch.
+
+    The runs are loaded lazily, in dispatch order.
+    """
 
     def __init__(
         self,
@@ -283,126 +459,154 @@ class _Earlier:
         parent: str | None = None,
         since: datetime | None = None,
     ) -> None:
-        """`enter` goes on to the next batch that the handler has made or makes; None if there is only this one, to
-        which others have dispatched, too. Then the runs have this `parent`."""
-        self._store, self._batch, self._dispatcher = store, batch, dispatcher
-        self._enter, self._parent, self._since = enter, parent, since
-        self._is_over = False
-        """Whether the batch has nothing that this attempt has not come to."""
-        self._found: dict[str, str | None] = {}
-        """By the ids of this attempt's envelopes, the runs of the earlier ones; None for what is new."""
-        self._failed = set[str]()
-        self._taken: dict[object, Run] = {}
-        """The runs that were found, by key or unique place. Others with the same one may have been dropped."""
-        self._begin()
+        """Create a matcher for a batch.
 
-    def _begin(self) -> None:
-        self._left: list[Run] = []
-        """The runs that this attempt has not come to."""
+        `enter` advances to the handler's next batch, creating it if necessary. It is
+        `None` if the handler adds to a single batch that is shared with other code. In
+        that case, `parent` selects the handler's own runs.
+        """
+        self._store = store
+        self._batch = batch
+        self._dispatcher = dispatcher
+        self._enter = enter
+        self._parent = parent
+        self._since = since
+        self._is_new_batch = False
+        """Whether this attempt created the current batch, so it has no earlier runs."""
+        self._matches: dict[str, str | None] = {}
+        """The ID of each envelope's matching run (`None` if new), by envelope ID."""
+        self._failed: set[str] = set()
+        self._key_holders: dict[object, Run] = {}
+        """The matched runs by idempotency key and unique key.
+
+        Later envelopes with the same key may have been dropped as duplicates.
+        """
+        self._reset()
+
+    def _reset(self) -> None:
+        self._unmatched: list[Run] = []
+        """The loaded runs that no envelope of this attempt has matched yet."""
         self._cursor: str | None = None
-        self._is_at_end = self._is_over
+        self._is_fully_loaded = self._is_new_batch
 
-    async def accept_rest(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
-        """Dispatch what earlier attempts have not, in one transaction."""
-        while new := await self._new(envelopes):
-            is_only_failed = self._failed.issuperset(one.id for one in new)
-            if is_only_failed or not await self.enter_next():
+    async def accept_remaining(self, envelopes: Sequence[Envelope]) -> Sequence[Accepted]:
+        """Dispatch the envelopes that match no earlier run, in one transaction."""
+        while new := await self._filter_new(envelopes):
+            all_failed = self._failed.issuperset(envelope.id for envelope in new)
+            if all_failed or not await self.enter_next():
                 break
-        answers = iter(await self._dispatcher.accept_many([*map(self._inside, new)]) if new else ())
-        earlier = (self._found[one.id] for one in envelopes)
-        return [next(answers) if run_id is None else Accepted(run_id=run_id, existing=True) for run_id in earlier]
+        results = iter(await self._dispatcher.accept_many(list(map(self._rebind, new))) if new else ())
+        matched_ids = (self._matches[envelope.id] for envelope in envelopes)
+        return [next(results) if run_id is None else Accepted(run_id=run_id, existing=True) for run_id in matched_ids]
 
     async def enter_next(self) -> bool:
-        """Go on to the next batch if an earlier attempt had left this one: what is new was not in it."""
-        if self._enter is None or self._is_over:
+        """Advance to the next batch if an earlier attempt sealed the current one."""
+        # A sealed batch is complete, so an unmatched envelope cannot belong to it.
+        if self._enter is None or self._is_new_batch:
             return False
         if (await self._store.batches.get(self._batch.id)).sealed_at is None:
             return False
-        self._batch.id, is_again = await self._enter()
-        self._is_over = not is_again
-        self._begin()
+        self._batch.id, is_resumed = await self._enter()
+        self._is_new_batch = not is_resumed
+        self._reset()
         return True
 
-    async def _new(self, envelopes: Sequence[Envelope]) -> Sequence[Envelope]:
+    async def _filter_new(self, envelopes: Sequence[Envelope]) -> Sequence[Envelope]:
         for envelope in envelopes:
-            if self._found.get(envelope.id) is None:
-                waits_for_new = any(self._found.get(after.id, after.id) is None for after in envelope.after)
-                self._found[envelope.id] = None if waits_for_new else await self._find(envelope)
-        return [one for one in envelopes if self._found[one.id] is None]
+            if self._matches.get(envelope.id) is None:
+                depends_on_new = any(self._matches.get(after.id, after.id) is None for after in envelope.after)
+                self._matches[envelope.id] = None if depends_on_new else await self._find(envelope)
+        return [envelope for envelope in envelopes if self._matches[envelope.id] is None]
 
-    def _inside(self, envelope: Envelope) -> Envelope:
-        """The envelope in the present batch, waiting for the runs that there are."""
-        after = tuple(one.model_copy(update={"id": self._found.get(one.id) or one.id}) for one in envelope.after)
+    def _rebind(self, envelope: Envelope) -> Envelope:
+        """Move the envelope to the current batch and remap its dependencies."""
+        after = tuple(
+            upstream.model_copy(update={"id": self._matches.get(upstream.id) or upstream.id})
+            for upstream in envelope.after
+        )
         return envelope.model_copy(update={"after": after, "batch": self._batch.id})
 
     async def _find(self, envelope: Envelope) -> str | None:
-        """The run of this envelope, which is not found again."""
-        place, index = _place_of(envelope), 0
-        if place in self._taken and _still_answers(self._taken[place], envelope):
-            return self._taken[place].id
-        while await self._has(index):
-            if _is_of(self._left[index], envelope):
-                run = self._left.pop(index)
+        """Return the ID of the run that matches the envelope, and consume the match."""
+        key = _deduplication_key(envelope)
+        index = 0
+        if key in self._key_holders and _would_deduplicate(self._key_holders[key], envelope):
+            return self._key_holders[key].id
+        while await self._load_through(index):
+            if _matches_envelope(self._unmatched[index], envelope):
+                run = self._unmatched.pop(index)
                 if envelope.idempotency_key is None or run.state not in REOPENABLE:
-                    if place is not None:
-                        self._taken[place] = run
+                    if key is not None:
+                        self._key_holders[key] = run
                     return run.id
-                self._failed.add(envelope.id)  # the key decides whether a new run takes its place
+                # Dispatch again, and let the idempotency key decide whether a new run
+                # replaces the failed one.
+                self._failed.add(envelope.id)
                 return None
             index += 1
-        # If it replaces the payload of a run, that run is no answer to later envelopes.
-        self._left = [run for run in self._left if not _is_twin(run, envelope)]
+        # This envelope may replace a duplicate's payload, so later envelopes must not
+        # match that run.
+        self._unmatched = [run for run in self._unmatched if not _is_duplicate(run, envelope)]
         return None
 
-    async def _has(self, index: int) -> bool:
-        while index >= len(self._left) and not self._is_at_end:
-            if self._cursor is None and self._enter is not None:  # first of all
-                others = await self._store.runs.get_each(await self._store.batches.list_adopted_runs(self._batch.id))
-                self._left += [run for run in others if isinstance(run, Run)]
+    async def _load_through(self, index: int) -> bool:
+        while index >= len(self._unmatched) and not self._is_fully_loaded:
+            if self._cursor is None and self._enter is not None:  # Pre-existing runs added to the batch come first.
+                adopted = await self._store.runs.get_each(await self._store.batches.list_adopted_runs(self._batch.id))
+                self._unmatched += [run for run in adopted if isinstance(run, Run)]
             where = RunFilter(batch=self._batch.id, parent=self._parent, since=self._since)
             page = await self._store.runs.list(where, limit=PAGE_SIZE, cursor=self._cursor, oldest_first=True)
-            self._left += page
+            self._unmatched += page
             self._cursor = page.cursor
             if page.cursor is None:
-                self._parent = self._parent and await self._replayed(self._parent)
-                self._is_at_end = self._parent is None
-        return index < len(self._left)
+                self._parent = self._parent and await self._find_replayed_run(self._parent)
+                self._is_fully_loaded = self._parent is None
+        return index < len(self._unmatched)
 
-    async def _replayed(self, run_id: str) -> str | None:
-        """The failed run whose place this one has taken, and whose work it does not do again."""
+    async def _find_replayed_run(self, run_id: str) -> str | None:
+        """Return the ID of the failed run that this run replays, if any.
+
+        A replay does not repeat the dispatches of the original run.
+        """
         run, *_ = await self._store.runs.get_each([run_id])
-        old, *_ = await self._store.runs.get_each([run.replay_of]) if isinstance(run, Run) and run.replay_of else [None]
-        return old.id if isinstance(old, Run) and old.state in REOPENABLE else None
+        original, *_ = (
+            await self._store.runs.get_each([run.replay_of]) if isinstance(run, Run) and run.replay_of else [None]
+        )
+        return original.id if isinstance(original, Run) and original.state in REOPENABLE else None
 
 
-def _place_of(envelope: Envelope) -> object:
-    """What no two runs have: the key, or the unique place. None if there may be any number."""
-    own = envelope.idempotency_key, None if envelope.unique is None else unique_digest(envelope)
-    return None if own == (None, None) else (envelope.job, envelope.tenant, *own)
+def _deduplication_key(envelope: Envelope) -> object:
+    """Return the key that identifies duplicates, or `None` if they are allowed."""
+    keys = envelope.idempotency_key, None if envelope.unique is None else unique_digest(envelope)
+    return None if keys == (None, None) else (envelope.job, envelope.tenant, *keys)
 
 
-def _still_answers(run: Run, envelope: Envelope) -> bool:
-    """Whether the store answers with a run that has the place of this envelope."""
+def _would_deduplicate(run: Run, envelope: Envelope) -> bool:
+    """Return whether a dispatch would return the run that holds the envelope's key."""
     if envelope.unique is None or envelope.idempotency_key is not None:
         return True
     rule = Unique.from_json(envelope.unique)
     return rule.on_conflict != "replace" and (rule.period is not None or run.state not in TERMINAL)
 
 
-def _is_twin(run: Run, envelope: Envelope) -> bool:
-    """Whether both have the same unique place."""
+def _is_duplicate(run: Run, envelope: Envelope) -> bool:
+    """Return whether the run and the envelope have the same unique key."""
     if envelope.unique is None or run.job != envelope.job or envelope.tenant not in (None, run.tenant):
         return False
     digest = unique_digest(envelope)
     return digest is not None and Unique.from_json(envelope.unique).digest(run.payload, run.constructor_args) == digest
 
 
-def _is_of(run: Run, envelope: Envelope) -> bool:
-    """Whether the run does what the envelope asks for. It may have taken more of its payload from another run."""
-    given, real = decode(encode(envelope.payload)), run.payload
-    if any(after.input_fields is not None for after in envelope.after) and isinstance(given, dict | None):
-        is_same = isinstance(real, dict) and (given or {}).items() <= real.items()
+def _matches_envelope(run: Run, envelope: Envelope) -> bool:
+    """Return whether the run was dispatched from an equivalent envelope.
+
+    The run's payload may have extra fields that came from a dependency's result.
+    """
+    requested = decode(encode(envelope.payload))
+    stored = run.payload
+    if any(after.input_fields is not None for after in envelope.after) and isinstance(requested, dict | None):
+        same_payload = isinstance(stored, dict) and (requested or {}).items() <= stored.items()
     else:
-        is_same = given == real
-    is_kin = run.job == envelope.job and envelope.tenant in (None, run.tenant)
-    return is_kin and is_same and run.constructor_args == envelope.constructor_args
+        same_payload = requested == stored
+    same_job_and_tenant = run.job == envelope.job and envelope.tenant in (None, run.tenant)
+    return same_job_and_tenant and same_payload and run.constructor_args == envelope.constructor_args

@@ -1,7 +1,8 @@
-"""Applies one operation to all runs that match: in groups, oldest first, so that any number of runs needs little memory
-and no long transaction.
+"""Apply one operation to all runs that match a filter.
 
-Runs that are dispatched after the start are not included. A run that changes meanwhile is skipped.
+Runs are processed in groups, oldest first, which bounds memory use and transaction
+length. Runs dispatched after the operation starts are excluded, and runs that change
+concurrently are skipped.
 """
 
 from __future__ import annotations
@@ -16,30 +17,44 @@ from actorjobs._admin.filters import MIN_RATE, Criteria, has_criteria, resolve_f
 from actorjobs._engine.services import Services
 from actorjobs._jobs.policy import Action
 from actorjobs._model.run import Run, RunFilter, RunState
-from actorjobs._store.search.terms import parse_words
+from actorjobs._store.search.terms import parse_search_terms
 from actorjobs._support.validation import check_integer, check_number
 from actorjobs.errors import InvalidOption, PolicyDenied
 
-GROUP_RUNS = 200
-"""Runs in one transaction."""
-FAILURES_KEPT = 100
-HIGHEST_RATE, MOST_RUNS = 1e9, 10**15
+GROUP_SIZE = 200
+"""The maximum number of runs per transaction."""
+MAX_REPORTED_FAILURES = 100
+MAX_RATE = 1e9
+MAX_RUNS = 10**15
 PACE_SECONDS = 0.5
-"""With a rate, a group has the runs of so many seconds."""
-REST = 2.0
-"""Where the database has one writer at a time, the pause after a group is so many times as long as the group took. So
-other work goes on: see `benchmarks/scale/bulk.py`."""
+"""The target interval between groups when the operation has a rate limit."""
+PAUSE_FACTOR = 2.0
+"""The pause after a group, as a multiple of the time that the group took.
+
+The pause applies only to single-writer databases, where it lets other writes proceed.
+See `benchmarks/scale/bulk.py`.
+"""
 
 ItemResult: TypeAlias = Exception | bool
-"""What happened to a run: True if it was changed, False if there was nothing to do, or why it failed."""
+"""The result for one run: `True` if changed, `False` if skipped, or the error."""
 BulkAction: TypeAlias = Callable[[Sequence[Run]], Awaitable[Sequence[ItemResult]]]
 OnProgress: TypeAlias = Callable[[int, int], object]
+"""A progress callback, called with the number of processed runs and the total."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BulkResult:
-    """The result of a bulk operation: `matched` runs, of which `done` were changed and `skipped` had changed meanwhile
-    or were denied by the policy. The rest failed. `failed` has the first hundred, as (run id, reason)."""
+    """The result of a bulk operation.
+
+    Except in a dry run, `matched - done - skipped` is the number of failures.
+
+    Attributes:
+        matched: The number of runs that matched the filter, up to `limit`.
+        done: The number of runs that were changed. Always 0 in a dry run.
+        skipped: The number of runs that needed no change, changed concurrently, or were
+            denied by the policy.
+        failed: The first 100 failures, as `(run ID, error message)` pairs.
+    """
 
     matched: int
     done: int = 0
@@ -48,8 +63,19 @@ class BulkResult:
 
 
 class BulkOptions(Criteria, total=False):
-    """`rate` is runs per second, None for as fast as possible. `dry_run` only counts. `limit` stops after so many runs.
-    `on_progress(processed, of)` is called after each group. `everything=True` is needed if there is no criterion."""
+    """The keyword arguments of bulk operations such as `Runs.cancel_many`.
+
+    All keys of `Criteria` are accepted too, unless a `RunFilter` is passed.
+
+    Attributes:
+        everything: Must be `True` to run the operation without any criterion.
+        rate: The maximum number of runs per second, at least 0.01. Unlimited by
+            default.
+        dry_run: Count the matching runs without changing them.
+        limit: The maximum number of runs to process. Unlimited by default.
+        on_progress: Called as `on_progress(processed, total)` after each group of up to
+            200 runs.
+    """
 
     everything: bool
     rate: float | None
@@ -60,7 +86,7 @@ class BulkOptions(Criteria, total=False):
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """The checked options of a bulk operation."""
+    """The validated options of a bulk operation."""
 
     where: RunFilter
     rate: float | None = None
@@ -72,42 +98,59 @@ class Plan:
 def build_plan(
     where: RunFilter | None, options: BulkOptions, *, possible: Collection[RunState], default: Collection[RunState]
 ) -> Plan:
-    """Check the options. `InvalidOption` without any criterion unless `everything` is True, and for states that never
-    allow the operation."""
-    own: dict[str, Any] = {name: options[name] for name in _OWN if name in options}  # type: ignore[literal-required]
-    _check_own(own)
-    where = resolve_filter(where, {name: value for name, value in options.items() if name not in _OWN})
-    if not own.pop("everything", False) and not has_criteria(where):
-        raise InvalidOption("this would be done to every run: give a criterion like job=, or everything=True")
-    if where.search is not None and not parse_words(where.search):
-        raise InvalidOption("search is empty, which every run would match: leave it out, or say what to look for")
+    """Validate the options of a bulk operation.
+
+    `possible` contains the states that the operation applies to. `default` contains the
+    states to select if the caller gives none.
+
+    Returns:
+        The plan for `run` to execute.
+
+    Raises:
+        InvalidOption: An option is invalid, a state is not in `possible`, or there is
+            no criterion and `everything` is not `True`.
+    """
+    settings: dict[str, Any] = {name: options[name] for name in _OPTION_NAMES if name in options}  # type: ignore[literal-required]
+    _check_options(settings)
+    where = resolve_filter(where, {name: value for name, value in options.items() if name not in _OPTION_NAMES})
+    if not settings.pop("everything", False) and not has_criteria(where):
+        raise InvalidOption(
+            "This operation would apply to every run. Pass a criterion such as job=, or confirm with everything=True."
+        )
+    if where.search is not None and not parse_search_terms(where.search):
+        raise InvalidOption("search is empty and would match every run. Provide a search term, or omit search.")
     if where.state is None:
         where = replace(where, state=tuple(state for state in RunState if state in default))
-    wrong = [state for state in where.state or () if state not in possible]
-    if wrong:
+    invalid = [state for state in where.state or () if state not in possible]
+    if invalid:
         allowed = ", ".join(state for state in RunState if state in possible)
-        raise InvalidOption(f"this cannot be done to {wrong[0]} runs: state is one of {allowed}")
-    return Plan(where=where, **own)
+        raise InvalidOption(
+            f"This operation does not apply to {invalid[0]} runs. Expected one of these states: {allowed}."
+        )
+    return Plan(where=where, **settings)
 
 
-def exclude_replayed(how: Plan) -> Plan:
-    """Their work may have been done by the new run. The caller can still ask for them."""
-    return replace(how, where=replace(how.where, replayed=bool(how.where.replayed)))
+def exclude_replayed(plan: Plan) -> Plan:
+    """Exclude replayed runs, unless the caller explicitly selected them."""
+    # Their replays may already have done the work.
+    return replace(plan, where=replace(plan.where, replayed=bool(plan.where.replayed)))
 
 
-_OWN = tuple(BulkOptions.__annotations__.keys() - Criteria.__annotations__.keys())
+_OPTION_NAMES = tuple(BulkOptions.__annotations__.keys() - Criteria.__annotations__.keys())
 
 
-def _check_own(own: Mapping[str, Any]) -> None:
+def _check_options(settings: Mapping[str, Any]) -> None:
     for name in ("everything", "dry_run"):
-        if not isinstance(own.get(name, False), bool):
-            raise InvalidOption(f"{name} is True or False")
-    if own.get("on_progress") is not None and not callable(own["on_progress"]):
-        raise InvalidOption("on_progress is a function, called with how many runs so far and of how many, or None")
-    if own.get("rate") is not None:
-        check_number(own["rate"], "rate", low=MIN_RATE, high=HIGHEST_RATE)
-    if own.get("limit") is not None:
-        check_integer(own["limit"], "limit", low=1, high=MOST_RUNS)
+        if not isinstance(settings.get(name, False), bool):
+            raise InvalidOption(f"{name} must be True or False, got {type(settings[name]).__name__}.")
+    if settings.get("on_progress") is not None and not callable(settings["on_progress"]):
+        raise InvalidOption(
+            f"on_progress must be a function of (processed, total), got {type(settings['on_progress']).__name__}."
+        )
+    if settings.get("rate") is not None:
+        check_number(settings["rate"], "rate", low=MIN_RATE, high=MAX_RATE)
+    if settings.get("limit") is not None:
+        check_integer(settings["limit"], "limit", low=1, high=MAX_RUNS)
 
 
 @dataclass
@@ -117,11 +160,11 @@ class _Tally:
     skipped: int = 0
     failed: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
 
-    def count(self, run: Run, fate: ItemResult) -> None:
-        if isinstance(fate, Exception):
-            if len(self.failed) < FAILURES_KEPT:
-                self.failed.append((run.id, str(fate)))
-        elif fate:
+    def count(self, run: Run, result: ItemResult) -> None:
+        if isinstance(result, Exception):
+            if len(self.failed) < MAX_REPORTED_FAILURES:
+                self.failed.append((run.id, str(result)))
+        elif result:
             self.done += 1
         else:
             self.skipped += 1
@@ -131,98 +174,121 @@ class _Tally:
 
 
 class Bulk:
-    """Goes through the runs and calls a function for each group."""
+    """An executor that applies a function to the matching runs, group by group."""
 
-    def __init__(self, core: Services, audit: Audit) -> None:
+    def __init__(self, services: Services, audit: Audit) -> None:
         self._audit = audit
-        self._store = core.store
-        self._guard = core.guard
-        self._clock = core.clock
+        self._store = services.store
+        self._guard = services.guard
+        self._clock = services.clock
 
     async def run(
-        self, action: Action, plan: Plan, act: BulkAction, *, reason: str | None = None, by: str | None = None
+        self, action: Action, plan: Plan, apply: BulkAction, *, reason: str | None = None, by: str | None = None
     ) -> BulkResult:
-        """Do it. `PolicyDenied` unless these runs may be listed. Runs for which the policy denies `action` are
-        skipped. The audit trail gets its beginning, as the process may die, and its end with the number of runs."""
-        where, tally = plan.where, _Tally()
+        """Execute the plan, skipping runs for which the policy denies `action`.
+
+        Two audit entries are written. The first precedes any change, because the
+        process may die. The second records the number of changed runs.
+
+        Returns:
+            The result of the operation.
+
+        Raises:
+            PolicyDenied: The policy does not allow listing these runs.
+        """
+        where = plan.where
+        tally = _Tally()
         await self._guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
         if plan.dry_run:
-            return await self._run(action, plan, act, tally)
-        target, early = describe_criteria(where), "it ended early"
+            return await self._run(action, plan, apply, tally)
+        target = describe_criteria(where)
+        interruption = "stopped early"
         await self._audit.record_start(action, target, reason=reason, by=by, tenant=where.tenant)
         try:
             with suppress_entries():
-                result = await self._run(action, plan, act, tally)
-            early = ""
+                result = await self._run(action, plan, apply, tally)
+            interruption = ""
             return result
         finally:
-            ended: dict[str, Any] = {"runs": tally.done, "reason": early or None, "by": by, "tenant": where.tenant}
-            await self._audit.record_done(f"{action} ended", target, **ended)
+            details: dict[str, Any] = {
+                "runs": tally.done,
+                "reason": interruption or None,
+                "by": by,
+                "tenant": where.tenant,
+            }
+            await self._audit.record_done(f"{action} finished", target, **details)
 
-    async def _run(self, action: Action, plan: Plan, act: BulkAction, tally: _Tally) -> BulkResult:
+    async def _run(self, action: Action, plan: Plan, apply: BulkAction, tally: _Tally) -> BulkResult:
         where = plan.where
         newest = await self._store.runs.list(RunFilter(), limit=1, cursor=None)
         if not newest.runs:
             return BulkResult(matched=0)
-        # By the store's time, and by the ids where time stands still: this operation may create new runs itself.
-        last_id, now = newest[0].id, await self._store.now()
-        until = min(where.until or now + _INSTANT, now + _INSTANT)
+        # The operation may create runs itself, so exclude newer runs by the store's
+        # time, and also by ID in case the clock is frozen.
+        last_id = newest[0].id
+        now = await self._store.now()
+        until = min(where.until or now + _MICROSECOND, now + _MICROSECOND)
         bounded = replace(plan, where=replace(where, until=until))
-        if plan.dry_run and not self._guard.is_on:
+        if plan.dry_run and not self._guard.is_enabled:
             return BulkResult(matched=await self._count(bounded))
-        return await self._through(action, bounded, act, last_id, tally)
+        return await self._process_all(action, bounded, apply, last_id, tally)
 
     async def _count(self, plan: Plan) -> int:
-        counted = sum((await self._store.runs.count_by_state(plan.where)).values())
-        return counted if plan.limit is None else min(counted, plan.limit)
+        count = sum((await self._store.runs.count_by_state(plan.where)).values())
+        return count if plan.limit is None else min(count, plan.limit)
 
-    async def _through(self, action: Action, plan: Plan, act: BulkAction, last_id: str, tally: _Tally) -> BulkResult:
-        cursor, began = None, self._clock.monotonic()
+    async def _process_all(
+        self, action: Action, plan: Plan, apply: BulkAction, last_id: str, tally: _Tally
+    ) -> BulkResult:
+        cursor = None
+        started = self._clock.monotonic()
         total = 0 if plan.on_progress is None else await self._count(plan)
         while True:
-            group_began = self._clock.monotonic()
+            group_started = self._clock.monotonic()
             page = await self._store.runs.list(
                 plan.where, limit=_group_size(plan, tally.matched), cursor=cursor, oldest_first=True
             )
             group = [run for run in page if run.id <= last_id]
             tally.matched += len(group)
-            await self._do(action, plan, act, group, tally)
+            await self._process_group(action, plan, apply, group, tally)
             if plan.on_progress is not None:
                 plan.on_progress(tally.matched, max(total, tally.matched))
             cursor = page.cursor
             if cursor is None or cursor > last_id or tally.matched == plan.limit:
                 break
-            await self._keep_pace(plan, tally.matched, began, group_began)
+            await self._throttle(plan, tally.matched, started, group_started)
         return tally.result()
 
-    async def _do(self, action: Action, plan: Plan, act: BulkAction, group: Sequence[Run], tally: _Tally) -> None:
-        allowed = [run for run in group if await self._may(action, run)]
+    async def _process_group(
+        self, action: Action, plan: Plan, apply: BulkAction, group: Sequence[Run], tally: _Tally
+    ) -> None:
+        allowed = [run for run in group if await self._is_allowed(action, run)]
         tally.skipped += len(group) - len(allowed)
         if allowed and not plan.dry_run:
-            for run, fate in zip(allowed, await act(allowed), strict=True):
-                tally.count(run, fate)
+            for run, result in zip(allowed, await apply(allowed), strict=True):
+                tally.count(run, result)
 
-    async def _may(self, action: Action, run: Run) -> bool:
+    async def _is_allowed(self, action: Action, run: Run) -> bool:
         try:
             await self._guard.run(action, run)
         except PolicyDenied:
             return False
         return True
 
-    async def _keep_pace(self, plan: Plan, matched: int, began: float, group_began: float) -> None:
+    async def _throttle(self, plan: Plan, matched: int, started: float, group_started: float) -> None:
         if plan.dry_run:
             return
         now = self._clock.monotonic()
-        pause = 0.0 if plan.rate is None else began + matched / plan.rate - now
+        pause = 0.0 if plan.rate is None else started + matched / plan.rate - now
         if self._store.has_one_writer:
-            pause = max(pause, REST * (now - group_began))
+            pause = max(pause, PAUSE_FACTOR * (now - group_started))
         if pause > 0:
             await self._clock.sleep(pause)
 
 
-_INSTANT = timedelta(microseconds=1)
+_MICROSECOND = timedelta(microseconds=1)
 
 
 def _group_size(plan: Plan, matched: int) -> int:
-    size = GROUP_RUNS if plan.rate is None else min(GROUP_RUNS, max(1, int(plan.rate * PACE_SECONDS)))
+    size = GROUP_SIZE if plan.rate is None else min(GROUP_SIZE, max(1, int(plan.rate * PACE_SECONDS)))
     return size if plan.limit is None else min(size, plan.limit - matched)

@@ -1,4 +1,4 @@
-"""Runs that have failed, grouped by cause: `runtime.errors`."""
+"""Group failing runs by cause for `runtime.errors`."""
 
 from __future__ import annotations
 
@@ -15,31 +15,68 @@ from actorjobs.errors import RunNotFound
 
 
 class Errors:
-    """Dead letters and runs that are being retried. The id of a group selects its runs: `runs.replay_many(error=...)`.
+    """The API for inspecting error groups, available as `runtime.errors`.
 
-    A group has one job, one exception class, one place in the application, and a message that differs in numbers only.
+    Dead-lettered and retrying runs are grouped by their last error. The runs in a group
+    have the same job, exception class and source location, and their error messages
+    differ only in numbers. Pass a group's ID as the `error` criterion to select its
+    runs.
+
+    Example:
+        ```python
+        largest, *_ = await runtime.errors.list()
+        await runtime.runs.replay_many(error=largest.id)
+        ```
     """
 
-    def __init__(self, core: Services) -> None:
-        self._store = core.store
-        self._guard = core.guard
+    def __init__(self, services: Services) -> None:
+        self._store = services.store
+        self._guard = services.guard
 
     async def list(self, **criteria: Unpack[Criteria]) -> Sequence[ErrorGroup]:
-        """The 200 largest groups, the largest first. With the criteria of `runs.list`, only such runs count."""
-        return await self._readable(await self._store.errors.list(None, await authorize_filter(self._guard, criteria)))
+        """List the 200 largest error groups, largest first.
+
+        Args:
+            **criteria: Count only the runs that match. See `Criteria`.
+
+        Returns:
+            The groups, excluding any whose example run the policy does not allow
+            reading.
+
+        Raises:
+            InvalidOption: A criterion is unknown or invalid.
+            PolicyDenied: The policy does not allow listing these runs.
+        """
+        return await self._filter_readable(
+            await self._store.errors.list(None, await authorize_filter(self._guard, criteria))
+        )
 
     async def get(self, group_id: str, **criteria: Unpack[Criteria]) -> ErrorGroup:
-        """`RunNotFound` if no run fails for this cause any more."""
-        found = await self._readable(
+        """Fetch one error group.
+
+        Args:
+            group_id: The ID of the group.
+            **criteria: Count only the runs that match. See `Criteria`.
+
+        Returns:
+            The group with its current counts.
+
+        Raises:
+            RunNotFound: The group has no failing runs, or the policy does not allow
+                reading its example run.
+            InvalidOption: A criterion is unknown or invalid.
+            PolicyDenied: The policy does not allow listing these runs.
+        """
+        groups = await self._filter_readable(
             await self._store.errors.list(group_id, await authorize_filter(self._guard, criteria))
         )
-        if not found:
-            raise RunNotFound(f"no run fails with an error of group {group_id[:16]!r} any more")
-        return found[0]
+        if not groups:
+            raise RunNotFound(f"Error group {group_id[:16]!r} has no failing runs.")
+        return groups[0]
 
-    async def _readable(self, groups: Sequence[ErrorGroup]) -> Sequence[ErrorGroup]:
-        """Those whose example the caller may read: its message is shown."""
-        if not self._guard.is_on:
+    async def _filter_readable(self, groups: Sequence[ErrorGroup]) -> Sequence[ErrorGroup]:
+        """Keep only groups whose example run is readable, as they expose its error."""
+        if not self._guard.is_enabled:
             return groups
         examples = await self._store.runs.get_each([group.example for group in groups])
         return [
@@ -49,5 +86,19 @@ class Errors:
         ]
 
     async def recent_counts(self, **criteria: Unpack[Criteria]) -> Mapping[str, Mapping[datetime, int]]:
-        """For each group, how many of the failing runs were accepted in each half hour of the last day."""
+        """Count each group's failing runs per half hour over the last 24 hours.
+
+        Runs are counted by the time of their dispatch, not of their failure.
+
+        Args:
+            **criteria: Count only the runs that match. See `Criteria`.
+
+        Returns:
+            The counts by group ID, then by the start of the half hour in UTC. Empty
+            intervals are omitted.
+
+        Raises:
+            InvalidOption: A criterion is unknown or invalid.
+            PolicyDenied: The policy does not allow listing these runs.
+        """
         return await self._store.errors.recent_counts(await authorize_filter(self._guard, criteria))

@@ -1,4 +1,4 @@
-"""Exports runs with everything that is on record about them: `runtime.runs.export`."""
+"""Export runs with their attempts, steps and history for `runtime.runs.export`."""
 
 from __future__ import annotations
 
@@ -12,27 +12,35 @@ from actorjobs._model.run import Run, RunFilter
 from actorjobs._store import Store
 
 BATCH_SIZE = 200
-TOGETHER = 10
+MAX_CONCURRENT_LOADS = 10
 
 
-async def export_runs(core: Services, audit: Audit, where: RunFilter) -> AsyncIterator[dict[str, Any]]:
-    """Each run with its attempts, steps and history, the oldest first. `PolicyDenied` unless they may be listed."""
-    store, guard = core.store, core.guard
+async def export_runs(services: Services, audit: Audit, where: RunFilter) -> AsyncIterator[dict[str, Any]]:
+    """Yield each matching run with its details, oldest first.
+
+    Raises:
+        PolicyDenied: The policy does not allow listing these runs.
+    """
+    store = services.store
+    guard = services.guard
     await guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
-    await audit.record_start("export", describe_criteria(where), tenant=where.tenant)  # nothing is masked here
+    # Exports are audited because they are not redacted.
+    await audit.record_start("export", describe_criteria(where), tenant=where.tenant)
     cursor = None
     while True:
         page = await store.runs.list(where, limit=BATCH_SIZE, cursor=cursor, oldest_first=True)
-        shown = [run for run in page if await guard.may_read(run)]
-        for start in range(0, len(shown), TOGETHER):
-            for one in await asyncio.gather(*(with_details(store, run) for run in shown[start : start + TOGETHER])):
-                yield one
+        readable = [run for run in page if await guard.may_read(run)]
+        for start in range(0, len(readable), MAX_CONCURRENT_LOADS):
+            for record in await asyncio.gather(
+                *(load_run_details(store, run) for run in readable[start : start + MAX_CONCURRENT_LOADS])
+            ):
+                yield record
         cursor = page.cursor
         if cursor is None:
             return
 
 
-async def with_details(store: Store, run: Run) -> dict[str, Any]:
+async def load_run_details(store: Store, run: Run) -> dict[str, Any]:
     attempts, history, [steps] = await asyncio.gather(
         store.runs.attempts(run.id), store.runs.history(run.id), store.steps.list_for_runs([run.id])
     )

@@ -1,4 +1,4 @@
-"""Checks the criteria by which callers choose runs, and makes a `RunFilter` of them."""
+"""Validate run selection criteria and convert them to a `RunFilter`."""
 
 from __future__ import annotations
 
@@ -6,29 +6,52 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypeAlias, TypedDict
+from typing import Any, TypeAlias, TypedDict, cast
 
 from actorjobs._jobs.policy import Guard
 from actorjobs._model.run import RunFilter, RunState
-from actorjobs._store.search.terms import parse_words
-from actorjobs.errors import InvalidOption
+from actorjobs._store.search.terms import parse_search_terms
+from actorjobs.errors import InvalidOption, describe
 
 MIN_RATE = 0.01
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _HUNDRED_YEARS = 100 * 365 * 86400
 
 States: TypeAlias = RunState | str | Sequence[RunState | str] | None
+"""A run state or its name, a sequence of states, or `None` for all states."""
 
 
 class Criteria(TypedDict, total=False):
-    """The criteria of `list` and the bulk operations. All are optional.
+    """The keyword arguments that select runs in lists, counts and bulk operations.
 
-    `job` may end with `*`: "mail*" stands for all jobs that begin with "mail". `search` has words, and phrases in
-    quotes. Each has to be in the job, the payload, the idempotency key, a tag or the last error; upper and lower case
-    are the same. `order_id:1042` also finds a field of the payload, at any depth. `payload` maps paths to texts:
-    {"order.id": "1042"}. `since` and `until` limit the time of acceptance. `replayed` is True for runs that were
-    replayed, False for the others. `error` is the id of an error group, or several. `jobs`, `queues` and `tenants`
-    have whole names."""
+    All criteria are optional, and a run must match every criterion that is given. Times
+    must be timezone-aware.
+
+    Attributes:
+        state: A state, or a sequence of states.
+        job: A job name. A trailing `*` matches a prefix, as in `"mail*"`.
+        jobs: Exact job names, any of which may match.
+        queue: A queue name.
+        queues: Exact queue names, any of which may match.
+        tenant: A tenant.
+        tenants: Exact tenants, any of which may match.
+        tag: A tag that the run must have.
+        since: The earliest dispatch time, inclusive.
+        until: The latest dispatch time, exclusive.
+        finished_since: The earliest finish time, inclusive.
+        parent: The ID of the run whose handler dispatched the run.
+        batch: The ID of the run's batch.
+        search: Up to 20 words or quoted phrases, at most 4,000 characters in total.
+            Each term must occur, ignoring case, in the job name, the payload, the
+            idempotency key, a tag or the last error. A term such as `order_id:1042`
+            also matches a payload field at any depth.
+        replayed: `True` for runs that have been replayed, `False` for all other runs.
+        error: The ID of an error group, or a sequence of IDs.
+        worker: The ID of the worker that claimed the run.
+        idempotency_key: The exact idempotency key.
+        payload: Payload values as strings, by dotted path, as in
+            `{"order.id": "1042"}`.
+    """
 
     state: States
     job: str | None
@@ -40,7 +63,7 @@ class Criteria(TypedDict, total=False):
     tag: str | None
     since: datetime | None
     until: datetime | None
-    ended_since: datetime | None
+    finished_since: datetime | None
     parent: str | None
     batch: str | None
     search: str | None
@@ -58,66 +81,66 @@ def run_filter(
     payload: Mapping[str, str] | None = None,
     **criteria: Any,
 ) -> RunFilter:
-    """A checked filter. `InvalidOption` for an unknown state or a time without a time zone."""
-    times: dict[str, Any] = {name: to_utc(name, criteria.pop(name, None)) for name in ("since", "until", "ended_since")}
-    lists: dict[str, Any] = {name: _names(name, criteria.pop(name, None)) for name in _LISTS}
+    """Build a validated filter, raising `InvalidOption` for an invalid criterion."""
+    times: dict[str, Any] = {
+        name: to_utc(name, criteria.pop(name, None)) for name in ("since", "until", "finished_since")
+    }
+    lists: dict[str, Any] = {name: _parse_names(name, criteria.pop(name, None)) for name in _LIST_CRITERIA}
     check_strings(**criteria)
     if criteria.get("job") == "*":
-        raise InvalidOption(
-            "job is '*', which every run would match: leave it out, or write how jobs begin, like mail*"
-        )
-    parse_words(criteria.get("search"))
+        raise InvalidOption("job='*' would match every run. Use a prefix such as 'mail*', or omit job.")
+    parse_search_terms(criteria.get("search"))
     if not (replayed is None or isinstance(replayed, bool)):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise InvalidOption("replayed is True, False or None")
+        raise InvalidOption(f"replayed must be True, False or None, got {type(replayed).__name__}.")
     for text in (*(payload or {}), *(payload or {}).values()):
         check_strings(payload=text)
-    return RunFilter(state=_states(state), replayed=replayed, payload=payload, **lists, **times, **criteria)
+    return RunFilter(state=_parse_states(state), replayed=replayed, payload=payload, **lists, **times, **criteria)
 
 
-_LISTS = ("jobs", "queues", "tenants", "error")
+_LIST_CRITERIA = ("jobs", "queues", "tenants", "error")
 
 
-def _names(criterion: str, given: Any) -> tuple[str, ...] | None:
-    """One name or several."""
-    if given is None:
+def _parse_names(criterion: str, value: Any) -> tuple[str, ...] | None:
+    """Normalize one name or an iterable of names to a tuple."""
+    if value is None:
         return None
-    is_one = isinstance(given, str) or not hasattr(given, "__iter__")
-    names: tuple[Any, ...] = (given,) if is_one else tuple(given)
+    is_single = isinstance(value, str) or not hasattr(value, "__iter__")
+    names: tuple[Any, ...] = (value,) if is_single else tuple(value)
     for name in names:
         check_strings(**{criterion: name})
     return names
 
 
-def check_strings(**words: object) -> None:
-    """`InvalidOption` unless each is a string or None."""
-    for name, word in words.items():
-        if word is not None and not isinstance(word, str):
-            raise InvalidOption(f"{name} is a string, not a value of type {type(word).__name__}")
+def check_strings(**values: object) -> None:
+    """Raise `InvalidOption` unless each argument is a string or `None`."""
+    for name, value in values.items():
+        if value is not None and not isinstance(value, str):
+            raise InvalidOption(f"{name} must be a string, got {type(value).__name__}.")
 
 
 def resolve_filter(where: RunFilter | None, criteria: Mapping[str, Any]) -> RunFilter:
-    """A checked filter from what a bulk operation was given: a `RunFilter` or single criteria."""
+    """Build a validated filter from either a `RunFilter` or keyword criteria."""
     if where is None:
         unknown = criteria.keys() - {field.name for field in fields(RunFilter)}
         if unknown:
-            raise InvalidOption(f"runs are not chosen by {sorted(unknown)[0]!r}: {', '.join(_CRITERIA)}")
+            raise InvalidOption(f"Unknown criterion {sorted(unknown)[0]!r}. Expected one of: {', '.join(_CRITERIA)}.")
         return run_filter(**criteria)
     if criteria:
-        raise InvalidOption("give a RunFilter or single criteria, not both")
+        raise InvalidOption("Pass either a RunFilter or keyword criteria, not both.")
     if not isinstance(where, RunFilter):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise InvalidOption(f"the filter is an aj.RunFilter, not a value of type {type(where).__name__}")
+        raise InvalidOption(f"The filter must be an aj.RunFilter, got {type(where).__name__}.")
     return run_filter(**{name: getattr(where, name) for name in _CRITERIA})
 
 
 async def authorize_filter(guard: Guard, criteria: Criteria) -> RunFilter:
-    """A checked filter. `PolicyDenied` unless these runs may be listed."""
+    """Build a validated filter, raising `PolicyDenied` if listing is denied."""
     where = resolve_filter(None, criteria)
     await guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
     return where
 
 
 def has_criteria(where: RunFilter) -> bool:
-    """Whether the filter excludes any run."""
+    """Return whether the filter has at least one non-empty criterion."""
     return any(getattr(where, name) not in (None, "", {}) for name in _CRITERIA)
 
 
@@ -125,45 +148,58 @@ _CRITERIA = tuple(field.name for field in fields(RunFilter))
 
 
 def to_utc(name: str, at: object) -> datetime | None:
-    """The time in UTC. `InvalidOption` without a time zone."""
+    """Convert a time to UTC, raising `InvalidOption` unless it is timezone-aware."""
     if at is None:
         return None
     if not isinstance(at, datetime) or at.tzinfo is None:
-        raise InvalidOption(f"{name} is a datetime with a time zone, like datetime.now(UTC) - timedelta(hours=1)")
+        raise InvalidOption(
+            f"{name} must be a datetime with a time zone, such as datetime.now(UTC) - timedelta(hours=1)."
+        )
     try:
         return at.astimezone(UTC)
     except OverflowError:
-        raise InvalidOption(f"{name} lies outside the years that can be compared") from None
+        raise InvalidOption(f"{name} is out of range. It must be between the years 1 and 9999 in UTC.") from None
 
 
-def parse_time(option: str, given: str, *, future: bool = False) -> datetime:
-    """A time written as ISO 8601 with a time zone, a day (UTC), "now", or how long ago; with `future` how long from
-    now. `InvalidOption` for anything else."""
-    number, unit = given[:-1], given[-1:]
+def parse_time(option: str, value: str, *, future: bool = False) -> datetime:
+    """Parse an absolute or relative time.
+
+    The accepted forms are ISO 8601 with a time zone, a date (midnight UTC), `now`,
+    `today`, `yesterday`, and a duration such as `2h`. A duration counts back from now,
+    or forward if `future` is set.
+
+    Returns:
+        A timezone-aware datetime.
+
+    Raises:
+        InvalidOption: The text has none of these forms.
+    """
+    number = value[:-1]
+    unit = value[-1:]
     if unit in _UNITS and number.isascii() and number.isdigit() and len(number) < 9:
         span = timedelta(seconds=min(int(number) * _UNITS[unit], _HUNDRED_YEARS))
         return datetime.now(UTC) + (span if future else -span)
-    if given == "now":
+    if value == "now":
         return datetime.now(UTC)
     today = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
-    if given in ("today", "yesterday"):
-        return today - timedelta(days=given == "yesterday")
+    if value in ("today", "yesterday"):
+        return today - timedelta(days=value == "yesterday")
     try:
-        at = datetime.fromisoformat(given)
-        if len(given) == len("2026-01-31"):
+        at = datetime.fromisoformat(value)
+        if len(value) == len("2026-01-31"):
             at = at.replace(tzinfo=UTC)
     except ValueError:
         at = None
     if at is None or at.tzinfo is None:
         raise InvalidOption(
-            f"{option} takes a time with its zone like 2026-01-31T12:00Z, a day like 2026-01-31, or how long "
-            f"{'from now' if future else 'ago'}, like 2h"
+            f"{option} must be a time with a time zone (2026-01-31T12:00Z), a date (2026-01-31), or a duration "
+            f"(2h means two hours {'from now' if future else 'ago'}), got {value[:64]!r}."
         )
     return at
 
 
 def parse_rate(text: str | None) -> float | None:
-    """Runs per second, written as `20` or `20/s`. `InvalidOption` for anything else."""
+    """Parse runs per second from `20` or `20/s`, raising `InvalidOption` if invalid."""
     if text is None:
         return None
     try:
@@ -171,15 +207,25 @@ def parse_rate(text: str | None) -> float | None:
     except ValueError:
         rate = 0.0
     if not MIN_RATE <= rate < math.inf:
-        raise InvalidOption(f"a rate is a number of runs per second, at least {MIN_RATE}, like 20 or 20/s")
+        raise InvalidOption(
+            f"The rate must be at least {MIN_RATE} runs per second, written as 20 or 20/s, got {text[:64]!r}."
+        )
     return rate
 
 
-def _states(given: States) -> tuple[RunState, ...] | None:
-    if given is None:
+def _parse_states(value: States) -> tuple[RunState, ...] | None:
+    if value is None:
         return None
-    words: Any = [given] if isinstance(given, str) else given
+    names: Any = [value] if isinstance(value, str) else value
     try:
-        return tuple(dict.fromkeys(RunState(word) for word in words))
+        return tuple(dict.fromkeys(RunState(name) for name in names))
     except (ValueError, TypeError):
-        raise InvalidOption(f"a state is one of {', '.join(RunState)}") from None
+        raise InvalidOption(f"state must be one of: {', '.join(RunState)}. Got {_describe_states(names)}.") from None
+
+
+def _describe_states(names: object) -> str:
+    """Describe the first invalid state name, for an error message."""
+    if not isinstance(names, Sequence):
+        return describe(names)
+    invalid = next((name for name in cast("Sequence[object]", names) if name not in tuple(RunState)), None)
+    return repr(invalid[:64]) if isinstance(invalid, str) else describe(invalid)

@@ -1,4 +1,4 @@
-"""Shows and changes limits, and pauses tenants: `runtime.limits`. Every process follows within a second."""
+"""Inspect and override limits, and pause tenants, through `runtime.limits`."""
 
 from __future__ import annotations
 
@@ -19,21 +19,43 @@ from actorjobs.errors import InvalidOption
 
 
 class Limits:
-    """The limits of this namespace.
+    """The API for inspecting and overriding limits, available as `runtime.limits`.
 
-    A key is what `list` shows, as in "crm-api" or "customer_id=42". "customer_id" stands for all customers.
-    "tenant=acme", "queue=emails" and "job=mail:send" work even if nothing declares such a limit.
+    A limit is identified by its key as shown by `list`, such as `"crm-api"` or
+    `"customer_id=42"`. A name without a value, such as `"customer_id"`, applies to
+    every key with that name. Keys of the form `"tenant=acme"`, `"queue=emails"` and
+    `"job=mail:send"` work even if the application declares no such limit.
+
+    Overrides are stored and recorded in the audit log. Every worker in the namespace
+    applies them within about a second. See `docs/jobs/limits.md`.
+
+    Example:
+        ```python
+        await runtime.limits.set("crm-api", rate=100, per=60)
+        await runtime.limits.pause("tenant=acme", reason="Data migration")
+        ```
     """
 
-    def __init__(self, core: Services, audit: Audit) -> None:
+    def __init__(self, services: Services, audit: Audit) -> None:
         self._audit = audit
-        self._context = core
-        self._store = core.store
+        self._services = services
+        self._store = services.store
 
     async def list(self, *, limit: int = 100) -> Sequence[LimitUsage]:
-        """The limits that are declared, set or used, those for which most runs wait first."""
-        await self._context.guard.runs()
-        return await self._store.limits.usage(most=check_integer(limit, "limit", low=1, high=10_000))
+        """List the limits that are declared, overridden or in use.
+
+        Args:
+            limit: The maximum number of limits to return, from 1 to 10,000.
+
+        Returns:
+            The limits with their usage, in descending order of waiting runs.
+
+        Raises:
+            InvalidOption: `limit` is out of range.
+            PolicyDenied: The policy does not allow listing all runs.
+        """
+        await self._services.guard.runs()
+        return await self._store.limits.usage(limit=check_integer(limit, "limit", low=1, high=10_000))
 
     async def set(
         self,
@@ -44,64 +66,134 @@ class Limits:
         per: Duration = 1.0,
         reason: str | None = None,
     ) -> LimitUsage:
-        """Let at most `concurrency` runs with this key work at once, and `rate` start in `per` seconds. None leaves
-        that as it is. This replaces the limits of the same kind that the application declares."""
+        """Override the concurrency limit, the rate limit, or both for a key.
+
+        An override replaces the limit of the same kind that the application declares.
+        At least one of `concurrency` and `rate` is required.
+
+        Args:
+            key: The limit key.
+            concurrency: The maximum number of concurrent runs, from 0 to 1,000,000.
+                `None` keeps the current value.
+            rate: The maximum number of runs that may start per period, from 1 to
+                1,000,000. `None` keeps the current value.
+            per: The period for `rate`, in seconds or as a `timedelta`, from 0.01
+                seconds to 31 days.
+            reason: An explanation to record with the change.
+
+        Returns:
+            The limit and its usage after the change.
+
+        Raises:
+            InvalidOption: An argument is invalid, or no limit has this name.
+            PolicyDenied: The policy denies the `pause` action for the key.
+        """
         if concurrency is None and rate is None:
-            raise InvalidOption("say what to set, concurrency or rate")
-        rule = Rule(
-            concurrency=None
-            if concurrency is None
-            else check_integer(concurrency, "concurrency", low=0, high=MAX_LIMIT),
-            rate=None
-            if rate is None
-            else (check_integer(rate, "rate", low=1, high=MAX_LIMIT), seconds(per, "per", low=0.01, high=MAX_PERIOD)),
-        )
-        return await self._change("set", key, lambda before: before.overridden_by(rule), reason, more=f" to {rule}")
+            raise InvalidOption("No limit was given. Pass concurrency, rate, or both.")
+        if concurrency is not None:
+            concurrency = check_integer(concurrency, "concurrency", low=0, high=MAX_LIMIT)
+        rate_limit = None
+        if rate is not None:
+            rate_limit = (
+                check_integer(rate, "rate", low=1, high=MAX_LIMIT),
+                seconds(per, "per", low=0.01, high=MAX_PERIOD),
+            )
+        rule = Rule(concurrency=concurrency, rate=rate_limit)
+        return await self._change("set", key, lambda current: current.overridden_by(rule), reason, suffix=f" to {rule}")
 
     async def pause(self, key: str, *, reason: str | None = None) -> LimitUsage:
-        """Start no more runs with this key. Those at work go on."""
-        return await self._change("pause", key, lambda before: replace(before, is_paused=True), reason)
+        """Stop starting runs with this key. Running runs continue.
+
+        Args:
+            key: The limit key.
+            reason: An explanation to record with the change.
+
+        Returns:
+            The limit and its usage after the change.
+
+        Raises:
+            InvalidOption: An argument is invalid, or no limit has this name.
+            PolicyDenied: The policy denies the `pause` action for the key.
+        """
+        return await self._change("pause", key, lambda current: replace(current, is_paused=True), reason)
 
     async def resume(self, key: str) -> LimitUsage:
-        """Start runs with this key again, also if a breaker has paused them. Its other limits hold as before."""
-        return await self._change("resume", key, lambda before: replace(before, is_paused=None), None, resume=True)
+        """Resume a paused key and close its circuit breaker.
+
+        Concurrency and rate limits, including overrides, still apply.
+
+        Args:
+            key: The limit key.
+
+        Returns:
+            The limit and its usage after the change.
+
+        Raises:
+            InvalidOption: An argument is invalid, or no limit has this name.
+            PolicyDenied: The policy denies the `pause` action for the key.
+        """
+        return await self._change("resume", key, lambda current: replace(current, is_paused=None), None, resume=True)
 
     async def clear(self, key: str) -> LimitUsage:
-        """Go back to what the application declares. This ends the pause of a breaker, too."""
-        return await self._change("clear", key, lambda before: Rule(), None, resume=True)
+        """Remove all overrides for a key and close its circuit breaker.
+
+        The limits that the application declares apply again.
+
+        Args:
+            key: The limit key.
+
+        Returns:
+            The limit and its usage after the change.
+
+        Raises:
+            InvalidOption: An argument is invalid, or no limit has this name.
+            PolicyDenied: The policy denies the `pause` action for the key.
+        """
+        return await self._change("clear", key, lambda current: Rule(), None, resume=True)
 
     async def _change(
         self,
-        act: str,
+        action: str,
         key: str,
         change: Callable[[Rule], Rule],
         reason: str | None,
         *,
         resume: bool = False,
-        more: str = "",
+        suffix: str = "",
     ) -> LimitUsage:
-        """`InvalidOption` for a key that no run could have."""
+        """Apply a change to a key's override, then audit and publish it.
+
+        Returns:
+            The key's usage after the change.
+
+        Raises:
+            InvalidOption: No run could have this key.
+        """
         check_strings(reason=reason)
         name, has_value, value = check_setting(key).partition("=")
         if has_value and not value.startswith("#"):
             key = limit_key(name, value)
-        await self._context.guard.limit(key)
-        known = {*DYNAMIC, *(limit_name(one.key) for one in await self._store.limits.usage(most=10_000))}
-        known.update(limit_name(one.key) for one in await self._store.limits.settings())
-        if name not in known:
-            raise InvalidOption(f"nothing has a limit {name!r}{did_you_mean(name, known)}")
+        await self._services.guard.limit(key)
+        limit_names = {*DYNAMIC, *(limit_name(entry.key) for entry in await self._store.limits.usage(limit=10_000))}
+        limit_names.update(limit_name(entry.key) for entry in await self._store.limits.settings())
+        if name not in limit_names:
+            raise InvalidOption(f"Unknown limit {name!r}.{did_you_mean(name, limit_names)}")
         await self._store.limits.set(key, change, reason, resume=resume)
-        told = f"{name}={OMITTED}" if has_value and name not in DYNAMIC else key  # such a value comes from payloads
+        # The value of a declared key comes from a payload, so keep it out of the audit
+        # log.
+        audited_key = f"{name}={OMITTED}" if has_value and name not in DYNAMIC else key
         await self._audit.record_done(
-            act, f"limit {told}{more}", reason=reason, tenant=value if name == "tenant" else None
+            action, f"limit {audited_key}{suffix}", reason=reason, tenant=value if name == "tenant" else None
         )
-        settings = {one.key: one.rule for one in await self._store.limits.settings()}
-        self._store.limits.partitions.settings = settings  # at once here, and within a second elsewhere
-        self._context.notifier.wake()
-        self._context.events.setting_changed(
+        settings = {entry.key: entry.rule for entry in await self._store.limits.settings()}
+        # Apply the change in this process immediately. Other processes see it at their
+        # next poll.
+        self._store.limits.partitions.settings = settings
+        self._services.notifier.wake()
+        self._services.events.setting_changed(
             "limit_changed", key=key, rule=str(settings.get(key, "as declared")), reason=reason
         )
-        [use] = await self._store.limits.usage([key]) or [
+        [usage] = await self._store.limits.usage([key]) or [
             LimitUsage(key=key, rule=Rule(), is_full=False, available_at=None, running=0, waiting=0, is_set=False)
         ]
-        return use
+        return usage

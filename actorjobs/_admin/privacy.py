@@ -1,4 +1,4 @@
-"""Finds, exports and erases the data of one person: `runtime.privacy`."""
+"""Find, export and erase a data subject's data through `runtime.privacy`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from actorjobs._admin.audit import Audit
-from actorjobs._admin.export import with_details
+from actorjobs._admin.export import load_run_details
 from actorjobs._admin.filters import check_strings
 from actorjobs._engine.services import Services
 from actorjobs._jobs.context import current_context
@@ -20,70 +20,126 @@ from actorjobs._jobs.policy import Action
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Run, RunState
 from actorjobs._store.admin.data_subject import DataSubject
-from actorjobs._store.admin.privacy import PAGE, DataLocation, Kind, Search
+from actorjobs._store.admin.privacy import PAGE_SIZE, DataLocation, Kind, Search
 from actorjobs._support.validation import check_number
 from actorjobs._worker.results import Results
 from actorjobs.errors import ContextMissing, InvalidOption, RunNotFound
 
 WAIT_SECONDS: Final = 30.0
-MOST_ROUNDS: Final = 4
-"""The application may go on dispatching runs for the person."""
-CANCELED: Final = "its data is being erased"
+MAX_ROUNDS: Final = 4
+"""The limit on erasure passes, since the application may keep dispatching runs."""
+CANCEL_REASON: Final = "its data is being erased"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PersonalData:
-    """What was found of a person. `similar` has the value only as a part of a longer word, and is neither exported nor
-    erased. After an erasure, `problems` says what is left of `places` and what to do about it."""
+    """The result of a search for, or an erasure of, a data subject's data.
+
+    Attributes:
+        locations: The records that contain the subject's data.
+        similar: The records that contain a searched value only as a substring of a
+            longer word. They are neither exported nor erased.
+        errors: After an erasure, a message for each part that could not be erased, with
+            the action to take.
+        is_erased: Whether an erasure was performed and completed without errors.
+    """
 
     locations: Sequence[DataLocation]
     similar: Sequence[DataLocation] = ()
     errors: Sequence[str] = ()
     is_erased: bool = False
-    """Whether this was an erasure, and nothing is left."""
 
     @property
     def counts(self) -> dict[str, int]:
-        """The number of places by kind, as in `{"run": 3, "schedule": 1}`."""
-        return dict(Counter(place.kind for place in self.locations))
+        """The number of locations by kind, as in `{"run": 3, "schedule": 1}`."""
+        return dict(Counter(location.kind for location in self.locations))
 
 
 class Privacy:
-    """The data of one person in this namespace.
+    """The API for GDPR export and erasure requests, available as `runtime.privacy`.
 
-    `where` is `"payload.email=ada@example.com"`, or `"text=+49 30 123456"` for a value that is in no field. Several are
-    for one person with several values: each is enough. A number or a value of under 8 characters is looked for only in
-    its field, any other value in all texts. With `tenant`, only what belongs to this tenant is looked at.
+    A data subject is identified by conditions. Use `"payload.email=ada@example.com"`
+    for a payload field, or `"text=+49 30 123456"` for a value of at least 4 characters
+    that has no field. Several conditions describe one subject, and a record needs to
+    match only one of them.
 
-    Each call reads the whole store, in short transactions. `InvalidOption` for a wrong condition. `PolicyDenied` unless
-    the policy allows `read`, and `delete` for an erasure, both for the runs as a whole and for each that is found.
-    `EncryptionKeyMissing` if something cannot be searched. The run whose handler makes the call is left out.
+    A field value that is a number or shorter than 8 characters is matched only in that
+    field, unless it is an email address. Any other value is matched in all stored text.
+
+    Each call scans the whole namespace in short transactions. The policy is checked
+    once for the search as a whole, and again for each run that is found. When called
+    from a handler, the handler's own run is excluded. See `docs/security/gdpr.md`.
+
+    Example:
+        ```python
+        result = await runtime.privacy.erase(
+            "payload.email=ada@example.com", confirm=True, reason="Ticket 4711"
+        )
+        assert result.is_erased, result.errors
+        ```
     """
 
-    def __init__(self, core: Services, audit: Audit, *, results: Results) -> None:
+    def __init__(self, services: Services, audit: Audit, *, results: Results) -> None:
         self._results = results
         self._audit = audit
-        self._store = core.store
-        self._guard = core.guard
-        self._events = core.events
+        self._store = services.store
+        self._guard = services.guard
+        self._events = services.events
 
     async def find(self, *where: str, tenant: str | None = None) -> PersonalData:
-        """Where the person's data is."""
+        """Find the records that contain a data subject's data.
+
+        Args:
+            *where: One or more conditions that identify the data subject.
+            tenant: Search only the data of this tenant.
+
+        Returns:
+            The matching records, and the records that only contain a similar value.
+
+        Raises:
+            InvalidOption: A condition or the tenant is invalid.
+            PolicyDenied: The policy denies the `read` action.
+            EncryptionKeyMissing: A stored value cannot be decrypted for the search.
+        """
         search = await self._search(DataSubject(where), tenant, "read")
-        return PersonalData(locations=[*search.locations.values()], similar=[*search.similar.values()])
+        return PersonalData(locations=list(search.locations.values()), similar=list(search.similar.values()))
 
     async def export(
         self, *where: str, tenant: str | None = None, reason: str | None = None, by: str = "code"
     ) -> AsyncIterator[dict[str, Any]]:
-        """Each place as a dict with the fields of `Place`, and `texts`: pairs of a column and its text, for the columns
-        in `found_in`. A run also has what `runs.export` gives. Secrets are not masked. The export is put on record."""
-        search = await self._search(_person(where, reason, by), tenant, "read")
-        await self._note("privacy export", search, reason, by)
-        for place in search.locations.values():
-            texts = [one for one in await self._store.privacy.texts(place) if one[0] in place.found_in]
-            with suppress(RunNotFound):  # it was deleted meanwhile
-                run = await self._store.runs.get(place.id) if place.kind == "run" else None
-                yield {**asdict(place), "texts": texts, **({} if run is None else await with_details(self._store, run))}
+        """Export a data subject's data, and record the export in the audit log.
+
+        Secrets are not redacted.
+
+        Args:
+            *where: One or more conditions that identify the data subject.
+            tenant: Search only the data of this tenant.
+            reason: An explanation for the audit log, such as a ticket number.
+            by: The name to record as the principal. In the audit log, a name set with
+                `acting_as` takes precedence.
+
+        Yields:
+            One dictionary per record, with the fields of `DataLocation` and `texts`, a
+            list of `(column, text)` pairs for the columns in `found_in`. The dictionary
+            for a run also has the keys described in `Runs.export`.
+
+        Raises:
+            InvalidOption: An argument is invalid, or `reason` or `by` identifies the
+                subject.
+            PolicyDenied: The policy denies the `read` action.
+            EncryptionKeyMissing: A stored value cannot be decrypted for the search.
+        """
+        search = await self._search(_parse_subject(where, reason, by), tenant, "read")
+        await self._record_audit_entry("privacy export", search, reason, by)
+        for location in search.locations.values():
+            texts = [pair for pair in await self._store.privacy.texts(location) if pair[0] in location.found_in]
+            with suppress(RunNotFound):  # The run was deleted after the search.
+                run = await self._store.runs.get(location.id) if location.kind == "run" else None
+                yield {
+                    **asdict(location),
+                    "texts": texts,
+                    **({} if run is None else await load_run_details(self._store, run)),
+                }
 
     async def erase(
         self,
@@ -94,82 +150,126 @@ class Privacy:
         by: str = "code",
         wait: float = WAIT_SECONDS,
     ) -> PersonalData:
-        """Delete the person's runs and schedules, and remove the person from all else. Without `confirm=True` it
-        changes nothing, and returns what it would erase.
+        """Erase a data subject's data, or preview the erasure.
 
-        Running runs are canceled, and get `wait` seconds to end. The erasure is put on record with `by`, `reason` and
-        the number of runs found, without the values. If it has `problems`, or after `StoreUnavailable`, call it again.
+        This deletes the subject's runs and schedules, and removes the subject from all
+        other records. Running runs are canceled first. The audit log records `by`,
+        `reason` and the number of runs found, but not the subject's values.
+
+        Args:
+            *where: One or more conditions that identify the data subject.
+            tenant: Search only the data of this tenant.
+            confirm: Must be `True` to erase anything. Otherwise, the method only
+                returns what it would erase.
+            reason: An explanation for the audit log, such as a ticket number.
+            by: The name to record as the principal. In the audit log, a name set with
+                `acting_as` takes precedence.
+            wait: The total time to wait for canceled runs to finish, from 0 to 86,400
+                seconds.
+
+        Returns:
+            The records that were found. If `errors` is not empty, the erasure is
+            incomplete. Resolve the errors and call the method again.
+
+        Raises:
+            InvalidOption: An argument is invalid, or `reason` or `by` identifies the
+                subject.
+            PolicyDenied: The policy denies the `read` or `delete` action.
+            EncryptionKeyMissing: A stored value cannot be decrypted for the search.
+            StoreUnavailable: The store is unavailable. Call the method again to finish.
         """
         check_number(wait, "wait", low=0, high=86400)
-        person = _person(where, reason, by)
-        search = await self._search(person, tenant, "delete")
-        found, similar = dict(search.locations), [*search.similar.values()]
+        subject = _parse_subject(where, reason, by)
+        search = await self._search(subject, tenant, "delete")
+        locations = dict(search.locations)
+        similar = list(search.similar.values())
         if confirm is not True:
-            return PersonalData(locations=[*found.values()], similar=similar)
-        await self._note("privacy erase", search, reason, by)  # first, so that nothing is erased without a record
-        problems = list[str | None]()
-        for rounds_left in reversed(range(MOST_ROUNDS)):
+            return PersonalData(locations=list(locations.values()), similar=similar)
+        # Write the audit entry first, so that nothing is erased without a record.
+        await self._record_audit_entry("privacy erase", search, reason, by)
+        errors: list[str | None] = []
+        for rounds_left in reversed(range(MAX_ROUNDS)):
             running = await self._erase(search)
-            began = time.monotonic()
-            have_ended = all(await asyncio.gather(*(self._results.wait_until_finished(one, wait) for one in running)))
-            wait = max(wait - (time.monotonic() - began), 0.0)
-            if not running and not any(map(_makes_more, search.locations.values())):
+            started = time.monotonic()
+            all_finished = all(
+                await asyncio.gather(*(self._results.wait_until_finished(run_id, wait) for run_id in running))
+            )
+            wait = max(wait - (time.monotonic() - started), 0.0)
+            if not running and not any(map(_can_dispatch, search.locations.values())):
                 break
-            if not (have_ended and rounds_left):
-                why = f"runs are still at work, such as {running[0]}" if running else "new runs keep coming"
-                problems.append(f"{why}: erase again when that has ended")
+            if not (all_finished and rounds_left):
+                if running:
+                    errors.append(
+                        f"Some runs, such as {running[0]}, are still running. Erase again once they have finished."
+                    )
+                else:
+                    errors.append("New runs are still being dispatched. Erase again once that has stopped.")
                 break
-            search = await self._search(person, tenant, "delete", own=search.own)
-            found = search.locations | found
-        for page in _pages([place for place in found.values() if place.kind == "audit entry"]):
-            problems.append(await self._store.privacy.erase_in_audit_log(page))
-        problems.append(await self._store.privacy.wipe(erased=bool(found)))
-        left = [*dict.fromkeys(filter(None, problems))]
-        return PersonalData(locations=[*found.values()], similar=similar, errors=left, is_erased=not left)
+            search = await self._search(subject, tenant, "delete", subject_runs=search.subject_runs)
+            locations = search.locations | locations
+        for page in _paginate([location for location in locations.values() if location.kind == "audit entry"]):
+            errors.append(await self._store.privacy.erase_in_audit_log(page))
+        errors.append(await self._store.privacy.wipe(erased=bool(locations)))
+        unique_errors = list(dict.fromkeys(filter(None, errors)))
+        return PersonalData(
+            locations=list(locations.values()), similar=similar, errors=unique_errors, is_erased=not unique_errors
+        )
 
     async def _search(
-        self, person: DataSubject, tenant: str | None, action: Action, own: set[str] | None = None
+        self, subject: DataSubject, tenant: str | None, action: Action, subject_runs: set[str] | None = None
     ) -> Search:
-        search = Search(person=person, tenant=None if tenant is None else check_tenant(tenant), own=own or set())
+        search = Search(
+            subject=subject, tenant=None if tenant is None else check_tenant(tenant), subject_runs=subject_runs or set()
+        )
         actions: set[Action] = {"read", action}
-        for one in actions:
-            await self._guard.batch(one, tenant)
+        for required in actions:
+            await self._guard.batch(required, tenant)
         await self._store.privacy.search(search)
-        with suppress(ContextMissing):  # a job that erases must not cancel itself
+        # A job that performs the erasure must not cancel itself.
+        with suppress(ContextMissing):
             search.locations.pop(("run", current_context().run_id), None)
-        for page in _pages(_of(search, "run")) if self._guard.is_on else ():
-            for run in await self._runs(page):
-                for one in actions:
-                    await self._guard.run(one, run)
+        for page in _paginate(_select(search, "run")) if self._guard.is_enabled else ():
+            for run in await self._fetch_runs(page):
+                for required in actions:
+                    await self._guard.run(required, run)
         return search
 
-    async def _note(self, act: str, search: Search, reason: str | None, by: str) -> None:
-        target, runs = f"one person, by {search.person.names}", len(_of(search, "run"))
-        tenant = None if search.person.is_in(search.tenant or "") else search.tenant
-        await self._audit.record_start(act, target, by=by, tenant=tenant, runs=runs, reason=reason)
+    async def _record_audit_entry(self, action: str, search: Search, reason: str | None, by: str) -> None:
+        target = f"data subject, by {search.subject.names}"
+        runs = len(_select(search, "run"))
+        tenant = None if search.subject.appears_in(search.tenant or "") else search.tenant
+        await self._audit.record_start(action, target, by=by, tenant=tenant, runs=runs, reason=reason)
 
     async def _erase(self, search: Search) -> list[str]:
-        """Erase what was found, except in the audit trail. Returns the runs that are at work, and were canceled."""
-        for page in _pages(_of(search, "schedule", "batch")):  # first, because they make runs
+        """Erase all matches except audit entries.
+
+        Running runs cannot be deleted, so they are canceled and left for the next pass.
+
+        Returns:
+            The IDs of the canceled runs.
+        """
+        # Erase schedules and batches first, because they dispatch runs.
+        for page in _paginate(_select(search, "schedule", "batch")):
             await self._store.privacy.erase(search, page)
-        # A run may be found only by its source. So that goes last, and stays while the run does.
-        running, kept = list[str](), set[str | None]()
-        for page in _pages(_of(search, "run")[::-1]):
-            runs = await self._runs(page)
+        # A run may be discoverable only through its source run, so delete the source
+        # last and keep it for as long as the derived run exists.
+        running: list[str] = []
+        kept: set[str | None] = set()
+        for page in _paginate(_select(search, "run")[::-1]):
+            runs = await self._fetch_runs(page)
             busy = {run.id for run in runs if run.state is RunState.RUNNING and run.corruption is None}
-            for place in page:
-                if place.id in busy or place.id in kept:
-                    kept.add(place.source)
+            for location in page:
+                if location.id in busy or location.id in kept:
+                    kept.add(location.source)
             running += await self._delete([run for run in runs if run.id not in kept])
             running += await self._cancel([run.id for run in runs if run.id in kept and run.state not in TERMINAL])
-        for page in _pages(
-            _of(search, "limit key", "limit setting", "queue", "operation")
-        ):  # last: they may hold runs back
+        # Erase these records last, because they may be keeping runs from starting.
+        for page in _paginate(_select(search, "limit key", "limit setting", "queue", "operation")):
             await self._store.privacy.erase(search, page)
         return running
 
     async def _delete(self, runs: Sequence[Run]) -> Sequence[str]:
-        """Delete these runs, and cancel those that are running. Returns the ids of the latter."""
+        """Delete the runs, cancel any that are running, and return the canceled IDs."""
         ids = [run.id for run in runs]
         deleted = dict(zip(ids, await self._store.runs.delete_many(ids, fail_batches=False), strict=True))
         for run in runs:
@@ -178,35 +278,43 @@ class Privacy:
         return await self._cancel([run.id for run in runs if not deleted[run.id]])
 
     async def _cancel(self, run_ids: Sequence[str]) -> Sequence[str]:
-        for run in await self._store.runs.cancel_many(run_ids, CANCELED, None) if run_ids else ():
+        for run in await self._store.runs.cancel_many(run_ids, CANCEL_REASON, None) if run_ids else ():
             if run is not None:
                 event = "cancel_requested" if run.state is RunState.RUNNING else "canceled"
-                self._events.run_changed(event, run, reason=CANCELED)
+                self._events.run_changed(event, run, reason=CANCEL_REASON)
         return run_ids
 
-    async def _runs(self, places: Sequence[DataLocation]) -> list[Run]:
-        """Those of these runs that still exist."""
-        return [run for run in await self._store.runs.get_each([one.id for one in places]) if isinstance(run, Run)]
+    async def _fetch_runs(self, locations: Sequence[DataLocation]) -> list[Run]:
+        """Fetch the runs at these locations, skipping any that have been deleted."""
+        return [
+            run
+            for run in await self._store.runs.get_each([location.id for location in locations])
+            if isinstance(run, Run)
+        ]
 
 
-def _person(where: Sequence[str], reason: str | None, by: str) -> DataSubject:
+def _parse_subject(where: Sequence[str], reason: str | None, by: str) -> DataSubject:
     check_strings(reason=reason, by=by)
-    person = DataSubject(where)
+    subject = DataSubject(where)
     if any(
-        person.is_in(text, is_key=True) or person.may_be_in(text, only_distinct=True) for text in (reason or "", by)
+        subject.appears_in(text, is_key=True) or subject.may_appear_in(text, only_distinct=True)
+        for text in (reason or "", by)
     ):
-        raise InvalidOption("reason and by stay on record, so they must not name the person: give a ticket's number")
-    return person
+        raise InvalidOption(
+            "reason and by are kept in the audit log, so they must not identify the data subject. "
+            "Use a ticket number instead."
+        )
+    return subject
 
 
-def _makes_more(place: DataLocation) -> bool:
-    """Whether it may have made runs since it was found."""
-    return place.kind in ("schedule", "batch") or (place.kind == "run" and place.state not in TERMINAL)
+def _can_dispatch(location: DataLocation) -> bool:
+    """Return whether the record may have dispatched runs since it was found."""
+    return location.kind in ("schedule", "batch") or (location.kind == "run" and location.state not in TERMINAL)
 
 
-def _of(search: Search, *kinds: Kind) -> list[DataLocation]:
-    return [place for place in search.locations.values() if place.kind in kinds]
+def _select(search: Search, *kinds: Kind) -> list[DataLocation]:
+    return [location for location in search.locations.values() if location.kind in kinds]
 
 
-def _pages(places: Sequence[DataLocation]) -> Iterator[Sequence[DataLocation]]:
-    return (places[start : start + PAGE] for start in range(0, len(places), PAGE))
+def _paginate(locations: Sequence[DataLocation]) -> Iterator[Sequence[DataLocation]]:
+    return (locations[start : start + PAGE_SIZE] for start in range(0, len(locations), PAGE_SIZE))

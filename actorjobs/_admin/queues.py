@@ -1,4 +1,4 @@
-"""Pauses, resumes and scales queues: `runtime.queues`. Every process follows within a second."""
+"""Pause, resume and scale queues through `runtime.queues`."""
 
 from __future__ import annotations
 
@@ -14,57 +14,123 @@ from actorjobs.errors import UnknownQueue
 
 
 class Queues:
-    """The queues of this namespace."""
+    """The API for inspecting and controlling queues, available as `runtime.queues`.
 
-    def __init__(self, core: Services, audit: Audit) -> None:
+    Changes are stored and recorded in the audit log. Every worker in the namespace
+    applies them within about a second.
+
+    Example:
+        ```python
+        await runtime.queues.pause("emails", reason="Provider outage")
+        await runtime.queues.scale("exports", 4)
+        ```
+    """
+
+    def __init__(self, services: Services, audit: Audit) -> None:
         self._audit = audit
-        self._context = core
-        self._store = core.store
+        self._services = services
+        self._store = services.store
 
     async def _check(self, name: str) -> None:
-        """`UnknownQueue` for a name that does not exist, so that a typing error does not look like a paused queue.
-        `PolicyDenied` unless the policy allows it."""
+        """Check that the queue exists and may be changed.
+
+        Without this check, pausing a misspelled queue would appear to succeed.
+
+        Raises:
+            UnknownQueue: The queue does not exist.
+            PolicyDenied: The policy does not allow the change.
+        """
         check_queue_name(name)
-        await self._context.guard.queue(name)
-        declared = self._context.registry.queue_names
+        await self._services.guard.queue(name)
+        declared = self._services.registry.queue_names
         if name in declared:
             return
-        known = [queue.name for queue in await self._store.queues.list()]
-        if name not in known:
-            raise UnknownQueue(f"there is no queue {name!r}{did_you_mean(name, [*known, *declared])}")
+        stored = [queue.name for queue in await self._store.queues.list()]
+        if name not in stored:
+            hint = did_you_mean(name, [*stored, *declared])
+            raise UnknownQueue(f"Unknown queue {name!r}.{hint} Run `actorjobs queues list` to see the queues.")
 
     async def list(self) -> Sequence[QueueInfo]:
-        """All queues that were declared or have runs, with the numbers of runs that wait and run."""
-        await self._context.guard.runs()
+        """List all queues that have been declared or contain runs.
+
+        Returns:
+            The queues with their settings and their numbers of waiting and running
+            runs.
+
+        Raises:
+            PolicyDenied: The policy does not allow listing all runs.
+        """
+        await self._services.guard.runs()
         return await self._store.queues.list()
 
     async def pause(self, name: str, *, reason: str | None = None) -> QueueInfo:
-        """Start no more runs of this queue. Running ones go on."""
+        """Stop starting runs from a queue.
+
+        Running runs continue, and new runs can still be dispatched to the queue.
+
+        Args:
+            name: The name of the queue.
+            reason: An explanation to record with the change.
+
+        Returns:
+            The queue after the change.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+            UnknownQueue: The queue does not exist.
+            PolicyDenied: The policy denies the `pause` action for the queue.
+        """
         check_strings(reason=reason)
         await self._check(name)
         await self._store.queues.set(name, is_paused=True, reason=reason)
-        self._context.events.setting_changed("queue_paused", name, reason=reason)
+        self._services.events.setting_changed("queue_paused", name, reason=reason)
         await self._audit.record_done("pause", f"queue {name}", reason=reason)
-        return await self._counted(name)
+        return await self._fetch_info(name)
 
     async def resume(self, name: str) -> QueueInfo:
-        """Start runs of this queue again."""
+        """Resume a paused queue.
+
+        Args:
+            name: The name of the queue.
+
+        Returns:
+            The queue after the change.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+            UnknownQueue: The queue does not exist.
+            PolicyDenied: The policy denies the `pause` action for the queue.
+        """
         await self._check(name)
         await self._store.queues.set(name, is_paused=False)
-        self._context.events.setting_changed("queue_resumed", name)
+        self._services.events.setting_changed("queue_resumed", name)
         await self._audit.record_done("resume", f"queue {name}")
-        return await self._counted(name)
+        return await self._fetch_info(name)
 
     async def scale(self, name: str, concurrency: int | None) -> QueueInfo:
-        """Set how many runs of this queue each process performs at once. None means as declared by the application."""
+        """Override the concurrency of a queue.
+
+        Args:
+            name: The name of the queue.
+            concurrency: The maximum number of concurrent runs per worker process, from
+                1 to 10,000. `None` restores the value that the application declares.
+
+        Returns:
+            The queue after the change.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+            UnknownQueue: The queue does not exist.
+            PolicyDenied: The policy denies the `pause` action for the queue.
+        """
         await self._check(name)
         if concurrency is not None:
             check_concurrency(concurrency)
         await self._store.queues.set(name, concurrency=concurrency or 0)
-        self._context.events.setting_changed("queue_scaled", name, concurrency=concurrency)
-        await self._audit.record_done("scale", f"queue {name} to {concurrency or 'what is declared'}")
-        return await self._counted(name)
+        self._services.events.setting_changed("queue_scaled", name, concurrency=concurrency)
+        await self._audit.record_done("scale", f"queue {name} to {concurrency or 'the declared concurrency'}")
+        return await self._fetch_info(name)
 
-    async def _counted(self, name: str) -> QueueInfo:
-        """The queue with its numbers of runs."""
+    async def _fetch_info(self, name: str) -> QueueInfo:
+        """Fetch the queue with its run counts."""
         return next(queue for queue in await self._store.queues.list() if queue.name == name)

@@ -1,4 +1,4 @@
-"""Reads and manages runs: `runtime.runs`."""
+"""Inspect and manage runs through `runtime.runs`."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from actorjobs._admin.audit import Audit
 from actorjobs._admin.bulk import Bulk, BulkOptions, BulkResult, ItemResult, build_plan, exclude_replayed
 from actorjobs._admin.diagnostics.explain import (
     Explanation,
+    describe_last_error,
     explain,
     get_status,
-    last_error,
     load_details,
     load_snapshot,
 )
@@ -44,7 +44,7 @@ from actorjobs._jobs.dispatch.request import run_failed_error
 from actorjobs._jobs.options.spec import check_text
 from actorjobs._jobs.policy import Action
 from actorjobs._jobs.steps.names import MAX_NAME_LENGTH, check_step_name, step_error_note
-from actorjobs._jobs.steps.values import message_text
+from actorjobs._jobs.steps.values import encode_message
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import (
     Accepted,
@@ -55,10 +55,11 @@ from actorjobs._model.run import (
     RunFilter,
     RunState,
     StepRecord,
-    in_trace,
+    describe_state,
     is_run_id,
     new_traceparent,
     parse_batch_id,
+    with_inherited_trace,
 )
 from actorjobs._model.tracestate import Member, with_member
 from actorjobs._model.transaction import Transaction
@@ -83,35 +84,46 @@ from actorjobs.errors import (
 
 LIST_LIMIT = 100
 MAX_PAGE_SIZE = 1000
-LONGEST_FILLING_SECONDS = 5.0
-LONGEST_SEARCH_SECONDS = 60.0
-MOST_COUNTED = 20_000
+MAX_FILL_SECONDS = 5.0
+MAX_SEARCH_SECONDS = 60.0
+MAX_COUNTED_RUNS = 20_000
 UNIQUE_SUFFIX_LENGTH = 12
-"""So many random characters have one run only, so the search for it ends there."""
-MOST_NAMED = 3
-"""Runs that an error names."""
-LONGEST_FIND_SECONDS = 10.0
+"""The ID suffix length that is assumed unique, so a search stops at one match."""
+MAX_AMBIGUOUS_MATCHES = 3
+"""The maximum number of runs listed in the error for an ambiguous ID suffix."""
+MAX_FIND_SECONDS = 10.0
 EVENT_POLL_SECONDS = 0.1
 
-LONGEST_HOLD_SECONDS = 3600.0
-"""If the process that retries the runs of a batch dies, the batch goes on after this time."""
+MAX_HOLD_SECONDS = 3600.0
+"""The time after which `hold_batch` expires, in case its process has died."""
 
-MOST_EXPLAINED = 10
-"""How many time-outs are explained in full at the same time."""
+MAX_CONCURRENT_EXPLANATIONS = 10
+"""The maximum number of full explanations built concurrently for `wait` timeouts."""
 
-TOGETHER = 50
-"""Replays that are dispatched at the same time."""
+MAX_CONCURRENT_REPLAYS = 50
 
 
-_ENDING = re.compile(r"[0-9a-f-]{4,36}")
+_ID_SUFFIX = re.compile(r"[0-9a-f-]{4,36}")
 
 
 class Runs:
-    """The runs of this namespace. Ids are strings. `RunNotFound` for one that does not exist."""
+    """The API for inspecting and managing runs, available as `runtime.runs`.
+
+    All methods are scoped to the runtime's namespace, and changes are recorded in the
+    audit log. Any method that accesses the store raises `StoreUnavailable` if the store
+    is unreachable.
+
+    Example:
+        ```python
+        for run in await runtime.runs.list(state="dead_lettered", job="mail:*"):
+            print(run.id, run.errors[-1].message)
+        await runtime.runs.retry_many(job="mail:*", rate=20, reason="SMTP is back")
+        ```
+    """
 
     def __init__(
         self,
-        core: Services,
+        services: Services,
         audit: Audit,
         *,
         accept: Callable[[Envelope], Awaitable[Accepted]],
@@ -119,29 +131,40 @@ class Runs:
         results: Results,
         resolver: DependencyResolver,
     ) -> None:
-        self._context = core
-        self._store = core.store
-        self._clock = core.clock
-        self._registry = core.registry
-        self._guard = core.guard
-        self._events = core.events
+        self._services = services
+        self._store = services.store
+        self._clock = services.clock
+        self._registry = services.registry
+        self._guard = services.guard
+        self._events = services.events
         self._accept = accept
         self._audit = audit
-        self._bulk = Bulk(core, audit)
+        self._bulk = Bulk(services, audit)
         self._loop = portal_loop()
-        self._explaining = 0
-        self._held = set[str]()
-        """Batches whose runs are being retried."""
-        self._reads = GroupCommit[str, Run]("reads of runs", partial(core.store.runs.get_each, for_all=True))
-        """One query for all who ask at the same time. Thousands of waiters would otherwise take all connections."""
+        self._active_explanations = 0
+        self._held_batches: set[str] = set()
+        """The IDs of the batches whose runs are being retried or replayed."""
+        self._reads = GroupCommit[str, Run]("reads of runs", partial(services.store.runs.get_each, for_all=True))
+        """Merges concurrent reads, so that waiters cannot exhaust the connections."""
         self._send = send
         self._results = results
         self._resolver = resolver
 
     async def get(self, run_id: str) -> Run:
-        """The run in its present state."""
+        """Fetch the current state of a run.
+
+        Args:
+            run_id: The ID of the run.
+
+        Returns:
+            A snapshot of the run.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            PolicyDenied: The policy does not allow reading the run.
+        """
         run = await self._reads.put(str(run_id))
-        if self._guard.is_on:
+        if self._guard.is_enabled:
             await self._guard.run("read", run)
         return run
 
@@ -153,100 +176,217 @@ class Runs:
         search_seconds: float | None = None,
         **criteria: Unpack[Criteria],
     ) -> RunPage:
-        """One page of runs, newest first. `since` and `until` limit the time of acceptance.
+        """List one page of runs, newest first.
 
-        `page.cursor` asks for the next page. A search takes about `search_seconds`, by default one, so a page may be
-        short or empty although more runs follow. The end is reached when the cursor is None.
+        The search is time-limited, so a page can be short or empty even though more
+        runs match. Keep requesting pages until `page.cursor` is `None`.
+
+        Args:
+            limit: The maximum number of runs on the page, from 1 to 1,000.
+            cursor: The `cursor` of the previous page, or `None` for the first page.
+            search_seconds: The approximate time limit for the search, from 0 to 60
+                seconds. Defaults to 1 second.
+            **criteria: The filter criteria. See `Criteria`.
+
+        Returns:
+            The matching runs that the policy allows reading, and the next cursor.
+
+        Raises:
+            InvalidOption: An argument or a criterion is invalid.
+            PolicyDenied: The policy does not allow listing these runs.
         """
         check_integer(limit, "limit", low=1, high=MAX_PAGE_SIZE)
-        _check_seconds(search_seconds)
+        _check_search_seconds(search_seconds)
         where = await authorize_filter(self._guard, criteria)
 
-        async def load(number: int, after: str | None) -> RunPage:
-            return await self._store.runs.list(where, limit=number, cursor=after, seconds=search_seconds)
+        async def load(size: int, after: str | None) -> RunPage:
+            return await self._store.runs.list(where, limit=size, cursor=after, seconds=search_seconds)
 
         async def keep(runs: Sequence[Run]) -> Sequence[Run]:
             return [run for run in runs if await self._guard.may_read(run)]
 
-        return await (filter_page(load, keep, limit, cursor) if self._guard.is_on else load(limit, cursor))
+        return await (filter_page(load, keep, limit, cursor) if self._guard.is_enabled else load(limit, cursor))
 
     async def count_by_state(self, **criteria: Unpack[Criteria]) -> Mapping[RunState, int]:
-        """The number of runs in each of the eight states."""
+        """Count the matching runs in each state.
+
+        Args:
+            **criteria: The filter criteria. See `Criteria`.
+
+        Returns:
+            The exact count for each of the eight states, including those with no runs.
+
+        Raises:
+            InvalidOption: A criterion is unknown or invalid.
+            PolicyDenied: The policy does not allow listing these runs.
+        """
         return await self._store.runs.count_by_state(await authorize_filter(self._guard, criteria))
 
     async def counts(self, *, search_seconds: float | None = None, **criteria: Unpack[Criteria]) -> RunCounts:
-        """How many runs match, by state, queue, job and tenant, for menus of filters. It counts the newest 20,000, or
-        as many as it finds in about `search_seconds`, by default one."""
-        _check_seconds(search_seconds)
+        """Count the matching runs by state, queue, job and tenant.
+
+        This is intended for filter menus. It counts at most the newest 20,000 runs, and
+        stops earlier if it reaches the time limit.
+
+        Args:
+            search_seconds: The approximate time limit, from 0 to 60 seconds. Defaults
+                to 1 second.
+            **criteria: The filter criteria. See `Criteria`.
+
+        Returns:
+            The counts. `is_exact` is `False` if counting stopped early.
+
+        Raises:
+            InvalidOption: A criterion is unknown or invalid.
+            PolicyDenied: The policy does not allow listing these runs.
+        """
+        _check_search_seconds(search_seconds)
         return await self._store.runs.counts(
-            await authorize_filter(self._guard, criteria), most=MOST_COUNTED, seconds=search_seconds
+            await authorize_filter(self._guard, criteria), limit=MAX_COUNTED_RUNS, seconds=search_seconds
         )
 
-    async def find(self, ending: str) -> str:
-        """The id of the run whose id ends with these characters, at least four. Lists show the last twelve. A whole id
-        is returned as it is.
+    async def find(self, suffix: str) -> str:
+        """Resolve an ID suffix to a full run ID.
 
-        `RunNotFound` if there is none. `InvalidOption` if there are several, or if ten seconds are not enough to look
-        at all runs: it begins with the newest.
+        Lists of runs show the last 12 characters of each ID. The search starts with the
+        newest run and takes at most about 10 seconds.
+
+        Args:
+            suffix: At least the last 4 characters of the ID. A full ID is returned
+                unchanged, without checking that the run exists.
+
+        Returns:
+            The full ID.
+
+        Raises:
+            RunNotFound: No run has an ID with this suffix.
+            InvalidOption: Several runs match, or the search timed out.
         """
-        check_strings(ending=ending)
-        if is_run_id(ending):
-            return ending
-        characters = ending.lower()
-        if _ENDING.fullmatch(characters):
-            is_sure = len(characters) >= UNIQUE_SUFFIX_LENGTH
-            most = 1 if is_sure else MOST_NAMED
-            ids, is_whole = await self._store.runs.find_by_suffix(characters, most=most, seconds=LONGEST_FIND_SECONDS)
-            known = await self._store.runs.get_each(ids)
-            found = [run.id for run in known if isinstance(run, Run) and await self._guard.may_read(run)]
-            if len(found) > 1:
-                raise InvalidOption(f"several runs end with {ending}: {', '.join(found)}. Give more characters")
-            is_over = is_whole or (is_sure and bool(ids))
-            if not is_over:
-                raise InvalidOption(f"there are too many runs to find one by {ending}: give the whole id")
-            if found:
-                return found[0]
-        return (await self.get(ending)).id  # a damaged run may have any id
+        check_strings(suffix=suffix)
+        if is_run_id(suffix):
+            return suffix
+        suffix = suffix.lower()
+        if _ID_SUFFIX.fullmatch(suffix):
+            is_unique = len(suffix) >= UNIQUE_SUFFIX_LENGTH
+            max_matches = 1 if is_unique else MAX_AMBIGUOUS_MATCHES
+            ids, is_complete = await self._store.runs.find_by_suffix(
+                suffix, limit=max_matches, seconds=MAX_FIND_SECONDS
+            )
+            candidates = await self._store.runs.get_each(ids)
+            matches = [run.id for run in candidates if isinstance(run, Run) and await self._guard.may_read(run)]
+            if len(matches) > 1:
+                raise InvalidOption(
+                    f"Several run IDs end with {suffix}: {', '.join(matches)}. Provide more characters."
+                )
+            is_conclusive = is_complete or (is_unique and bool(ids))
+            if not is_conclusive:
+                raise InvalidOption(f"There are too many runs to search for the suffix {suffix}. Provide the full ID.")
+            if matches:
+                return matches[0]
+        # A corrupt run can have an ID of any form.
+        return (await self.get(suffix)).id
 
     async def explain(self, run_id: str, *, only: Callable[[Run], bool] | None = None) -> Explanation:
-        """Why the run is not running, with all reasons; or where it runs, or how it ended. With `only`, the reasons
-        name no other runs than those for which it is true."""
+        """Explain why a run is waiting, where it is running, or how it finished.
+
+        Args:
+            run_id: The ID of the run.
+            only: A predicate that restricts which other runs the explanation may
+                mention.
+
+        Returns:
+            The status of the run and all the reasons for it.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            PolicyDenied: The policy does not allow reading the run.
+        """
         run = await self.get(run_id)
 
         async def may_see(other: Run) -> bool:
             return (only is None or only(other)) and await self._guard.may_read(other)
 
-        is_open = only is None and not self._guard.is_on
-        known = await load_details(
-            self._store, run, await load_snapshot(self._store, [run]), None if is_open else may_see
+        is_unrestricted = only is None and not self._guard.is_enabled
+        snapshot = await load_details(
+            self._store, run, await load_snapshot(self._store, [run]), None if is_unrestricted else may_see
         )
-        return explain(run, known)
+        return explain(run, snapshot)
 
     async def statuses(self, runs: Iterable[Run]) -> dict[str, str]:
-        """The verdicts of `explain` on these runs, by id. The store is asked as often for a thousand runs as for
-        one."""
-        runs = [*runs]
-        known = await load_snapshot(self._store, runs)
-        return {run.id: get_status(run, known) for run in runs}
+        """Compute the status that `explain` would report for each run.
+
+        The number of queries does not depend on the number of runs.
+
+        Args:
+            runs: The runs, for example a page from `list`.
+
+        Returns:
+            The statuses by run ID.
+        """
+        runs = list(runs)
+        snapshot = await load_snapshot(self._store, runs)
+        return {run.id: get_status(run, snapshot) for run in runs}
 
     async def attempts(self, run_id: str) -> Sequence[Attempt]:
-        """All attempts in order. The last one has the outcome `running` while the run runs."""
+        """List the attempts of a run.
+
+        Args:
+            run_id: The ID of the run.
+
+        Returns:
+            The attempts, oldest first. While the run is running, the last attempt has
+            the outcome `running`.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            PolicyDenied: The policy does not allow reading the run.
+        """
         await self._check_allowed("read", run_id)
         return await self._store.runs.attempts(run_id)
 
     async def history(self, run_id: str) -> Sequence[HistoryEntry]:
-        """Everything that happened to the run, in order."""
+        """Fetch the history of a run.
+
+        Args:
+            run_id: The ID of the run.
+
+        Returns:
+            The dispatch, the start and end of each attempt, and events such as a
+            cancellation, in chronological order.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            PolicyDenied: The policy does not allow reading the run.
+        """
         await self._check_allowed("read", run_id)
         return await self._store.runs.history(run_id)
 
     async def cancel(self, run_id: str, *, reason: str | None = None, by: str | None = None) -> Run:
-        """End a waiting run at once, or ask a running one to end. A finished run stays as it is."""
+        """Cancel a run.
+
+        A waiting run is canceled immediately. For a running run, this requests
+        cancellation and returns without waiting. A finished run is left unchanged.
+
+        Args:
+            run_id: The ID of the run.
+            reason: An explanation to record with the change.
+            by: The name to record as the principal. In the audit log, a name set with
+                `acting_as` takes precedence.
+
+        Returns:
+            The run after the change.
+
+        Raises:
+            InvalidOption: `reason` or `by` is not a string.
+            RunNotFound: The run does not exist.
+            PolicyDenied: The policy denies the `cancel` action.
+        """
         check_strings(reason=reason, by=by)
         before = await self._store.runs.get(run_id)
         await self._guard.run("cancel", before)
         run = await self._store.runs.cancel(run_id, reason, by)
         if (before.state, before.cancel_requested_at) != (run.state, run.cancel_requested_at):
-            _note_cancel(self._events, run, reason, by)
+            _publish_cancellation(self._events, run, reason, by)
             await self._audit.record_for_run(run, "cancel", reason=reason, by=by)
         return run
 
@@ -259,23 +399,41 @@ class Runs:
         by: str | None = None,
         **options: Unpack[BulkOptions],
     ) -> BulkResult:
-        """Cancel all runs that match, oldest first. Without a state: those that wait or run.
+        """Cancel all matching runs, oldest first.
 
-        Takes a filter or the criteria of `list`. Without any criterion it needs `everything=True`. `rate=` limits the
-        runs per second, `dry_run=True` only counts. After `StoreUnavailable`, what was done stays done: call it again.
+        Unless `state` is given, this selects waiting and running runs.
+
+        Args:
+            filter: The runs to select, as an alternative to keyword criteria.
+            reason: An explanation to record with the change.
+            by: The name to record as the principal. In the audit log, a name set with
+                `acting_as` takes precedence.
+            **options: The filter criteria and the options of the operation, such as
+                `rate` and `dry_run`. See `BulkOptions`.
+
+        Returns:
+            The numbers of matched, changed and skipped runs, and the first failures.
+
+        Raises:
+            InvalidOption: An argument is invalid, `state` includes a state that the
+                operation does not apply to, or there is no criterion and `everything`
+                is not `True`.
+            PolicyDenied: The policy does not allow listing these runs.
+            StoreUnavailable: The store is unavailable. Changes made so far are kept, so
+                call the method again to finish.
         """
         check_strings(reason=reason, by=by)
-        live = frozenset(RunState) - TERMINAL
-        how = build_plan(filter, options, possible=live, default=live)
+        unfinished = frozenset(RunState) - TERMINAL
+        plan = build_plan(filter, options, possible=unfinished, default=unfinished)
 
-        async def act(group: Sequence[Run]) -> Sequence[ItemResult]:
-            answers = await self._store.runs.cancel_many([run.id for run in group], reason, by)
-            for run in answers:
+        async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
+            results = await self._store.runs.cancel_many([run.id for run in group], reason, by)
+            for run in results:
                 if run is not None:
-                    _note_cancel(self._events, run, reason, by)
-            return [run is not None for run in answers]
+                    _publish_cancellation(self._events, run, reason, by)
+            return [run is not None for run in results]
 
-        return await self._bulk.run("cancel", how, act, reason=reason, by=by)
+        return await self._bulk.run("cancel", plan, apply, reason=reason, by=by)
 
     async def replay(
         self,
@@ -286,8 +444,33 @@ class Runs:
         payload: Any = None,
         from_step: str | None = None,
     ) -> RunHandle[Any]:
-        """Dispatch the same job again as a new run with `replay_of`. `payload` replaces the old one. With `from_step`,
-        the new run has the results of the steps before that one."""
+        """Dispatch a copy of a run as a new run.
+
+        The new run has its own ID, attempts and history, and its `replay_of` refers to
+        the original. The idempotency key is not copied. To continue the original run
+        instead, use `retry`.
+
+        Args:
+            run_id: The ID of the original run.
+            delay: How long to wait before the new run is due, in seconds or as a
+                `timedelta`.
+            reason: An explanation, stored in the audit log and in the new run's `meta`
+                as `replay_reason`.
+            payload: A payload to use instead of the original. The job must be
+                registered in this process.
+            from_step: The step to restart from. The new run reuses the results of all
+                earlier steps.
+
+        Returns:
+            A handle for the new run.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            InvalidOption: An argument is invalid, or the run has no step `from_step`.
+            UnknownJob: `payload` is given, but the job is not registered.
+            PayloadInvalid: `payload` is not valid for the job.
+            PolicyDenied: The policy denies the `replay` action.
+        """
         new_id = await self.replay_run(run_id, delay=delay, reason=reason, payload=payload, from_step=from_step)
         return self.handle(new_id, (await self._store.runs.get(new_id)).job)
 
@@ -301,32 +484,59 @@ class Runs:
         from_step: str | None = None,
         only_if: RunState | None = None,
     ) -> str:
-        """The same. Returns the id of the new run. `RunStateConflict` unless the old run is in the state `only_if`, if
-        given, and was not replayed."""
-        again = await self._store.runs.envelope(run_id)
+        """Replay a run like `replay`, optionally only if it is in a given state.
+
+        Args:
+            run_id: The ID of the original run.
+            delay: How long to wait before the new run is due, in seconds or as a
+                `timedelta`.
+            reason: An explanation, stored in the audit log and in the new run's `meta`
+                as `replay_reason`.
+            payload: A payload to use instead of the original. The job must be
+                registered in this process.
+            from_step: The step to restart from. The new run reuses the results of all
+                earlier steps.
+            only_if: Replay the run only if it is in this state and has not been
+                replayed before.
+
+        Returns:
+            The ID of the new run.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            RunStateConflict: The `only_if` condition is not met.
+            InvalidOption: An argument is invalid, or the run has no step `from_step`.
+            UnknownJob: `payload` is given, but the job is not registered.
+            PayloadInvalid: `payload` is not valid for the job.
+            PolicyDenied: The policy denies the `replay` action.
+        """
+        original = await self._store.runs.envelope(run_id)
         changes: dict[str, Any] = {"replay_if": only_if, "replay_from": from_step}
-        if again.retry is not None:  # retries by hand have added to `max_attempts`
-            changes["max_attempts"] = again.retry["attempts"]
-        elif again.job in self._registry.jobs:
-            changes["max_attempts"] = self._registry.jobs[again.job].retry.attempts
+        # Manual retries increase `max_attempts`, so restore it from the retry policy.
+        if original.retry is not None:
+            changes["max_attempts"] = original.retry["attempts"]
+        elif original.job in self._registry.jobs:
+            changes["max_attempts"] = self._registry.jobs[original.job].retry.attempts
         await self._check_step(run_id, from_step)
-        if again.traceparent is not None:
-            changes["tracestate"] = with_member(again.tracestate, Member("link", {"replay_of": again.traceparent}))
+        if original.traceparent is not None:
+            changes["tracestate"] = with_member(
+                original.tracestate, Member("link", {"replay_of": original.traceparent})
+            )
         check_strings(reason=reason)
         if delay is not None:
             changes["delay"] = seconds(delay, "delay")
         if payload is not None:
-            definition = self._registry.jobs[again.job]
+            definition = self._registry.jobs[original.job]
             changes |= {"payload": definition.encode_payload(payload), "version": definition.version}
-            changes["after"] = tuple(after.model_copy(update={"input_fields": None}) for after in again.after)
+            changes["after"] = tuple(after.model_copy(update={"input_fields": None}) for after in original.after)
         if reason is not None:
-            changes["meta"] = again.meta | {"replay_reason": clip(reason, LIMITS.error_message)}
-        asked = in_trace(again.model_copy(update=changes), new_traceparent(again.traceparent))
-        if self._guard.is_on:
-            await self._guard.run("replay", await self._store.runs.get(run_id), asked)
-        new_id = (await self._accept(asked)).run_id
-        target = f"run {run_id} of {again.job}, as run {new_id}" + ("" if payload is None else " with another payload")
-        await self._audit.record_done("replay", target, runs=1, reason=reason, tenant=again.tenant)
+            changes["meta"] = original.meta | {"replay_reason": clip(reason, LIMITS.error_message)}
+        envelope = with_inherited_trace(original.model_copy(update=changes), new_traceparent(original.traceparent))
+        if self._guard.is_enabled:
+            await self._guard.run("replay", await self._store.runs.get(run_id), envelope)
+        new_id = (await self._accept(envelope)).run_id
+        target = f"run {run_id} of {original.job}, as run {new_id}" + ("" if payload is None else " with a new payload")
+        await self._audit.record_done("replay", target, runs=1, reason=reason, tenant=original.tenant)
         return new_id
 
     async def replay_many(
@@ -338,15 +548,37 @@ class Runs:
         reason: str | None = None,
         **options: Unpack[BulkOptions],
     ) -> BulkResult:
-        """Replay all finished runs that match, oldest first. Without a state: dead letters. Runs that were replayed
-        before are left out unless you say `replayed=True`. Other options as for `cancel_many`."""
+        """Replay all matching finished runs, oldest first.
+
+        Unless `state` is given, this selects dead-lettered runs. Runs that have already
+        been replayed are excluded. Pass `replayed=True` to select those runs instead.
+
+        Args:
+            filter: The runs to select, as an alternative to keyword criteria.
+            delay: How long to wait before each new run is due, in seconds or as a
+                `timedelta`.
+            reason: An explanation to record with the change.
+            **options: The filter criteria and the options of the operation, such as
+                `rate` and `dry_run`. See `BulkOptions`.
+
+        Returns:
+            The numbers of matched, changed and skipped runs, and the first failures.
+
+        Raises:
+            InvalidOption: An argument is invalid, `state` includes a state that the
+                operation does not apply to, or there is no criterion and `everything`
+                is not `True`.
+            PolicyDenied: The policy does not allow listing these runs.
+            StoreUnavailable: The store is unavailable. Changes made so far are kept, so
+                call the method again to finish.
+        """
         seconds(0.0 if delay is None else delay, "delay")
         check_strings(reason=reason)
-        how = exclude_replayed(build_plan(filter, options, possible=TERMINAL, default={RunState.DEAD_LETTERED}))
+        plan = exclude_replayed(build_plan(filter, options, possible=TERMINAL, default={RunState.DEAD_LETTERED}))
 
-        async def one(run: Run) -> ItemResult:
-            # Somebody else may replay or retry the same runs at this moment.
-            only_if = None if how.where.replayed else run.state
+        async def replay_one(run: Run) -> ItemResult:
+            # Another caller may be replaying or retrying the same runs concurrently.
+            only_if = None if plan.where.replayed else run.state
             try:
                 await self.replay_run(run.id, delay=delay, reason=reason, only_if=only_if)
             except StoreUnavailable:
@@ -357,14 +589,16 @@ class Runs:
                 return error
             return True
 
-        async def act(group: Sequence[Run]) -> Sequence[ItemResult]:
-            fates: list[ItemResult] = []
-            for start in range(0, len(group), TOGETHER):
-                fates += await asyncio.gather(*(one(run) for run in group[start : start + TOGETHER]))
-            return fates
+        async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
+            results: list[ItemResult] = []
+            for start in range(0, len(group), MAX_CONCURRENT_REPLAYS):
+                results += await asyncio.gather(
+                    *(replay_one(run) for run in group[start : start + MAX_CONCURRENT_REPLAYS])
+                )
+            return results
 
-        async with self.hold_batch(how.where.batch):
-            return await self._bulk.run("replay", how, act, reason=reason)
+        async with self.hold_batch(plan.where.batch):
+            return await self._bulk.run("replay", plan, apply, reason=reason)
 
     async def retry_many(
         self,
@@ -375,43 +609,98 @@ class Runs:
         by: str | None = None,
         **options: Unpack[BulkOptions],
     ) -> BulkResult:
-        """Retry all runs that match, oldest first. Without a state: those dead-lettered, canceled or expired. Runs that
-        were replayed are left out unless you say `replayed=True`. Options as for `cancel_many`. A unique run fails if
-        another run has its place."""
-        check_strings(reason=reason, by=by)
-        how = exclude_replayed(build_plan(filter, options, possible=REOPENABLE, default=REOPENABLE))
+        """Retry all matching runs, oldest first.
 
-        async def act(group: Sequence[Run]) -> Sequence[ItemResult]:
-            answers = await self._store.runs.reopen_many([run.id for run in group], reason, by)
-            for run in answers:
+        Unless `state` is given, this selects dead-lettered, canceled and expired runs.
+        Runs that have been replayed are excluded. Pass `replayed=True` to select those
+        runs instead. A unique run is reported as a failure if another run holds its
+        unique key.
+
+        Args:
+            filter: The runs to select, as an alternative to keyword criteria.
+            reason: An explanation to record with the change.
+            by: The name to record as the principal. In the audit log, a name set with
+                `acting_as` takes precedence.
+            **options: The filter criteria and the options of the operation, such as
+                `rate` and `dry_run`. See `BulkOptions`.
+
+        Returns:
+            The numbers of matched, changed and skipped runs, and the first failures.
+
+        Raises:
+            InvalidOption: An argument is invalid, `state` includes a state that the
+                operation does not apply to, or there is no criterion and `everything`
+                is not `True`.
+            PolicyDenied: The policy does not allow listing these runs.
+            StoreUnavailable: The store is unavailable. Changes made so far are kept, so
+                call the method again to finish.
+        """
+        check_strings(reason=reason, by=by)
+        plan = exclude_replayed(build_plan(filter, options, possible=REOPENABLE, default=REOPENABLE))
+
+        async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
+            results = await self._store.runs.reopen_many([run.id for run in group], reason, by)
+            for run in results:
                 if isinstance(run, Run):
                     self._events.run_changed("reopened", run, reason=reason, by=by)
-            return [answer if isinstance(answer, Exception) else answer is not None for answer in answers]
+            return [result if isinstance(result, Exception) else result is not None for result in results]
 
-        async with self.hold_batch(how.where.batch):
-            return await self._bulk.run("retry", how, act, reason=reason, by=by)
+        async with self.hold_batch(plan.where.batch):
+            return await self._bulk.run("retry", plan, apply, reason=reason, by=by)
 
     @asynccontextmanager
     async def hold_batch(self, batch: str | None) -> AsyncGenerator[None]:
-        """Let a batch neither end nor call anything before this block does: it may retry the runs in many steps."""
+        """Keep a batch from finishing or dispatching callbacks during the block.
+
+        Retrying the runs of a batch can take many transactions, and the batch must not
+        react to the intermediate states. If the process dies, the hold expires after
+        one hour.
+
+        Args:
+            batch: The ID of the batch, or `None` to hold nothing.
+
+        Yields:
+            Nothing. The hold is released when the block exits.
+        """
         batch_id = None if batch is None else parse_batch_id(batch)
-        if batch_id is None or batch_id in self._held:
+        if batch_id is None or batch_id in self._held_batches:
             yield
             return
-        self._held.add(batch_id)
+        self._held_batches.add(batch_id)
         try:
-            await self._store.batches.hold(batch_id, LONGEST_HOLD_SECONDS)
+            await self._store.batches.hold(batch_id, MAX_HOLD_SECONDS)
             yield
         finally:
-            self._held.discard(batch_id)
+            self._held_batches.discard(batch_id)
             await self._store.batches.hold(batch_id, 0)
             self._resolver.schedule_check(batch_ids=[batch_id])
 
     async def retry(
         self, run_id: str, *, reason: str | None = None, by: str | None = None, from_step: str | None = None
     ) -> Run:
-        """Give a dead-lettered, canceled or expired run the attempts that were left, or one more. `RunStateConflict`
-        otherwise. With `from_step` it does that step and all after it again."""
+        """Requeue a dead-lettered, canceled or expired run.
+
+        The run keeps its ID, history and completed steps. It gets its remaining
+        attempts, or one more attempt if it has none left.
+
+        Args:
+            run_id: The ID of the run.
+            reason: An explanation to record with the change.
+            by: The name to record as the principal. In the audit log, a name set with
+                `acting_as` takes precedence.
+            from_step: The step to restart from. That step and all later steps are
+                executed again.
+
+        Returns:
+            The run after the change.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            RunStateConflict: The run is not dead-lettered, canceled or expired.
+            DuplicateRun: Another run holds the unique key of this run.
+            InvalidOption: An argument is invalid, or the run has no step `from_step`.
+            PolicyDenied: The policy denies the `retry` action.
+        """
         check_strings(reason=reason, by=by)
         await self._check_allowed("retry", run_id)
         await self._check_step(run_id, from_step)
@@ -421,18 +710,42 @@ class Runs:
         return run
 
     async def _check_step(self, run_id: str, name: str | None) -> None:
-        """`InvalidOption` unless the run has done this step, or has failed in it."""
-        if name is None or name in {one.name for one in await self.steps(run_id)}:
+        """Raise `InvalidOption` unless the run recorded this step or failed in it."""
+        if name is None or name in {step.name for step in await self.steps(run_id)}:
             return
         if not any(step_error_note(name) in error.stack for error in (await self.get(run_id)).errors):
-            raise InvalidOption(f"run {run_id} has no step {name!r}: `actorjobs runs show {run_id}` lists its steps")
+            raise InvalidOption(
+                f"Run {run_id} has no step {name!r}. Use `actorjobs runs show {run_id}` to list its steps."
+            )
 
     async def reschedule(self, run_id: str, run_at: datetime, *, by: str | None = None) -> Run:
-        """Change when a waiting run becomes due. `RunStateConflict` unless it waits."""
+        """Change when a waiting run is due.
+
+        A blocked run stops waiting for its dependencies, and a run that is suspended in
+        `ctx.sleep` resumes at the new time.
+
+        Args:
+            run_id: The ID of the run.
+            run_at: The new due time, with a time zone. A time in the past means now.
+            by: The name to record as the principal. In the audit log, a name set with
+                `acting_as` takes precedence.
+
+        Returns:
+            The run after the change.
+
+        Raises:
+            InvalidOption: `run_at` is not a timezone-aware `datetime`.
+            RunNotFound: The run does not exist.
+            RunStateConflict: The run is not waiting.
+            DuplicateRun: The run was blocked, and another run holds its unique key.
+            PolicyDenied: The policy denies the `reschedule` action.
+        """
         check_strings(by=by)
         due = to_utc("run_at", run_at)
         if due is None:
-            raise InvalidOption("reschedule needs a moment: datetime.now(UTC) + timedelta(hours=1)")
+            raise InvalidOption(
+                "run_at must be a datetime, got None. Pass a time such as datetime.now(UTC) + timedelta(hours=1)."
+            )
         await self._check_allowed("reschedule", run_id)
         run = await self._store.runs.reschedule(run_id, due, by)
         self._events.run_changed("rescheduled", run, by=by)
@@ -448,38 +761,84 @@ class Runs:
         by: str | None = None,
         **options: Unpack[BulkOptions],
     ) -> BulkResult:
-        """Make all runs that match due at another time, or now without `run_at`, oldest first. Without a state: those
-        that wait for their next attempt. Runs that wait for others are skipped. Limits, pauses and the places of unique
-        runs hold as before. Options as for `cancel_many`."""
+        """Change when all matching waiting runs are due, oldest first.
+
+        Unless `state` is given, this selects retrying runs. Blocked runs are skipped.
+        Limits, pauses and unique keys still apply.
+
+        Args:
+            filter: The runs to select, as an alternative to keyword criteria.
+            run_at: The new due time, with a time zone. Defaults to now.
+            by: The name to record as the principal. In the audit log, a name set with
+                `acting_as` takes precedence.
+            **options: The filter criteria and the options of the operation, such as
+                `rate` and `dry_run`. See `BulkOptions`.
+
+        Returns:
+            The numbers of matched, changed and skipped runs, and the first failures.
+
+        Raises:
+            InvalidOption: An argument is invalid, `state` includes a state that the
+                operation does not apply to, or there is no criterion and `everything`
+                is not `True`.
+            PolicyDenied: The policy does not allow listing these runs.
+            StoreUnavailable: The store is unavailable. Changes made so far are kept, so
+                call the method again to finish.
+        """
         check_strings(by=by)
         due = to_utc("run_at", run_at)
-        how = build_plan(filter, options, possible=WAITING, default={RunState.RETRYING})
+        plan = build_plan(filter, options, possible=WAITING, default={RunState.RETRYING})
 
-        async def act(group: Sequence[Run]) -> Sequence[ItemResult]:
-            answers = await self._store.runs.reschedule_many([run.id for run in group], due, by)
-            for run in answers:
+        async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
+            results = await self._store.runs.reschedule_many([run.id for run in group], due, by)
+            for run in results:
                 if isinstance(run, Run):
                     self._events.run_changed("rescheduled", run, by=by)
-            return [answer if isinstance(answer, Exception) else answer is not None for answer in answers]
+            return [result if isinstance(result, Exception) else result is not None for result in results]
 
-        return await self._bulk.run("reschedule", how, act, by=by)
+        return await self._bulk.run("reschedule", plan, apply, by=by)
 
     async def send(
         self, run_id: str, name: str, value: Any = None, *, key: str | None = None, tx: Transaction | None = None
     ) -> None:
-        """Send a message to a run: `ctx.wait_for(name, ...)` returns it, now or later. Of several messages with one
-        `key` the run gets the first. With `tx` it is sent when that transaction commits. `RunStateConflict` if the run
-        is over; `PayloadInvalid` if the message does not fit what the job declares as `messages`; `InvalidOption` for a
-        key that is no text of 1 to 255 characters."""
+        """Send a message to a run, which receives it with `ctx.wait_for`.
+
+        The message is stored, so it can be sent before the run starts waiting.
+
+        Args:
+            run_id: The ID of the run.
+            name: The name that the handler passes to `ctx.wait_for`, at most 100
+                characters.
+            value: The content of the message. It must be JSON-serializable, or match
+                the type that the job declares in `messages`.
+            key: An idempotency key of 1 to 255 characters. If several messages have the
+                same key, the run receives only the first.
+            tx: A transaction of the application. The message is sent when it commits.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            RunStateConflict: The run has finished.
+            PayloadInvalid: `value` does not match the declared type.
+            InvalidOption: `name` or `key` is invalid, or the job declares `messages`
+                and `name` is not among them.
+            PolicyDenied: The policy denies the `read` or `send` action.
+
+        Example:
+            ```python
+            await runtime.runs.send(run_id, "decision", {"approved": True})
+            ```
+        """
         try:
-            message = await self._message(run_id, name, value, key)
+            message = await self._build_message(run_id, name, value, key)
         except RunNotFound:
             if tx is None:
                 raise
-            message = await self._message(run_id, name, value, key, await self._store.steps.get_run_in(run_id, tx))
+            message = await self._build_message(
+                run_id, name, value, key, await self._store.steps.get_run_in(run_id, tx)
+            )
         queue = await (self._send(message) if tx is None else self._store.steps.send_in(message, tx))
         if queue is not None and tx is None:
-            self._context.notifier.notify(queue)
+            self._services.notifier.notify(queue)
         elif queue is not None:
             self._events.due_in(tx, queue)
         await self._audit.record_message(message.run_id, name, tx)
@@ -487,46 +846,91 @@ class Runs:
     def send_sync(
         self, run_id: str, name: str, value: Any = None, *, key: str | None = None, tx: Transaction | None = None
     ) -> None:
-        """`send` from another thread than the event loop's. `tx` is a synchronous transaction."""
+        """Send a message to a run from synchronous code.
+
+        This is the blocking version of `send` and raises the same errors. Do not call
+        it from the event loop's thread.
+
+        Args:
+            run_id: The ID of the run.
+            name: The name that the handler passes to `ctx.wait_for`.
+            value: The content of the message.
+            key: An idempotency key of 1 to 255 characters.
+            tx: A synchronous transaction. The message is sent when it commits.
+        """
         if tx is None:
             run_on_loop(self._loop, lambda: self.send(run_id, name, value, key=key))
             return
-        make = partial(self._message, run_id, name, value, key)
+        build = partial(self._build_message, run_id, name, value, key)
         try:
-            message = run_on_loop(self._loop, make)
+            message = run_on_loop(self._loop, build)
         except RunNotFound:
-            message = run_on_loop(self._loop, partial(make, self._store.steps.get_run_sync(run_id, tx)))
-        if (queue := self._store.steps.send_sync(message, tx)) is not None:
+            message = run_on_loop(self._loop, partial(build, self._store.steps.get_run_sync(run_id, tx)))
+        queue = self._store.steps.send_sync(message, tx)
+        if queue is not None:
             self._events.due_in(tx, queue)
         self._audit.record_message_sync(message.run_id, name, tx)
 
-    async def _message(self, run_id: str, name: str, value: Any, key: str | None, run: Run | None = None) -> Message:
-        """The message, if the run may get it. The run is read only if something depends on its job or its tenant. Give
-        `run` for one that the caller has dispatched and not committed yet."""
-        check_step_name(check_text(name, "the name of a message", MAX_NAME_LENGTH))
+    async def _build_message(
+        self, run_id: str, name: str, value: Any, key: str | None, run: Run | None = None
+    ) -> Message:
+        """Validate, authorize and encode a message.
+
+        The run is fetched only if there is a policy or some job declares `messages`.
+        Pass `run` if the caller has dispatched the run but not yet committed it.
+
+        Returns:
+            The message, ready to be stored.
+
+        Raises:
+            InvalidOption: The job declares its messages, and `name` is not one of them.
+        """
+        check_step_name(check_text(name, "the message name", MAX_NAME_LENGTH))
         if key is not None:
             check_text(key, "key", 255)
         declared: Mapping[str, TypeCodec] = {}
-        if self._guard.is_on or any(one.messages for one in self._registry.jobs.values()):
+        if self._guard.is_enabled or any(job.messages for job in self._registry.jobs.values()):
             run = run or await self._reads.put(str(run_id))
             await self._guard.run("read", run)
             await self._guard.run("send", run)
             definition = self._registry.jobs.get(run.job)
             declared = {} if definition is None else definition.messages
             if declared and name not in declared:
-                raise InvalidOption(f"{run.job} waits for no message {name!r}, only for {', '.join(declared)}")
-        kind = declared.get(name)
-        text = message_text(value) if kind is None else kind.encode(kind.conform(value))[1]
+                raise InvalidOption(
+                    f"Job {run.job} does not declare the message {name!r}. Expected one of: {', '.join(declared)}."
+                )
+        codec = declared.get(name)
+        text = encode_message(value) if codec is None else codec.encode(codec.conform(value))[1]
         return Message(run_id=str(run_id), name=name, value=text, key=key)
 
     async def steps(self, run_id: str) -> Sequence[StepRecord]:
-        """What a run has done in steps, and what it waits for, in the order in which that was recorded."""
+        """List the durable steps of a run, including any that it is waiting on.
+
+        Args:
+            run_id: The ID of the run.
+
+        Returns:
+            The steps in the order in which they were recorded.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            PolicyDenied: The policy does not allow reading the run.
+        """
         run = await self.get(run_id)
-        [found] = await self._store.steps.list_for_runs([run.id])
-        return [*found.values()]
+        [records] = await self._store.steps.list_for_runs([run.id])
+        return list(records.values())
 
     async def delete(self, run_id: str) -> None:
-        """Delete the run and its attempts. `RunStateConflict` while it runs."""
+        """Delete a run with its attempts, steps and history.
+
+        Args:
+            run_id: The ID of the run.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            RunStateConflict: The run is running. Cancel it first.
+            PolicyDenied: The policy denies the `delete` action.
+        """
         run = await self._store.runs.get(run_id)
         await self._guard.run("delete", run)
         await self._store.runs.delete(run_id)
@@ -534,75 +938,127 @@ class Runs:
         await self._audit.record_for_run(run, "delete")
 
     async def delete_many(self, filter: RunFilter | None = None, /, **options: Unpack[BulkOptions]) -> BulkResult:
-        """Delete all runs that match and are not running, oldest first. Without a state: those that are over. Options
-        as for `cancel_many`."""
-        how = build_plan(filter, options, possible=WAITING | TERMINAL, default=TERMINAL)
+        """Delete all matching runs, oldest first.
 
-        async def act(group: Sequence[Run]) -> Sequence[ItemResult]:
+        Unless `state` is given, this selects finished runs. Running runs cannot be
+        deleted.
+
+        Args:
+            filter: The runs to select, as an alternative to keyword criteria.
+            **options: The filter criteria and the options of the operation, such as
+                `rate` and `dry_run`. See `BulkOptions`.
+
+        Returns:
+            The numbers of matched, changed and skipped runs, and the first failures.
+
+        Raises:
+            InvalidOption: An argument is invalid, `state` includes a state that the
+                operation does not apply to, or there is no criterion and `everything`
+                is not `True`.
+            PolicyDenied: The policy does not allow listing these runs.
+            StoreUnavailable: The store is unavailable. Changes made so far are kept, so
+                call the method again to finish.
+        """
+        plan = build_plan(filter, options, possible=WAITING | TERMINAL, default=TERMINAL)
+
+        async def apply(group: Sequence[Run]) -> Sequence[ItemResult]:
             deleted = await self._store.runs.delete_many([run.id for run in group])
             for run, is_deleted in zip(group, deleted, strict=True):
                 if is_deleted:
                     self._events.run_changed("deleted", run)
             return deleted
 
-        return await self._bulk.run("delete", how, act)
+        return await self._bulk.run("delete", plan, apply)
 
     async def wait(self, run_id: str, timeout: float | None = None) -> Run:
-        """Wait until the run is over and return it. `RunFailed` if it waits for a run or a batch that has failed,
-        `ResultTimeout` after `timeout` seconds, `NoRuntime` when the runtime is closed."""
-        run, is_over = await self.get(run_id), True
+        """Wait until a run has finished.
+
+        Args:
+            run_id: The ID of the run.
+            timeout: The maximum time to wait in seconds, or `None` for no limit.
+
+        Returns:
+            The run in its terminal state, whether or not it succeeded.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            RunFailed: The run depends on a run or a batch that has failed.
+            ResultTimeout: The timeout expired. The run is not canceled.
+            NoRuntime: The runtime was closed.
+            PolicyDenied: The policy does not allow reading the run.
+        """
+        run = await self.get(run_id)
+        in_time = True
         while run.state not in TERMINAL:
-            if not is_over:
-                why = await self._explained(run_id)
-                hint = " A virtual clock stands still until you call `advance()`." if self._clock.is_virtual else ""
-                raise ResultTimeout(f"run {run_id} was not over after {timeout:g} s; the run continues. {why}{hint}")
+            if not in_time:
+                explanation = await self._explain_timeout(run_id)
+                hint = " A virtual clock only moves when you call `advance()`." if self._clock.is_virtual else ""
+                raise ResultTimeout(
+                    f"Run {run_id} did not finish within {timeout:g} s and has not been canceled. {explanation}{hint}"
+                )
             with slot_loan.get():
-                is_over = await self._results.wait_until_finished(run_id, timeout)
-            run = await self._reads.put(str(run_id))  # it may have ended at the last moment
+                in_time = await self._results.wait_until_finished(run_id, timeout)
+            # The run may have finished just as the timeout expired.
+            run = await self._reads.put(str(run_id))
             if run.state in TERMINAL:
                 break
-            await self._check_not_stopped(run)
+            await self._check_dependencies(run)
         return run
 
-    async def _check_not_stopped(self, run: Run) -> None:
+    async def _check_dependencies(self, run: Run) -> None:
         """Raise `RunFailed` if the run depends on a run or a batch that has failed."""
-        if run.is_blocked and (by := (await self._store.dependencies.find_failed([run.id])).get(run.id)):
-            raise await self._stopped(run, by)
+        if run.is_blocked and (failed_id := (await self._store.dependencies.find_failed([run.id])).get(run.id)):
+            raise await self._dependency_error(run, failed_id)
 
-    async def _stopped(self, run: Run, by: str) -> RunFailed:
-        """The error for a run that waits for this run or batch, which has failed."""
-        [failed] = await self._store.runs.get_each([by])
+    async def _dependency_error(self, run: Run, failed_id: str) -> RunFailed:
+        """Build the error for a run whose dependency (a run or a batch) has failed."""
+        [failed] = await self._store.runs.get_each([failed_id])
         if isinstance(failed, Run) and await self._guard.may_read(failed):
             return run_failed_error(failed)
-        return RunFailed(f"run {run.id} waits for {by}, which has failed", run_id=run.id, state=run.state)
+        return RunFailed(f"Run {run.id} depends on {failed_id}, which has failed.", run_id=run.id, state=run.state)
 
-    async def _explained(self, run_id: str) -> str:
-        """Why the run is not over. When many ask at the same time, most get only its state and last error."""
-        if self._explaining >= MOST_EXPLAINED:
+    async def _explain_timeout(self, run_id: str) -> str:
+        """Explain why the run has not finished."""
+        # A full explanation takes several queries. When many waits time out together,
+        # most of them report only the run's state and last error.
+        if self._active_explanations >= MAX_CONCURRENT_EXPLANATIONS:
             run = await self.get(run_id)
-            return " ".join([f"It is {run.state}; `runs explain` says why.", *last_error(run)])
-        self._explaining += 1
+            summary = f"It {describe_state(run.state)}. Use `runs explain` for details."
+            return " ".join([summary, *describe_last_error(run)])
+        self._active_explanations += 1
         try:
             return " ".join((await self.explain(run_id)).reasons)
         finally:
-            self._explaining -= 1
+            self._active_explanations -= 1
 
     async def events(self, run_id: str) -> AsyncIterator[HistoryEntry]:
-        """Yield the history and the progress of a run as it happens. Its end comes last.
+        """Stream the history and progress of a run until it finishes.
+
+        The run is polled about ten times per second, so intermediate progress reports
+        can be skipped.
+
+        Args:
+            run_id: The ID of the run.
+
+        Yields:
+            The existing history entries, then each new entry. A progress report has the
+            event `progress` and its values in `detail`. The entry that finishes the run
+            comes last.
 
         Raises:
             RunFailed: The run depends on a run or a batch that has failed.
             RunNotFound: The run does not exist.
+            PolicyDenied: The policy does not allow reading the run.
         """
         await self._check_allowed("read", run_id)
         reported: Reported = set()
         progress: Mapping[str, Any] | None = None
-        before: Run | None = None
+        previous: Run | None = None
         with slot_loan.get():
             while True:
                 run = await self._reads.put(str(run_id))
-                history = () if run == before else await self._store.runs.history(run_id)
-                before = run
+                history = () if run == previous else await self._store.runs.history(run_id)
+                previous = run
                 is_finished = run.state in TERMINAL
                 if not is_finished and history and history[-1].state in TERMINAL:
                     # The run finished between the two reads, perhaps after reporting more progress.
@@ -615,12 +1071,28 @@ class Runs:
                     yield entry
                 if is_finished:
                     return
-                await self._check_not_stopped(run)
+                await self._check_dependencies(run)
                 await self._results.wait_until_finished(run_id, EVENT_POLL_SECONDS)
 
     def export(self, **criteria: Unpack[Criteria]) -> AsyncIterator[dict[str, Any]]:
-        """Each run that matches, with its attempts, steps and history, the oldest first."""
-        return export_runs(self._context, self._audit, resolve_filter(None, criteria))
+        """Export all matching runs, oldest first.
+
+        Secrets are not redacted. The export is recorded in the audit log.
+
+        Args:
+            **criteria: The filter criteria. See `Criteria`.
+
+        Returns:
+            An async iterator with one dictionary per run. Its keys are `run` (a `Run`),
+            `attempts` (a list of `Attempt`), `steps` (a list of `StepRecord`) and
+            `history` (a list of `HistoryEntry`).
+
+        Raises:
+            InvalidOption: A criterion is unknown or invalid.
+            PolicyDenied: The policy does not allow listing these runs. Raised when the
+                iteration starts.
+        """
+        return export_runs(self._services, self._audit, resolve_filter(None, criteria))
 
     def tail(
         self,
@@ -632,28 +1104,55 @@ class Runs:
         since: datetime | None = None,
         on_skipped: Callable[[int], object] = lambda count: None,
     ) -> AsyncIterator[Change]:
-        """What happens to all runs, in all processes, about twice a second, from now on or from `since`. Never ends.
+        """Stream changes to runs from all processes.
 
-        It watches the newest 2,000 runs, and up to 2,000 each that wait and that run. So it may miss a run that started
-        and ended between two looks. If more than 500 runs have changed, the rest is left out and `on_skipped` gets
-        their number.
+        The store is polled about twice per second. Each poll covers the newest 2,000
+        runs, up to 2,000 waiting runs and up to 2,000 running runs, so a run that
+        starts and finishes between two polls can be missed.
+
+        Args:
+            state: Report only changes that leave a run in one of these states.
+            job: Report only this job. A trailing `*` matches a prefix.
+            queue: Report only this queue.
+            tenant: Report only this tenant.
+            since: The time to start from, with a time zone. Defaults to now.
+            on_skipped: Called with the number of skipped runs when more than 500 runs
+                have changed since the previous poll.
+
+        Returns:
+            An endless async iterator of changes.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+            PolicyDenied: The policy does not allow listing these runs. Raised when the
+                iteration starts.
         """
         where = run_filter(state=state, job=job, queue=queue, tenant=tenant)
-        return Tail(self._context, where=where, on_skipped=on_skipped).changes(to_utc("since", since))
+        return Tail(self._services, where=where, on_skipped=on_skipped).changes(to_utc("since", since))
 
     def handle(self, run_id: str, job: str, *, existing: bool = False) -> RunHandle[Any]:
-        """A handle for the run. Its result is typed if the job is registered here, and plain JSON otherwise."""
+        """Create a handle for a run without accessing the store.
+
+        Args:
+            run_id: The ID of the run.
+            job: The name of the run's job.
+            existing: The value of the handle's `existing` attribute.
+
+        Returns:
+            The handle. Its result is decoded to the job's return type if the job is
+            registered in this process, and is plain JSON otherwise.
+        """
         return RunHandle(run_id, job=job, decode=self._registry.decoder(job), runs=self, existing=existing)
 
     async def _check_allowed(self, action: Action, run_id: str) -> None:
-        """`PolicyDenied` unless the action is allowed for the run."""
-        if self._guard.is_on:
+        """Raise `PolicyDenied` unless the policy allows the action on the run."""
+        if self._guard.is_enabled:
             await self._guard.run(action, await self._store.runs.get(run_id))
 
 
-def _check_seconds(search_seconds: float | None) -> None:
+def _check_search_seconds(search_seconds: float | None) -> None:
     if search_seconds is not None:
-        check_number(search_seconds, "search_seconds", low=0, high=LONGEST_SEARCH_SECONDS)
+        check_number(search_seconds, "search_seconds", low=0, high=MAX_SEARCH_SECONDS)
 
 
 async def filter_page(
@@ -662,31 +1161,31 @@ async def filter_page(
     limit: int,
     cursor: str | None,
 ) -> RunPage:
-    """A page of those runs that `keep` leaves over.
-
-    The others must not show in its cursor: who searches for a guess would learn from it that there is such a run. So
-    the next runs are loaded until the page is full, or for some seconds if very many are left out.
-    """
-    found: list[Run] = []
-    began = time.monotonic()
+    """Load a page that contains only the runs that `keep` returns."""
+    # The cursor must not reveal a hidden run, or a caller could confirm a guess by
+    # searching for it. More runs are therefore loaded until the page is full. If very
+    # many runs are hidden, loading stops after a few seconds.
+    visible: list[Run] = []
+    started = time.monotonic()
     while True:
         page = await load(limit + 1, cursor)
-        found += await keep(page.runs)
-        if len(found) > limit:
-            return RunPage(runs=found[:limit], cursor=cursor_after(found[limit - 1].id))
+        visible += await keep(page.runs)
+        if len(visible) > limit:
+            return RunPage(runs=visible[:limit], cursor=cursor_after(visible[limit - 1].id))
         cursor = page.cursor
-        is_full = len(page) >= min(limit + 1, MAX_PAGE_SIZE)  # otherwise the cursor tells how far the search got
-        if cursor is None or not is_full or time.monotonic() - began > LONGEST_FILLING_SECONDS:
-            return RunPage(runs=found, cursor=cursor)
+        # The cursor of a partial page only marks how far the search got.
+        is_full = len(page) >= min(limit + 1, MAX_PAGE_SIZE)
+        if cursor is None or not is_full or time.monotonic() - started > MAX_FILL_SECONDS:
+            return RunPage(runs=visible, cursor=cursor)
 
 
-def _note_cancel(events: Events, run: Run, reason: str | None, by: str | None) -> None:
+def _publish_cancellation(events: Events, run: Run, reason: str | None, by: str | None) -> None:
     event = "cancel_requested" if run.state is RunState.RUNNING else "canceled"
     events.run_changed(event, run, reason=reason, by=by)
 
 
 def _insert_progress(entries: list[HistoryEntry], run: Run, progress: Mapping[str, Any], now: datetime) -> None:
-    """Insert a progress report after the last start, and so before the end of that attempt."""
+    """Insert a progress report directly after the last `started` entry."""
     position = max((index + 1 for index, entry in enumerate(entries) if entry.event == "started"), default=0)
     at = entries[position].at if position < len(entries) else now
     report = HistoryEntry(at=at, event="progress", state=RunState.RUNNING, attempt=run.attempt, detail=progress)

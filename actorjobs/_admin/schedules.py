@@ -1,4 +1,4 @@
-"""Makes and manages schedules: `runtime.schedules`. Every worker follows within a second."""
+"""Create and manage schedules through `runtime.schedules`."""
 
 from __future__ import annotations
 
@@ -24,56 +24,118 @@ class MakeHandle(Protocol):
 
 
 class Schedules:
-    """The schedules of this namespace. `UnknownSchedule` for a name that does not exist."""
+    """The API for creating and managing schedules, available as `runtime.schedules`.
 
-    def __init__(self, core: Services, audit: Audit, *, pipeline: DispatchPipeline, handle: MakeHandle) -> None:
+    Changes are stored and recorded in the audit log. Every worker in the namespace
+    applies them within about a second. See `docs/jobs/cron.md`.
+
+    Example:
+        ```python
+        await runtime.schedules.pause("nightly-report", reason="Warehouse upgrade")
+        run = await runtime.schedules.run_now("nightly-report")
+        ```
+    """
+
+    def __init__(self, services: Services, audit: Audit, *, pipeline: DispatchPipeline, handle: MakeHandle) -> None:
         self._audit = audit
-        self._store = core.store
-        self._guard = core.guard
-        self._clock = core.clock
-        self._registry = core.registry
+        self._store = services.store
+        self._guard = services.guard
+        self._clock = services.clock
+        self._registry = services.registry
         self._pipeline = pipeline
         self._handle = handle
 
     async def declare(self, schedules: Sequence[Schedule]) -> Declaration:
-        """Write the schedules that the application has in its code."""
-        declaration = build_declaration([self._prepared(one) for one in schedules])
+        """Store the schedules that the application declares in code.
+
+        Workers do this at startup, so applications rarely need to call it.
+
+        Args:
+            schedules: All schedules of the application.
+
+        Returns:
+            The declaration, which contains the schedules and their digest.
+        """
+        declaration = build_declaration([self._prepare(schedule) for schedule in schedules])
         log_missed_ticks(await self._store.schedules.declare(declaration))
         return declaration
 
-    def _prepared(self, schedule: Schedule) -> Schedule:
+    def _prepare(self, schedule: Schedule) -> Schedule:
         schedule = copy.copy(schedule)
         schedule.envelope = prepare_envelope(schedule.envelope, self._registry)
         return schedule
 
     async def put(self, schedule: Schedule) -> ScheduleInfo:
-        """Make a schedule, or replace the one with this name. It stays until it is deleted, and every worker makes its
-        runs. If its times have changed, it goes on from now. `InvalidOption` if that one is of another tenant."""
-        schedule = self._prepared(schedule)
+        """Create a schedule, or replace the schedule with the same name.
+
+        The schedule persists until it is deleted, and any worker can dispatch its runs.
+        A replaced schedule keeps its next tick unless its timing has changed, in which
+        case the next tick is computed from now.
+
+        Args:
+            schedule: The schedule to store.
+
+        Returns:
+            The stored schedule.
+
+        Raises:
+            InvalidOption: The name is taken by a schedule of another tenant.
+            PolicyDenied: The policy denies the `enqueue` action for the schedule's
+                runs.
+        """
+        schedule = self._prepare(schedule)
         await self._guard.enqueue(schedule.envelope)
         with suppress(UnknownSchedule):
             if (await self._store.schedules.get(schedule.name)).tenant != schedule.envelope.tenant:
                 raise InvalidOption(
-                    f"there is a schedule {schedule.name!r} of another tenant: take another name, such as "
-                    f"{schedule.name}:{schedule.envelope.tenant or 'all'}, or delete that one first"
+                    f"Schedule {schedule.name!r} belongs to another tenant. Choose another name, such as "
+                    f"{schedule.name}:{schedule.envelope.tenant or 'all'}, or delete the existing schedule first."
                 )
         log_missed_ticks(await self._store.schedules.put(schedule))
         await self._audit.record_done("put", f"schedule {schedule.name}", tenant=schedule.envelope.tenant)
         return await self._store.schedules.get(schedule.name)
 
     async def list(self) -> Sequence[ScheduleInfo]:
-        """All schedules, by name."""
-        found = await self._store.schedules.list()
-        return [one for one in found if await self._guard.may_see(one)]
+        """List all schedules in order of name.
+
+        Returns:
+            The schedules that the policy allows reading.
+        """
+        schedules = await self._store.schedules.list()
+        return [schedule for schedule in schedules if await self._guard.may_see(schedule)]
 
     async def get(self, name: str) -> ScheduleInfo:
-        """One schedule. `UnknownSchedule` if there is none with this name."""
+        """Fetch a schedule.
+
+        Args:
+            name: The name of the schedule.
+
+        Returns:
+            The schedule and its current status.
+
+        Raises:
+            UnknownSchedule: The schedule does not exist.
+            PolicyDenied: The policy denies the `read` action.
+        """
         schedule = await self._store.schedules.get(name)
         await self._guard.schedule("read", schedule)
         return schedule
 
     async def pause(self, name: str, *, reason: str | None = None) -> ScheduleInfo:
-        """Make no more runs until it is resumed."""
+        """Stop dispatching runs for a schedule until it is resumed.
+
+        Args:
+            name: The name of the schedule.
+            reason: An explanation to record with the change.
+
+        Returns:
+            The schedule after the change.
+
+        Raises:
+            UnknownSchedule: The schedule does not exist.
+            InvalidOption: `reason` is not a string.
+            PolicyDenied: The policy denies the `pause` action.
+        """
         check_strings(reason=reason)
         await self._guard.schedule("pause", await self._store.schedules.get(name))
         paused = await self._store.schedules.pause(name, reason)
@@ -81,21 +143,55 @@ class Schedules:
         return paused
 
     async def resume(self, name: str) -> ScheduleInfo:
-        """Go on from now. Ticks during the pause are not made up."""
+        """Resume a paused schedule, skipping the ticks that passed during the pause.
+
+        Args:
+            name: The name of the schedule.
+
+        Returns:
+            The schedule after the change.
+
+        Raises:
+            UnknownSchedule: The schedule does not exist.
+            PolicyDenied: The policy denies the `pause` action.
+        """
         await self._guard.schedule("pause", await self._store.schedules.get(name))
         resumed = await self._store.schedules.resume(name)
         await self._audit.record_done("resume", f"schedule {name}", tenant=resumed.tenant)
         return resumed
 
     async def delete(self, name: str) -> None:
-        """Delete the schedule. Its runs stay. One that is declared in code comes back when a worker starts."""
+        """Delete a schedule, but keep its runs.
+
+        A schedule that is declared in code is recreated when a worker starts.
+
+        Args:
+            name: The name of the schedule.
+
+        Raises:
+            UnknownSchedule: The schedule does not exist.
+            PolicyDenied: The policy denies the `delete` action.
+        """
         schedule = await self._store.schedules.get(name)
         await self._guard.schedule("delete", schedule)
         await self._store.schedules.delete(name)
         await self._audit.record_done("delete", f"schedule {name}", tenant=schedule.tenant)
 
     async def run_now(self, name: str) -> RunHandle[Any]:
-        """Make a run at once, whatever the schedule says of times and overlaps."""
+        """Dispatch a schedule's job now, ignoring its timing and overlap policy.
+
+        This also works while the schedule is paused, and does not affect its next tick.
+
+        Args:
+            name: The name of the schedule.
+
+        Returns:
+            A handle for the run.
+
+        Raises:
+            UnknownSchedule: The schedule does not exist.
+            PolicyDenied: The policy denies the `enqueue` action.
+        """
         envelope = await self._store.schedules.envelope(name)
         meta = {**envelope.meta, **schedule_meta(name, self._clock.now())}
         accepted = await self._pipeline.accept(envelope.model_copy(update={"meta": meta}))

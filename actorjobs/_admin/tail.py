@@ -1,7 +1,8 @@
-"""Follows what happens to runs in all processes: `runtime.runs.tail`.
+"""Stream changes to runs from all processes for `runtime.runs.tail`.
 
-No index holds changes in their order, because every run would have to pay for it. So it asks the store twice a second
-for the state of the newest runs and of those that wait or run, and reads the history of those that have changed.
+There is no index of changes in time order, because it would slow down every run.
+Instead, this module polls the newest, waiting and running runs twice per second, and
+reads the history of each run that has changed.
 """
 
 from __future__ import annotations
@@ -19,30 +20,39 @@ from actorjobs._store.records import RunSummary
 from actorjobs.errors import RunNotFound
 
 POLL_SECONDS: Final = 0.5
-WATCHED: Final = 2000
-"""How many of the newest runs are watched, and how many each that wait and that run."""
+WATCH_LIMIT: Final = 2000
+"""The number of runs polled in each category: newest, waiting and running."""
 HISTORIES_PER_POLL: Final = 500
-REMEMBERED: Final = 20_000
+MAX_TRACKED_RUNS: Final = 20_000
 
 Reported: TypeAlias = set[tuple[str, int, datetime | None]]
-"""The entries of a run's history that were reported."""
+"""The keys of a run's history entries that have already been reported."""
 
 
 def new_entries(history: Sequence[HistoryEntry], reported: Reported) -> list[HistoryEntry]:
-    """The entries that were not reported yet. They are added to `reported`."""
-    news: list[HistoryEntry] = []
+    """Return the entries that are not yet in `reported`, and add them to it."""
+    entries: list[HistoryEntry] = []
     for entry in history:
-        # an attempt starts once, but its exact time is known only after its end
+        # An attempt's start time is only exact once it ends, so leave it out of the
+        # key.
         key = (entry.event, entry.attempt, None if entry.event == "started" else entry.at)
         if key not in reported:
             reported.add(key)
-            news.append(entry)
-    return news
+            entries.append(entry)
+    return entries
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Change:
-    """Something that happened to a run. `entry` is the entry in its history."""
+    """A change to a run, as yielded by `Runs.tail`.
+
+    Attributes:
+        run_id: The ID of the run.
+        job: The name of the run's job.
+        queue: The name of the run's queue.
+        tenant: The run's tenant, if any.
+        entry: The history entry that describes the change.
+    """
 
     run_id: str
     job: str
@@ -52,63 +62,73 @@ class Change:
 
 
 class Tail:
-    """Looks for changes again and again."""
+    """A poller that detects changes to runs."""
 
-    def __init__(self, core: Services, *, where: RunFilter, on_skipped: Callable[[int], object]) -> None:
-        self._store = core.store
-        self._guard = core.guard
-        self._clock = core.clock
+    def __init__(self, services: Services, *, where: RunFilter, on_skipped: Callable[[int], object]) -> None:
+        self._store = services.store
+        self._guard = services.guard
+        self._clock = services.clock
         self._where = where
-        self._on_left_out = on_skipped
-        self._marks: dict[str, RunSummary] = {}
+        self._on_skipped = on_skipped
+        self._summaries: dict[str, RunSummary] = {}
         self._reported: OrderedDict[str, Reported] = OrderedDict()
 
     async def changes(self, since: datetime | None) -> AsyncIterator[Change]:
-        """Changes from `since` or from now on, within each look in the order of their times. Never ends."""
+        """Yield changes forever, starting at `since` or now. Each poll is sorted."""
         where = self._where
         await self._guard.runs(tenant=where.tenant, job=where.job, queue=where.queue)
         if since is None:
             since = await self._store.now()
-            await self._changed()
+            await self._poll()
         while True:
-            changed = await self._changed()
+            changed = await self._poll()
             if len(changed) > HISTORIES_PER_POLL:
-                self._on_left_out(len(changed) - HISTORIES_PER_POLL)
-            found = [change for mark in changed[:HISTORIES_PER_POLL] for change in await self._news(mark, since)]
-            for change in sorted(found, key=lambda change: change.entry.at):
+                self._on_skipped(len(changed) - HISTORIES_PER_POLL)
+            changes = [
+                change
+                for summary in changed[:HISTORIES_PER_POLL]
+                for change in await self._load_changes(summary, since)
+            ]
+            for change in sorted(changes, key=lambda change: change.entry.at):
                 yield change
             await self._clock.sleep(POLL_SECONDS)
 
-    async def _changed(self) -> list[RunSummary]:
-        """Runs that match and have changed since the last look."""
-        before = self._marks
-        live = [mark.run_id for mark in before.values() if mark.state not in TERMINAL]
-        self._marks = {mark.run_id: mark for mark in await self._store.runs.summaries(live, WATCHED)}
-        return [mark for mark in self._marks.values() if before.get(mark.run_id) != mark and self._matches(mark)]
+    async def _poll(self) -> list[RunSummary]:
+        """Return the matching runs that have changed since the previous poll."""
+        previous = self._summaries
+        unfinished = [summary.run_id for summary in previous.values() if summary.state not in TERMINAL]
+        self._summaries = {
+            summary.run_id: summary for summary in await self._store.runs.summaries(unfinished, WATCH_LIMIT)
+        }
+        return [
+            summary
+            for summary in self._summaries.values()
+            if previous.get(summary.run_id) != summary and self._matches(summary)
+        ]
 
-    def _matches(self, mark: RunSummary) -> bool:
+    def _matches(self, summary: RunSummary) -> bool:
         job = self._where.job
         if job is not None and job.endswith("*"):
-            job = mark.job if mark.job.startswith(job[:-1]) else job
-        wanted = ((job, mark.job), (self._where.queue, mark.queue), (self._where.tenant, mark.tenant))
-        return all(want is None or want == have for want, have in wanted)
+            job = summary.job if summary.job.startswith(job[:-1]) else job
+        pairs = ((job, summary.job), (self._where.queue, summary.queue), (self._where.tenant, summary.tenant))
+        return all(expected is None or expected == actual for expected, actual in pairs)
 
-    async def _news(self, mark: RunSummary, since: datetime) -> list[Change]:
-        """The entries of the run's history that were not reported yet."""
+    async def _load_changes(self, summary: RunSummary, since: datetime) -> list[Change]:
+        """Load the run's history entries that have not been reported yet."""
         try:
-            if self._guard.is_on and not await self._guard.may_read(await self._store.runs.get(mark.run_id)):
+            if self._guard.is_enabled and not await self._guard.may_read(await self._store.runs.get(summary.run_id)):
                 return []
-            history = await self._store.runs.history(mark.run_id)
+            history = await self._store.runs.history(summary.run_id)
         except RunNotFound:
             return []
-        reported = self._reported.setdefault(mark.run_id, set())
-        self._reported.move_to_end(mark.run_id)
-        while len(self._reported) > REMEMBERED:
+        reported = self._reported.setdefault(summary.run_id, set())
+        self._reported.move_to_end(summary.run_id)
+        while len(self._reported) > MAX_TRACKED_RUNS:
             self._reported.popitem(last=False)
-        news = new_entries([entry for entry in history if entry.at >= since], reported)
+        entries = new_entries([entry for entry in history if entry.at >= since], reported)
         states = self._where.state
         return [
-            Change(run_id=mark.run_id, job=mark.job, queue=mark.queue, tenant=mark.tenant, entry=entry)
-            for entry in news
+            Change(run_id=summary.run_id, job=summary.job, queue=summary.queue, tenant=summary.tenant, entry=entry)
+            for entry in entries
             if states is None or entry.state in states
         ]

@@ -1,4 +1,4 @@
-"""The commands of `actorjobs`. Those that are not here have a module of their own."""
+"""Assemble the `actorjobs` command and define its `worker` and `demo` subcommands."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from actorjobs._cli.app_loader import get_service_name, load_app
-from actorjobs._cli.celery import canary as trial
+from actorjobs._cli.celery import canary
 from actorjobs._cli.celery import commands as celery
 from actorjobs._cli.connection import AppArgument
 from actorjobs._cli.deploy import db, topology
@@ -24,11 +24,11 @@ from actorjobs._cli.worker.supervisor import run_supervisor
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.logs import FORMATS, configure_logs
 
-HIGHEST_PORT = 65535
+MAX_PORT = 65535
 
 app = typer.Typer(
     name="actorjobs",
-    help="Background jobs for asyncio, with a record of every run and every attempt.",
+    help="Background jobs for asyncio, with a full history of every run and attempt.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
 )
@@ -47,16 +47,16 @@ app.add_typer(topology.app, name="topology")
 app.add_typer(make.app, name="make")
 app.add_typer(celery.bridge_app, name="bridge")
 app.add_typer(celery.migrate_app, name="migrate")
-app.add_typer(trial.app, name="try")
+app.add_typer(canary.app, name="try")
 app.command()(dispatch)
 app.command()(check)
 app.command()(doctor)
 app.command()(dashboard)
-app.command(hidden=True)(trial.run_canary)
+app.command("canary", hidden=True)(canary.run_canary)
 
 
-def _show_version(is_cancel_requested: bool) -> None:
-    if is_cancel_requested:
+def _show_version(requested: bool) -> None:
+    if requested:
         typer.echo(f"actorjobs {version('actorjobs')}")
         raise typer.Exit
 
@@ -67,20 +67,23 @@ def _silence_drivers(
         bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """They log each lost connection several times, with tracebacks. Our own log has it once."""
+    """Silence the AMQP drivers, which log each lost connection several times.
+
+    The broker already logs a lost connection once, without the tracebacks.
+    """
     for driver in ("aiormq", "aio_pika"):
         logging.getLogger(driver).setLevel(logging.CRITICAL)
 
 
 @app.command()
 def demo(
-    with_dashboard: Annotated[bool, typer.Option("--dashboard", help="Then show its runs in the browser.")] = False,
+    with_dashboard: Annotated[bool, typer.Option("--dashboard", help="Serve the dashboard afterward.")] = False,
 ) -> None:
-    """Run a demo that sends mails and webhooks for 2,000 signups, to servers that fail at first."""
+    """Run a demo that sends emails and webhooks for 2,000 signups to flaky servers."""
     try:
         from actorjobs._cli.demo.command import run_demo
     except ModuleNotFoundError as error:
-        raise InvalidOption(f"the demo needs {error.name}: install actorjobs[demo]") from None
+        raise InvalidOption(f"The demo requires {error.name}. Install actorjobs[demo].") from None
     raise typer.Exit(run_demo(with_dashboard=with_dashboard))
 
 
@@ -89,37 +92,39 @@ def worker(
     app_name: AppArgument = None,
     queues: Annotated[
         list[str] | None,
-        typer.Option("-Q", "--queues", help="Only these queues, with their concurrency if given: emails:10,reports."),
+        typer.Option("-Q", "--queues", help="Queues to consume, with optional concurrency: emails:10,reports."),
     ] = None,
     processes: Annotated[int, typer.Option(min=1, max=256, help="The number of worker processes.")] = 1,
     max_memory: Annotated[
         int | None,
-        typer.Option(min=1, metavar="MB", help="Replace a process that takes more, once its runs have ended (Linux)."),
+        typer.Option(min=1, metavar="MB", help="Gracefully restart a process that uses more memory than this (Linux)."),
     ] = None,
-    burst: Annotated[bool, typer.Option("--burst", help="Exit when no run is due any more.")] = False,
+    burst: Annotated[bool, typer.Option("--burst", help="Exit when no more runs are due.")] = False,
     health_port: Annotated[
         int | None,
-        typer.Option(min=1, max=HIGHEST_PORT, help="Serve /live and /ready; process N uses this port + N - 1."),
+        typer.Option(min=1, max=MAX_PORT, help="Serve /live and /ready. Each extra process uses the next port."),
     ] = None,
     metrics_port: Annotated[
-        int | None, typer.Option(min=1, max=HIGHEST_PORT, help="Serve /metrics; process N uses this port + N - 1.")
+        int | None, typer.Option(min=1, max=MAX_PORT, help="Serve /metrics. Each extra process uses the next port.")
     ] = None,
     reload: Annotated[
-        bool, typer.Option("--reload", help="For development: restart when a .py or .toml file changes.")
+        bool, typer.Option("--reload", help="Restart when a .py or .toml file changes (for development).")
     ] = False,
-    log_level: Annotated[str, typer.Option(help="debug, info, warning or error.")] = "info",
-    log_format: Annotated[str, typer.Option(help="text or json.")] = "text",
+    log_level: Annotated[str, typer.Option(help="The log level: debug, info, warning or error.")] = "info",
+    log_format: Annotated[str, typer.Option(help="The log format: text or json.")] = "text",
 ) -> None:
-    """Start a worker, which performs runs until SIGTERM or SIGINT."""
+    """Start a worker that performs runs until it receives SIGTERM or SIGINT."""
     _configure_logs(log_level, log_format)
-    only = parse_queues(queues or [])
+    selected_queues = parse_queues(queues or [])
     ports = {"--health-port": health_port, "--metrics-port": metrics_port}
-    for option, first in ports.items():
-        if first is not None and first + processes - 1 > HIGHEST_PORT:
-            raise InvalidOption(f"{option} {first} leaves no port for {processes} processes")
+    for option, base_port in ports.items():
+        if base_port is not None and base_port + processes - 1 > MAX_PORT:
+            raise InvalidOption(
+                f"{option} must be at most {MAX_PORT - processes + 1} for {processes} processes, got {base_port}."
+            )
 
-    def child(index: int) -> list[str]:
-        """The arguments of one worker process."""
+    def build_command(index: int) -> list[str]:
+        """Build the command-line arguments for a worker process."""
         arguments = [
             "worker",
             *([app_name] if app_name else []),
@@ -127,21 +132,21 @@ def worker(
             f"--log-format={log_format}",
         ]
         arguments += [f"--queues={text}" for text in queues or []]
-        arguments += [f"{option}={first + index}" for option, first in ports.items() if first is not None]
+        arguments += [f"{option}={base_port + index}" for option, base_port in ports.items() if base_port is not None]
         return [*arguments, "--burst"] if burst else arguments
 
     if reload:
         if processes > 1 or burst or max_memory:
             raise InvalidOption(
-                "--reload keeps one worker for development: leave out --processes, --max-memory and --burst"
+                "--reload runs one worker and cannot be combined with --processes, --max-memory or --burst."
             )
-        raise typer.Exit(_run_reloading(child(0)))
+        raise typer.Exit(_run_reloading(build_command(0)))
     runtime = load_app(app_name)
 
-    def perform(index: int) -> int:
-        """The work of one worker process."""
+    def run_process(index: int) -> int:
+        """Run one worker process and return its exit status."""
         options = WorkerOptions(
-            queues=only,
+            queues=selected_queues,
             burst=burst,
             health_port=health_port and health_port + index,
             metrics_port=metrics_port and metrics_port + index,
@@ -151,23 +156,23 @@ def worker(
 
     if processes > 1 or max_memory:
         raise typer.Exit(
-            run_supervisor(runtime.settings, processes, perform, child, burst=burst, max_memory=max_memory)
+            run_supervisor(runtime.settings, processes, run_process, build_command, burst=burst, max_memory=max_memory)
         )
-    raise typer.Exit(perform(0))
+    raise typer.Exit(run_process(0))
 
 
 def _run_reloading(command: list[str]) -> int:
     try:
         from actorjobs._cli.worker.reload import run_reloading
     except ModuleNotFoundError as error:
-        raise InvalidOption(f"--reload needs {error.name}: install actorjobs[reload]") from None
+        raise InvalidOption(f"--reload requires {error.name}. Install actorjobs[reload].") from None
     return run_reloading(command)
 
 
 def _configure_logs(level: str, log_format: str) -> None:
-    number = logging.getLevelNamesMapping().get(level.upper())
-    if number is None:
-        raise typer.BadParameter("debug, info, warning or error", param_hint="--log-level")
+    level_number = logging.getLevelNamesMapping().get(level.upper())
+    if level_number is None:
+        raise typer.BadParameter(f"Expected debug, info, warning or error, got {level!r}.", param_hint="--log-level")
     if log_format not in FORMATS:
-        raise typer.BadParameter(" or ".join(FORMATS), param_hint="--log-format")
-    configure_logs(number, log_format)
+        raise typer.BadParameter(f"Expected {' or '.join(FORMATS)}, got {log_format!r}.", param_hint="--log-format")
+    configure_logs(level_number, log_format)

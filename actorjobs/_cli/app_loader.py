@@ -1,4 +1,4 @@
-"""Loads the application's runtime, which is given as `module:attribute`."""
+"""Load the application's runtime from a `module:attribute` path."""
 
 from __future__ import annotations
 
@@ -14,22 +14,33 @@ from actorjobs.errors import InvalidOption
 
 T = TypeVar("T")
 
-HOW = "write it as module:attribute, like myapp.jobs:runtime"
+FORMAT_HINT = "Use the form module:attribute, such as myapp.jobs:runtime."
 
 
 def load_app(app: str | None) -> Runtime:
-    """The runtime that `app`, `ACTORJOBS_APP` or `[tool.actorjobs] app` names; `InvalidOption` if there is none."""
+    """Load the runtime named by `app`, `ACTORJOBS_APP`, or `[tool.actorjobs] app`.
+
+    Raises:
+        InvalidOption: No runtime is configured, or it cannot be imported.
+    """
     name = app or load_settings().app
     if not name:
-        raise InvalidOption(f"which runtime? Name it ({HOW}), or set ACTORJOBS_APP or [tool.actorjobs] app")
+        raise InvalidOption(
+            "No application specified. Pass it on the command line, set ACTORJOBS_APP, "
+            f"or set `app` under [tool.actorjobs] in pyproject.toml. {FORMAT_HINT}"
+        )
     return load_object(name, Runtime)
 
 
 def load_object(name: str, kind: type[T]) -> T:
-    """The object of this type at `module:attribute`; `InvalidOption` if there is none."""
+    """Import the object at `module:attribute` and check that it is a `kind`.
+
+    Raises:
+        InvalidOption: The object cannot be imported or has the wrong type.
+    """
     module_name, colon, attribute = name.partition(":")
     if "/" in module_name or module_name.endswith(".py") or not (module_name and colon and attribute):
-        raise InvalidOption(f"{name!r} does not name an object in a module: {HOW}")
+        raise InvalidOption(f"Invalid import path {name!r}. {FORMAT_HINT}")
     add_cwd_to_path()
     try:
         value: object = importlib.import_module(module_name)
@@ -37,35 +48,36 @@ def load_object(name: str, kind: type[T]) -> T:
         raise import_failed(module_name, error) from error
     for part in attribute.split("."):
         if not hasattr(value, part):
-            raise InvalidOption(f"module {module_name!r} has no {attribute!r}: {HOW}")
+            raise InvalidOption(f"Module {module_name!r} has no attribute {attribute!r}. {FORMAT_HINT}")
         value = getattr(value, part)
     if not isinstance(value, kind):
-        raise InvalidOption(f"{name} is of type {type(value).__name__}, not {kind.__name__}: {HOW}")
+        raise InvalidOption(f"Expected {name} to be a {kind.__name__}, got {type(value).__name__}. {FORMAT_HINT}")
     return value
 
 
 def load_app_if_any(app: str | None) -> Runtime:
-    """The same; a runtime without jobs on the configured store if no application is named."""
+    """Load the configured runtime, falling back to a runtime without jobs."""
     return load_app(app) if app or load_settings().app else Runtime()
 
 
 def get_service_name(app: str | None) -> str:
-    """The name of the application in telemetry, unless the environment gives one: its top-level package."""
+    """Return the default telemetry service name, which is the top-level package."""
     return (app or load_settings().app or "actorjobs").partition(":")[0].partition(".")[0]
 
 
 def add_cwd_to_path() -> None:
-    """Let modules in the current folder be imported."""
-    if (folder := str(Path.cwd())) not in sys.path:
-        sys.path.insert(0, folder)
+    """Make modules in the current directory importable."""
+    directory = str(Path.cwd())
+    if directory not in sys.path:
+        sys.path.insert(0, directory)
 
 
 def import_failed(name: str, error: Exception) -> InvalidOption:
-    """What to tell of an error that was raised when the module `name` was imported."""
+    """Convert an exception from importing the module `name` into a one-line error."""
     missing = error.name if isinstance(error, ModuleNotFoundError) else None
     if missing is not None and (name == missing or name.startswith(f"{missing}.")):
-        return InvalidOption(f"there is no module {name!r} here: {HOW}")
-    frames = [one for one in traceback.extract_tb(error.__traceback__) if not one.filename.startswith("<")]
-    at = next((one for one in reversed(frames) if Path.cwd() in Path(one.filename).parents), frames[-1])
-    where = "" if isinstance(error, SyntaxError) else f" ({at.filename}, line {at.lineno})"
-    return InvalidOption(f"importing {name!r} failed: {type(error).__name__}: {error}{where}")
+        return InvalidOption(f"Module {name!r} was not found. {FORMAT_HINT}")
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith("<")]
+    origin = next((frame for frame in reversed(frames) if Path.cwd() in Path(frame.filename).parents), frames[-1])
+    location = "" if isinstance(error, SyntaxError) else f" ({origin.filename}, line {origin.lineno})"
+    return InvalidOption(f"Failed to import {name!r}: {type(error).__name__}: {error}{location}")

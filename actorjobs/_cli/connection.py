@@ -1,4 +1,4 @@
-"""What commands use to reach the runtime and its store."""
+"""Connect commands to the runtime and its store."""
 
 from __future__ import annotations
 
@@ -23,59 +23,60 @@ from actorjobs.config import Settings
 T = TypeVar("T")
 
 AppArgument = Annotated[
-    str | None, typer.Argument(metavar="[APP]", help="The runtime, as module:attribute. Default: ACTORJOBS_APP.")
+    str | None, typer.Argument(metavar="APP", help="The runtime, as module:attribute. Default: ACTORJOBS_APP.")
 ]
 AppOption = Annotated[
-    str | None, typer.Option("--app", help="The runtime, as module:attribute. Default: ACTORJOBS_APP, if it is set.")
+    str | None, typer.Option("--app", help="The runtime, as module:attribute. Default: ACTORJOBS_APP, if set.")
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")]
 
 
 def with_client(app: str | None, work: Callable[[Runtime], Awaitable[T]]) -> T:
-    """Call `work` with an open client of the application's runtime and return its result."""
+    """Open the runtime as a client, call `work`, and return its result."""
     runtime = load_app_if_any(app)
-    file = database_path(parse_url(runtime.settings.store_url))
-    is_new = file is not None and not Path(file).exists()
+    path = database_path(parse_url(runtime.settings.store_url))
+    is_new = path is not None and not Path(path).exists()
 
-    async def connected() -> T:
+    async def connect_and_call() -> T:
         async with runtime.client():
             if is_new:
-                typer.echo(
-                    f"made the new store {redact_store_url(runtime.settings.store_url)}: is this the right folder?",
-                    err=True,
-                )
+                url = redact_store_url(runtime.settings.store_url)
+                typer.echo(f"Created a new store at {url}. Is this the right directory?", err=True)
             return await work(runtime)
 
     with acting_as(system_user(), via="cli"):
-        return asyncio.run(connected())
+        return asyncio.run(connect_and_call())
 
 
 def system_user() -> str:
-    """Who runs this command, for the audit trail. By the user id: anybody can set `$USER`."""
+    """Return the name of the current OS user, for the audit log.
+
+    The name is looked up by user ID because `$USER` can be set to anything.
+    """
     try:
         import pwd
 
         name = pwd.getpwuid(os.getuid()).pw_name
     except ImportError:  # Windows
         name = getpass.getuser()
-    except KeyError:  # as in many containers
+    except KeyError:  # Containers often have no passwd entry for the user.
         name = f"uid {os.getuid()}"
-    before = os.environ.get("SUDO_USER")
-    return f"{name} (sudo by {before})" if before and before != name else name
+    sudo_user = os.environ.get("SUDO_USER")
+    return f"{name} (sudo by {sudo_user})" if sudo_user and sudo_user != name else name
 
 
-def with_run(app: str | None, ending: str, work: Callable[[Runtime, str], Awaitable[T]]) -> T:
-    """The same for a command about one run, of which people may give the last characters: `work` gets its id."""
+def with_run(app: str | None, suffix: str, work: Callable[[Runtime, str], Awaitable[T]]) -> T:
+    """Resolve a run ID suffix, then call `work` with a client and the full ID."""
 
-    async def found(runtime: Runtime) -> T:
-        return await work(runtime, await runtime.runs.find(ending))
+    async def resolve_and_call(runtime: Runtime) -> T:
+        return await work(runtime, await runtime.runs.find(suffix))
 
-    return with_client(app, found)
+    return with_client(app, resolve_and_call)
 
 
 @asynccontextmanager
 async def connected_store(settings: Settings) -> AsyncGenerator[Store]:
-    """The store of these settings, whatever the version of its schema."""
+    """Open the configured store without checking its schema version."""
     store = await open_store(settings.store_url, namespace=settings.namespace, clock=SystemClock())
     try:
         yield store

@@ -7,7 +7,7 @@ import sys
 
 
 def ignore_interrupts() -> None:
-    """SIGINT does nothing from here on. If one comes at this very moment, Python prints that it was ignored, by this
-    hook."""
+    """Ignore SIGINT for the rest of the process's life."""
+    # Python reports a signal that races with this call through the unraisable hook.
     sys.unraisablehook = lambda _: None
     signal.signal(signal.SIGINT, signal.SIG_IGN)

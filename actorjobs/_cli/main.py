@@ -1,4 +1,7 @@
-"""The command line: `actorjobs`. An error is one line and an exit status, never a traceback."""
+"""The entry point of the `actorjobs` command.
+
+Errors are reported as one line and an exit status instead of a traceback.
+"""
 
 from __future__ import annotations
 
@@ -17,36 +20,38 @@ EXIT_FAILURE = 1
 EXIT_USAGE = 2
 EXIT_INTERRUPTED = 130
 EXIT_BROKEN_PIPE = 141
-"""The status that a shell reports for a program that SIGPIPE has ended."""
+"""The status that a shell reports for a process killed by SIGPIPE."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run one command and exit: with 0 when it is done, 1 when it failed, 2 when the command line was wrong."""
+    """Run a command and exit with 0 on success, 1 on failure, or 2 on a usage error."""
     try:
         from actorjobs._cli.app import app
 
-        if arguments is None:  # our own process: at its exit Python would search all these modules for garbage
+        if arguments is None:
+            # The CLI owns the process, so skip garbage collection of these modules at exit.
             gc.freeze()
         with checked_stdout():
             app(args=None if arguments is None else list(arguments), prog_name="actorjobs")
-    except OutputFailed as failed:
-        _exit_without_output(failed.cause)
+    except OutputFailed as error:
+        _exit_without_output(error.cause)
     except (InvalidOption, PayloadInvalid, UnknownJob, UnknownQueue, UnknownSchedule) as error:
         _exit_with(error, EXIT_USAGE)
     except ActorJobsError as error:
         _exit_with(error, EXIT_FAILURE)
     except KeyboardInterrupt:
-        ignore_interrupts()  # a second one would end in a traceback
+        ignore_interrupts()  # A second interrupt would print a traceback.
         sys.exit(EXIT_INTERRUPTED)
 
 
 def _exit_without_output(error: OSError) -> None:
-    """Standard output leads nowhere from here on: Python would fail again when it flushes the rest at its exit."""
+    """Exit after a failed write to standard output."""
+    # Redirect to the null device, or Python's final flush would fail again.
     with suppress(OSError, ValueError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     if isinstance(error, BrokenPipeError):
         sys.exit(EXIT_BROKEN_PIPE)
-    sys.stderr.write(f"actorjobs: the output cannot be written: {error.strerror or error}\n")
+    sys.stderr.write(f"actorjobs: Cannot write to standard output: {error.strerror or error}\n")
     sys.exit(EXIT_FAILURE)
 
 

@@ -1,6 +1,7 @@
-"""What commands print: text and tables for people, JSON for programs. Markup in payloads has no effect.
+"""Print command output as text, tables, or JSON.
 
-Rich is imported when something is printed. Workers do without it.
+Rich markup in payloads is never interpreted. Rich is imported lazily so that workers do
+not load it.
 """
 
 from __future__ import annotations
@@ -20,16 +21,29 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-UNWRAPPED = frozenset(
-    {"run", "batch", "state", "outcome", "attempt", "failures", "time", "at", "event", "started", "ended"}
+NO_WRAP_COLUMNS = frozenset(
+    {
+        "run",
+        "batch",
+        "state",
+        "outcome",
+        "attempt",
+        "failures",
+        "time",
+        "at",
+        "event",
+        "started",
+        "finished",
+        "waiting for",
+    }
 )
-"""Columns that are not wrapped where the terminal is narrow."""
+"""Columns that are never wrapped, even in a narrow terminal."""
 
-SHORTENED = frozenset({"job", "last error"})
-"""Columns that are cut at the end instead."""
+TRUNCATED_COLUMNS = frozenset({"job", "last error"})
+"""Columns that are truncated instead of wrapped."""
 
-FILLER = "last error"
-"""The column that gets only the width that the others leave."""
+FLEXIBLE_COLUMN = "last error"
+"""The column that takes whatever width remains."""
 
 PIPE_WIDTH = 10_000
 
@@ -47,7 +61,7 @@ STYLES = {
 
 
 def console() -> Console:
-    """Standard output, as wide as the terminal. In a pipe every row is one line."""
+    """Return a console for standard output. Piped output has one line per row."""
     from rich.console import Console
 
     has_width = sys.stdout.isatty() or "COLUMNS" in os.environ
@@ -72,7 +86,7 @@ def print_error(text: str) -> None:
 
 
 def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-    """Print a table, with states in colour."""
+    """Print a table with color-coded states."""
     from rich.box import SIMPLE_HEAD
     from rich.table import Table
     from rich.text import Text
@@ -81,19 +95,21 @@ def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[Any]
         console().print(Text(title, style="bold"))
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
     for column in columns:
-        overflow: Literal["ellipsis", "fold"] = "ellipsis" if column in SHORTENED else "fold"
-        table.add_column(column, overflow=overflow, no_wrap=column in UNWRAPPED | SHORTENED - {FILLER})
+        overflow: Literal["ellipsis", "fold"] = "ellipsis" if column in TRUNCATED_COLUMNS else "fold"
+        table.add_column(
+            column, overflow=overflow, no_wrap=column in NO_WRAP_COLUMNS | TRUNCATED_COLUMNS - {FLEXIBLE_COLUMN}
+        )
     for row in rows:
         cells = [cell(value) for value in row]
-        if FILLER in columns:
-            # Rich shrinks the columns that may wrap first, so only this column's cells forbid it.
-            cells[columns.index(FILLER)].no_wrap = True
+        if FLEXIBLE_COLUMN in columns:
+            # Rich shrinks wrappable columns first, so disable wrapping on the cell instead.
+            cells[columns.index(FLEXIBLE_COLUMN)].no_wrap = True
         table.add_row(*cells)
     console().print(table)
 
 
 def print_list(values: Sequence[T], columns: Sequence[str], row: Callable[[T], Sequence[Any]], as_json: bool) -> None:
-    """Print values as a table with a `row` for each, or as JSON."""
+    """Print values as JSON, or as a table with one row per value."""
     if as_json:
         print_json(list(values))
     else:
@@ -101,26 +117,28 @@ def print_list(values: Sequence[T], columns: Sequence[str], row: Callable[[T], S
 
 
 def cell(value: Any) -> Text:
-    """A value as text without markup and control characters."""
+    """Convert a value to plain text, escaping control characters."""
     from rich.text import Text
 
-    shown = "" if value is None else _time(value) if isinstance(value, datetime) else str(value)
-    clean = "".join(c if c.isprintable() else repr(c)[1:-1] for c in shown)
-    return Text(clean, style=STYLES.get(clean, ""))
+    if isinstance(value, datetime):
+        value = _format_time(value)
+    text = "" if value is None else str(value)
+    escaped = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+    return Text(escaped, style=STYLES.get(escaped, ""))
 
 
-def _time(at: datetime) -> str:
-    """The time in UTC with milliseconds, and the date unless it is today."""
+def _format_time(at: datetime) -> str:
+    """Format a time in UTC with milliseconds, omitting the date if it is today."""
     utc = at.astimezone(UTC)
     clock = utc.strftime("%H:%M:%S.%f")[:-3] + "Z"
     return clock if utc.date() == datetime.now(UTC).date() else f"{utc:%Y-%m-%d} {clock}"
 
 
-def progress_bar(*, is_hidden: bool) -> Progress:
-    """A progress bar on standard error, which disappears at the end. It is shown only in a terminal."""
+def progress_bar(*, hidden: bool) -> Progress:
+    """Create a transient progress bar on standard error, shown only in a terminal."""
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    is_disabled = is_hidden or not sys.stderr.isatty()
+    is_disabled = hidden or not sys.stderr.isatty()
     return Progress(*columns, console=Console(stderr=True), disable=is_disabled, transient=True)

@@ -1,4 +1,7 @@
-"""Standard output that raises `OutputFailed` instead of `OSError`, which Typer and Rich would handle themselves."""
+"""Wrap standard output so that write errors reach `main`.
+
+Typer and Rich handle `OSError` themselves, so the wrapper raises `OutputFailed`.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import Any, TextIO, cast
 
 
 class OutputFailed(Exception):
-    """Standard output cannot be written: the disk is full, or the reader of the pipe has ended."""
+    """A failed write to standard output, such as a full disk or a closed pipe."""
 
     def __init__(self, cause: OSError) -> None:
         super().__init__(str(cause))
@@ -17,7 +20,7 @@ class OutputFailed(Exception):
 
 
 class _Stream:
-    """Another stream, with `OutputFailed` in place of `OSError`."""
+    """A stream wrapper that converts `OSError` to `OutputFailed`."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -40,7 +43,7 @@ class _Stream:
 
 @contextmanager
 def checked_stdout() -> Generator[None]:
-    """Raise `OutputFailed` for anything in this block that cannot be written."""
+    """Raise `OutputFailed` if a write to standard output fails inside the block."""
     stdout = sys.stdout
     stream = _Stream(stdout)
     sys.stdout = cast("TextIO", stream)

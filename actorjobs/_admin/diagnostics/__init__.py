@@ -1,1 +1,1 @@
-"""Explain a run, check a deployment, examine an installation."""
+"""Diagnostics for runs, deployments, and installations."""

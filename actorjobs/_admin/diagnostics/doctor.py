@@ -1,6 +1,7 @@
-"""The checks of `actorjobs doctor`: settings, store, workers and runs that do not go on.
+"""The checks behind `actorjobs doctor`.
 
-Each check returns findings and does not raise for what it finds. `repair` does what every worker does.
+Each check returns findings instead of raising. `repair_store` performs the same rescue
+and expiry as a worker's maintenance tasks.
 """
 
 from __future__ import annotations
@@ -30,32 +31,41 @@ from actorjobs._model.claims import Settlement
 from actorjobs._model.run import Observation, Run, RunFilter, RunState
 from actorjobs._store import Store
 from actorjobs._store.records import QueueInfo, WorkerInfo, WorkerMetadata, active_metadata
+from actorjobs._support.text import plural
 from actorjobs._worker.lease import CLAIM_WITHIN_SECONDS, Lease, has_died
 from actorjobs._worker.maintenance.rescue import rescue
 from actorjobs._worker.maintenance.retention import expire
 from actorjobs.errors import BrokerUnavailable, EncryptionKeyMissing, StoreUnavailable
 
 Level: TypeAlias = Literal["ok", "warning", "error"]
+"""The severity of a `Finding`."""
 
-MOST_RUNS: Final = 1000
-"""How many runs of a queue are examined."""
+MAX_RUNS: Final = 1000
+"""The maximum number of runs that a check inspects per queue."""
 CLOCK_WARNING_SECONDS: Final = 2.0
 CLOCK_ERROR_SECONDS: Final = 60.0
 LOW_DISK_BYTES: Final = 1 << 30
-NO_DISK_BYTES: Final = 100 << 20
+CRITICAL_DISK_BYTES: Final = 100 << 20
 LATE_SECONDS: Final = 60.0
 VERY_LATE_SECONDS: Final = 600.0
 BLOCKED_SECONDS: Final = 0.6
 DAY: Final = timedelta(days=1)
-SHOWN: Final = 20
+MAX_SHOWN: Final = 20
 OLD_TRANSACTION_SECONDS: Final = 600.0
-NEARLY_ALL: Final = 0.9
-"""Of the connections that the database server takes."""
+CONNECTION_WARNING_RATIO: Final = 0.9
+"""The fraction of the server's connection limit above which to warn."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One finding: what was checked, what was found, and what to do about it."""
+    """One result of `Runtime.diagnose`.
+
+    Attributes:
+        check: The name of the check, such as `"workers"` or `"queue default"`.
+        level: The severity: `"ok"`, `"warning"`, or `"error"`.
+        message: A human-readable description of the result.
+        advice: The suggested fix, or an empty string if there is none.
+    """
 
     check: str
     level: Level
@@ -64,322 +74,385 @@ class Finding:
 
 
 async def diagnose(store: Store, startup_errors: Mapping[str, str]) -> list[Finding]:
-    """All checks. One that fails does not hide what the others find. `startup_errors`: see `Runtime.startup_errors`."""
+    """Run all checks, and report `Runtime.startup_errors` along with their findings.
+
+    A check that raises becomes an error finding, so it does not hide the other results.
+
+    Returns:
+        The findings of all checks.
+
+    Raises:
+        StoreUnavailable: The store is unreachable.
+    """
     checks: Mapping[str, Callable[[Store], Awaitable[list[Finding]]]] = {
-        "clock": _clock,
-        "file": _file,
-        "server": _server,
-        "workers": lambda store: _workers(store, startup_errors),
-        "lost runs": _lost,
-        "queues": _queues,
-        "dead letters": _dead_letters,
-        "schedules": _schedules,
-        "time zones": _time_zones,
-        "dependencies": _waits,
-        "batches": _batches,
-        "encryption": _encryption,
+        "clock": _check_clock,
+        "file": _check_file,
+        "server": _check_server,
+        "workers": lambda store: _check_workers(store, startup_errors),
+        "lost runs": _check_lost_runs,
+        "queues": _check_queues,
+        "dead letters": _check_dead_letters,
+        "schedules": _check_schedules,
+        "time zones": _check_time_zones,
+        "dependencies": _check_dependencies,
+        "batches": _check_batches,
+        "encryption": _check_encryption,
     }
-    found: list[Finding] = []
+    findings: list[Finding] = []
     for name, check in checks.items():
         try:
-            found += await check(store)
+            findings += await check(store)
         except StoreUnavailable:
             raise
         except Exception as error:
-            found.append(Finding(name, "error", f"cannot be checked: {type(error).__name__}: {error}"))
-    return found
+            findings.append(Finding(name, "error", f"check failed: {type(error).__name__}: {error}"))
+    return findings
 
 
-async def _encryption(store: Store) -> list[Finding]:
-    found, name = list[Finding](), EncryptionKeyMissing.__name__
-    put_off = await store.runs.list(
-        RunFilter(state=(RunState.SCHEDULED,), search=name), limit=SHOWN, cursor=None, seconds=0.1
+async def _check_encryption(store: Store) -> list[Finding]:
+    findings: list[Finding] = []
+    name = EncryptionKeyMissing.__name__
+    postponed = await store.runs.list(
+        RunFilter(state=(RunState.SCHEDULED,), search=name), limit=MAX_SHOWN, cursor=None, seconds=0.1
     )
-    if waiting := [run for run in put_off if (name, run.attempt) in [(one.name, one.attempt) for one in run.errors]]:
-        words = f"runs are put off because a worker lacks their key, such as {waiting[0].id}"
-        found.append(Finding("encryption", "error", words, "give each worker all keys: its log names the missing one"))
+    waiting = [run for run in postponed if (name, run.attempt) in [(error.name, error.attempt) for error in run.errors]]
+    if waiting:
+        message = f"runs such as {waiting[0].id} are postponed because a worker lacks their encryption key"
+        advice = "Configure all keys on every worker. The worker's log names the missing key."
+        findings.append(Finding("encryption", "error", message, advice))
     if store.cipher.keys is not None and (jobs := await store.runs.recent_unencrypted_jobs()):
-        advice = "give the keys to each process that dispatches, then run `actorjobs keys rotate`"
-        found.append(
-            Finding("encryption", "warning", f"new runs of {', '.join(jobs[:SHOWN])} are not encrypted", advice)
+        advice = "Configure the keys in every process that dispatches, then run `actorjobs keys rotate`."
+        findings.append(
+            Finding("encryption", "warning", f"new runs of {', '.join(jobs[:MAX_SHOWN])} are not encrypted", advice)
         )
-    return found
+    return findings
 
 
-async def _clock(store: Store) -> list[Finding]:
+async def _check_clock(store: Store) -> list[Finding]:
     before = datetime.now(UTC)
-    theirs = await store.now()
-    ours = before + (datetime.now(UTC) - before) / 2
-    apart = abs((theirs - ours).total_seconds())
-    level: Level = "error" if apart > CLOCK_ERROR_SECONDS else "warning" if apart > CLOCK_WARNING_SECONDS else "ok"
-    advice = "" if level == "ok" else "set both hosts' clocks by NTP: run_at= and since= are given in this host's time"
-    return [Finding("clock", level, f"this host and the database are {apart:.2f} s apart", advice)]
+    database_time = await store.now()
+    host_time = before + (datetime.now(UTC) - before) / 2
+    skew = abs((database_time - host_time).total_seconds())
+    level: Level = "ok"
+    if skew > CLOCK_ERROR_SECONDS:
+        level = "error"
+    elif skew > CLOCK_WARNING_SECONDS:
+        level = "warning"
+    advice = "" if level == "ok" else "Synchronize both clocks with NTP. run_at= and since= use this host's clock."
+    return [Finding("clock", level, f"this host and the database are {skew:.2f} s apart", advice)]
 
 
-async def _file(store: Store) -> list[Finding]:
-    facts = await store.file_info()
-    if facts is None:
+async def _check_file(store: Store) -> list[Finding]:
+    info = await store.file_info()
+    if info is None:
         return []
-    is_well = facts.journal_mode == "wal" and facts.is_durable and facts.is_writable
-    words = f"{facts.path}: {_bytes(facts.size)}, journal {facts.journal_mode}, "
-    words += f"{'durable' if facts.is_durable else 'not durable'}, {'' if facts.is_writable else 'not '}writable"
-    advice = "" if facts.is_writable else "let this user write the file and its folder"
-    found = [Finding("file", "ok" if is_well else "error", words, advice)]
-    level: Level = "error" if facts.free < NO_DISK_BYTES else "warning" if facts.free < LOW_DISK_BYTES else "ok"
-    advice = "" if level == "ok" else "make room, or keep runs for less time: ACTORJOBS_KEEP_..."
-    found.append(Finding("disk", level, f"{_bytes(facts.free)} free", advice))
-    if facts.is_on_network:
-        found.append(Finding("file", "error", f"on {facts.file_system}", "move it to a local disk"))
-    return found
+    is_healthy = info.journal_mode == "wal" and info.is_durable and info.is_writable
+    message = f"{info.path}: {_format_bytes(info.size)}, journal {info.journal_mode}, "
+    message += f"{'durable' if info.is_durable else 'not durable'}, {'' if info.is_writable else 'not '}writable"
+    advice = "" if info.is_writable else "Give this user write access to the file and its directory."
+    findings = [Finding("file", "ok" if is_healthy else "error", message, advice)]
+    level: Level = "ok"
+    if info.free < CRITICAL_DISK_BYTES:
+        level = "error"
+    elif info.free < LOW_DISK_BYTES:
+        level = "warning"
+    advice = "" if level == "ok" else "Free up disk space, or shorten retention with the ACTORJOBS_KEEP_* settings."
+    findings.append(Finding("disk", level, f"{_format_bytes(info.free)} free", advice))
+    if info.is_on_network:
+        findings.append(
+            Finding("file", "error", f"on a network file system ({info.file_system})", "Move the file to a local disk.")
+        )
+    return findings
 
 
-async def _server(store: Store) -> list[Finding]:
-    facts = await store.server_info()
-    if facts is None:
+async def _check_server(store: Store) -> list[Finding]:
+    info = await store.server_info()
+    if info is None:
         return []
-    fleet = [one.metadata.connections for one in await store.workers.list() if one.metadata and not one.is_dead]
-    words = f"{facts.name} takes {facts.max_connections} connections: {facts.connections} are open now"
-    words += f", and the living workers need {sum(fleet)} when they are busy" if fleet else ""
-    is_well = max(facts.connections / NEARLY_ALL, sum(fleet)) <= facts.max_connections
-    advice = "" if is_well else "raise max_connections of the server, or run fewer workers with a higher concurrency"
-    found = [Finding("connections", "ok" if is_well else "warning", words, advice)]
-    if facts.stale_sequences:
-        names = ", ".join(facts.stale_sequences)
-        words = f"inserts fail because sequences are behind their tables, as after logical replication: {names}"
-        found.append(Finding("sequences", "error", words, f"as the owner of the tables, run: {facts.sequence_repair}"))
-    old = [one for one in facts.old_transactions if one.seconds is None or one.seconds >= OLD_TRANSACTION_SECONDS]
-    for one in old[:SHOWN]:
-        age = "" if one.seconds is None else f", open for {format_duration(one.seconds)}"
-        words = f"{facts.name} has to keep dead rows for {one.what}{age}: this slows all queues down"
-        found.append(Finding("old transaction", "warning", words, f"if nobody needs it any more: {one.remedy}"))
-    for one in facts.lock_holders[:SHOWN]:
-        words = f"{one.what}, open for {format_duration(one.seconds or 0)}, holds locks: runs and schedules that need them wait"
-        found.append(Finding("locks", "warning", words, f"if its program hangs: {one.remedy}"))
-    return found
+    workers = await store.workers.list()
+    pool_sizes = [worker.metadata.connections for worker in workers if worker.metadata and not worker.is_dead]
+    message = f"{info.connections} of {info.max_connections} {info.name} connections in use"
+    message += f"; active workers need {sum(pool_sizes)} at full load" if pool_sizes else ""
+    is_healthy = max(info.connections / CONNECTION_WARNING_RATIO, sum(pool_sizes)) <= info.max_connections
+    advice = "" if is_healthy else "Raise the server's max_connections, or run fewer workers with higher concurrency."
+    findings = [Finding("connections", "ok" if is_healthy else "warning", message, advice)]
+    if info.stale_sequences:
+        names = ", ".join(info.stale_sequences)
+        message = f"inserts fail because sequences lag behind their tables (typical after logical replication): {names}"
+        findings.append(
+            Finding("sequences", "error", message, f"As the owner of the tables, run: {info.sequence_repair}")
+        )
+    old = [
+        blocker
+        for blocker in info.old_transactions
+        if blocker.seconds is None or blocker.seconds >= OLD_TRANSACTION_SECONDS
+    ]
+    for blocker in old[:MAX_SHOWN]:
+        age = "" if blocker.seconds is None else f", open for {format_duration(blocker.seconds)}"
+        message = f"{info.name} must keep dead rows for {blocker.description}{age}, which slows down all queues"
+        findings.append(Finding("old transaction", "warning", message, f"If it is no longer needed: {blocker.remedy}"))
+    for blocker in info.lock_holders[:MAX_SHOWN]:
+        duration = format_duration(blocker.seconds or 0)
+        message = f"{blocker.description}, open for {duration}, holds locks that can block runs and schedules"
+        findings.append(Finding("locks", "warning", message, f"If its process is stuck: {blocker.remedy}"))
+    return findings
 
 
-async def _workers(store: Store, startup_errors: Mapping[str, str]) -> list[Finding]:
-    workers, now = await store.workers.list(), await store.now()
-    living = [worker for worker in workers if not worker.is_dead]
-    gone = [one for one in living if has_died(one)]
-    silent = [one for one in living if one in gone or _silence(one, now) > CLAIM_WITHIN_SECONDS]
-    words = f"{len(living) - len(silent)} alive, {len(workers) - len(living)} declared dead in the last day"
-    has_worker = len(living) > len(silent)
-    advice = "" if has_worker else "start one: actorjobs worker APP"
-    found = [Finding("workers", "ok" if has_worker else "warning", words, advice)]
-    for worker in living:
+async def _check_workers(store: Store, startup_errors: Mapping[str, str]) -> list[Finding]:
+    workers = await store.workers.list()
+    now = await store.now()
+    active = [worker for worker in workers if not worker.is_dead]
+    exited = [worker for worker in active if has_died(worker)]
+    unresponsive = [
+        worker for worker in active if worker in exited or _heartbeat_age(worker, now) > CLAIM_WITHIN_SECONDS
+    ]
+    message = f"{len(active) - len(unresponsive)} active, {len(workers) - len(active)} declared dead in the last day"
+    has_worker = len(active) > len(unresponsive)
+    advice = "" if has_worker else "Start a worker with `actorjobs worker APP`."
+    findings = [Finding("workers", "ok" if has_worker else "warning", message, advice)]
+    for worker in active:
         metadata = worker.metadata or WorkerMetadata()
-        held = {f"queue {queue}": why for queue, why in metadata.unavailable_queues.items()}
-        for part, problem in {**metadata.errors, **held}.items():
-            advice = "its log says more; it continues by itself when the cause is gone"
-            found.append(Finding("workers", "error", f"{worker.id}: {part}: {problem}", advice))
-    theirs = {part: why for worker in living if worker.metadata for part, why in worker.metadata.startup_errors.items()}
-    for part, why in {**startup_errors, **theirs}.items():
-        advice = "mend it and restart the workers; everything else is served"
-        found.append(Finding("workers", "error", f"{part} is not served: {why}", advice))
-    for worker in silent:
-        words = f"{worker.id} silent for {_silence(worker, now):.0f} s: "
-        if worker in gone:
-            advice = "--repair, or any living worker, takes back its runs"
-            found.append(Finding("workers", "warning", words + "its process has ended", advice))
+        unavailable = {f"queue {queue}": error for queue, error in metadata.unavailable_queues.items()}
+        for component, error in {**metadata.errors, **unavailable}.items():
+            advice = "See the worker's log. It recovers automatically once the cause is fixed."
+            findings.append(Finding("workers", "error", f"{worker.id}: {component}: {error}", advice))
+    worker_errors = {
+        component: error
+        for worker in active
+        if worker.metadata
+        for component, error in worker.metadata.startup_errors.items()
+    }
+    for component, error in {**startup_errors, **worker_errors}.items():
+        advice = "Fix the error and restart the workers. Other jobs and schedules are not affected."
+        findings.append(Finding("workers", "error", f"{component} is disabled: {error}", advice))
+    for worker in unresponsive:
+        message = f"{worker.id} has sent no heartbeat for {_heartbeat_age(worker, now):.0f} s: "
+        if worker in exited:
+            advice = "Any active worker will rescue its runs. To rescue them now, use --repair."
+            findings.append(Finding("workers", "warning", message + "its process has exited", advice))
         else:
-            words += "it has ended, cannot write to the store, or stands still"
-            advice = f"its log says more; if process {worker.pid} hangs, end it, so that others take its runs"
-            found.append(Finding("workers", "error", words, advice))
-    return found
+            message += "it has exited, has stalled, or cannot write to the store"
+            advice = f"See its log. If process {worker.pid} is stuck, kill it so that its runs are rescued."
+            findings.append(Finding("workers", "error", message, advice))
+    return findings
 
 
-def _silence(worker: WorkerInfo, now: datetime) -> float:
+def _heartbeat_age(worker: WorkerInfo, now: datetime) -> float:
     return 0.0 if worker.last_heartbeat_at is None else (now - worker.last_heartbeat_at).total_seconds()
 
 
-async def _lost(store: Store) -> list[Finding]:
-    lost = await store.attempts.lost(MOST_RUNS)
+async def _check_lost_runs(store: Store) -> list[Finding]:
+    lost = await store.attempts.lost(MAX_RUNS)
     if not lost:
-        return [Finding("lost runs", "ok", "no run is running under a dead worker")]
-    count = f"{len(lost)}{'+' if len(lost) == MOST_RUNS else ''}"
-    words = f"{count} runs are running under no living worker, {lost[0].fence.run_id} for the longest"
-    return [Finding("lost runs", "error", words, "start a worker, or use --repair")]
+        return [Finding("lost runs", "ok", "no runs are claimed by dead workers")]
+    count = f"{len(lost)}+ runs" if len(lost) == MAX_RUNS else plural(len(lost), "run")
+    message = f"{count} claimed by dead workers (oldest: {lost[0].fence.run_id})"
+    return [Finding("lost runs", "error", message, "Start a worker or use --repair.")]
 
 
-async def _queues(store: Store) -> list[Finding]:
-    found: list[Finding] = []
+async def _check_queues(store: Store) -> list[Finding]:
+    findings: list[Finding] = []
     for queue in await store.queues.list():
-        seen = sorted(await store.runs.waiting(queue.name, MOST_RUNS), key=lambda run: run.id) if queue.waiting else ()
-        if seen:
-            found += _of_queue(queue, seen, await list_running(store, queue.name), await load_snapshot(store, seen))
+        runs = await store.runs.waiting(queue.name, MAX_RUNS) if queue.waiting else ()
+        waiting = sorted(runs, key=lambda run: run.id)
+        if waiting:
+            findings += _check_queue(
+                queue, waiting, await list_running(store, queue.name), await load_snapshot(store, waiting)
+            )
         elif queue.is_paused:
-            found.append(Finding(f"queue {queue.name}", "warning", "is paused", _resume(queue)))
-    return found
+            findings.append(Finding(f"queue {queue.name}", "warning", "paused", _advise_resume(queue)))
+    return findings
 
 
-def _of_queue(queue: QueueInfo, seen: Sequence[Run], running: Sequence[Run], known: RunSnapshot) -> list[Finding]:
-    """`seen` are the runs that wait, the oldest first."""
-    check, now, statuses = f"queue {queue.name}", known.now, {run.id: get_status(run, known) for run in seen}
-    limits = Counter(known.exhausted_limits(run)[0].key for run in seen if statuses[run.id] == LIMITED)
-    due = [run.available_at for run in seen if run.available_at <= now and statuses[run.id] not in STOPPED]
-    words = f"{queue.waiting} wait, {queue.running} run; the oldest was accepted {format_duration(now - seen[0].inserted_at)} ago"
-    if limits:  # that is what limits are for
-        words += f"; {limits.total()} wait for limits, most of them for {limits.most_common(1)[0][0]}"
+def _check_queue(
+    queue: QueueInfo, waiting: Sequence[Run], running: Sequence[Run], snapshot: RunSnapshot
+) -> list[Finding]:
+    """Check one queue. `waiting` must be sorted oldest first."""
+    check = f"queue {queue.name}"
+    now = snapshot.now
+    statuses = {run.id: get_status(run, snapshot) for run in waiting}
+    limits = Counter(snapshot.exhausted_limits(run)[0].key for run in waiting if statuses[run.id] == LIMITED)
+    due = [run.available_at for run in waiting if run.available_at <= now and statuses[run.id] not in STOPPED]
+    age = format_duration(now - waiting[0].inserted_at)
+    message = f"{queue.waiting} waiting, {queue.running} running; the oldest was dispatched {age} ago"
+    if limits:  # Waiting for a limit is expected, so it does not increase the severity.
+        message += f"; {limits.total()} waiting for limits, mostly {limits.most_common(1)[0][0]}"
     if queue.is_paused:
-        return [Finding(check, "warning", f"is paused; {words}", _resume(queue))]
-    fleet = active_metadata(known.workers, queue.name)
-    if not fleet:
-        advice = "start a worker of an application that has this queue: actorjobs worker APP"
-        return [Finding(check, "error" if due else "warning", f"no living worker serves it; {words}", advice)]
-    found = [Finding(check, "ok", words)]
-    late = now - min(due, default=now)
-    if late.total_seconds() > LATE_SECONDS:
-        advice = "give it more slots (queues scale) or workers; `runs explain RUN` says what holds one up"
-        slots = sum(metadata.queues[queue.name] for metadata in fleet)
-        if running and len(running) >= slots and all(_is_long(run, now) for run in running):
+        return [Finding(check, "warning", f"paused; {message}", _advise_resume(queue))]
+    workers = active_metadata(snapshot.workers, queue.name)
+    if not workers:
+        advice = "Start a worker for this queue with `actorjobs worker APP`."
+        return [
+            Finding(
+                check, "error" if due else "warning", f"no active worker is consuming this queue; {message}", advice
+            )
+        ]
+    findings = [Finding(check, "ok", message)]
+    latency = now - min(due, default=now)
+    if latency.total_seconds() > LATE_SECONDS:
+        advice = "Add slots (`queues scale`) or workers. `runs explain RUN` shows why a run is waiting."
+        slots = sum(metadata.queues[queue.name] for metadata in workers)
+        if running and len(running) >= slots and all(_is_stalled(run, now) for run in running):
             longest = running[0]
             advice = (
-                f"all its slots are taken by runs that may hang, for the longest by {longest.id} ({longest.job}): the "
-                f"log of their worker shows where they are; actorjobs runs cancel {longest.id}"
+                f"All slots are held by runs that may be stuck, the longest by {longest.id} ({longest.job}). "
+                f"The worker's log shows where they are stuck. To cancel: actorjobs runs cancel {longest.id}"
             )
-        level: Level = "error" if late.total_seconds() > VERY_LATE_SECONDS else "warning"
-        found.append(Finding(check, level, f"runs are due for up to {format_duration(late)}", advice))
-    held: dict[tuple[str, str], list[Run]] = {}
-    for run in seen:
-        if not run.is_blocked and (why := next(find_claim_obstacles(run, known), None)):
-            held.setdefault(why, []).append(run)
-    for (name, reason), some in sorted(held.items())[:SHOWN]:
-        advice = "see what the workers report" if name == UNAVAILABLE else "deploy code that knows them, or cancel them"
-        advice += f"; actorjobs runs explain {some[0].id}"
-        found.append(Finding(check, "error", f"{len(some)} are held: {reason}", advice))
-    return found
+        level: Level = "error" if latency.total_seconds() > VERY_LATE_SECONDS else "warning"
+        findings.append(Finding(check, level, f"runs have been due for up to {format_duration(latency)}", advice))
+    obstructed: dict[tuple[str, str], list[Run]] = {}
+    for run in waiting:
+        if not run.is_blocked and (obstacle := next(find_claim_obstacles(run, snapshot), None)):
+            obstructed.setdefault(obstacle, []).append(run)
+    for (status, reason), runs in sorted(obstructed.items())[:MAX_SHOWN]:
+        advice = "Deploy code that supports these runs, or cancel them."
+        if status == UNAVAILABLE:
+            advice = "Check the errors that the workers report."
+        advice += f" For details: actorjobs runs explain {runs[0].id}"
+        findings.append(Finding(check, "error", f"{plural(len(runs), 'run')} cannot start: {reason}", advice))
+    return findings
 
 
-def _is_long(run: Run, now: datetime) -> bool:
-    """Whether it has said nothing for long. A run that saves its progress does not hang."""
-    heard = [at for at in (run.claimed_at, run.progress_at) if at is not None]
-    return bool(heard) and (now - max(heard)).total_seconds() > LATE_SECONDS
+def _is_stalled(run: Run, now: datetime) -> bool:
+    """Check whether the run has neither started nor reported progress recently."""
+    activity = [at for at in (run.claimed_at, run.progress_at) if at is not None]
+    return bool(activity) and (now - max(activity)).total_seconds() > LATE_SECONDS
 
 
-def _resume(queue: QueueInfo) -> str:
-    why = f" (reason: {queue.reason})" if queue.reason else ""
-    return f"actorjobs queues resume {queue.name}{why}"
+def _advise_resume(queue: QueueInfo) -> str:
+    reason = f" (paused because: {queue.reason})" if queue.reason else ""
+    return f"To resume: actorjobs queues resume {queue.name}{reason}"
 
 
-async def _dead_letters(store: Store) -> list[Finding]:
+async def _check_dead_letters(store: Store) -> list[Finding]:
     now = await store.now()
-    groups = [one for one in await store.errors.list() if one.dead_lettered and now - one.last_at <= DAY]
+    groups = [group for group in await store.errors.list() if group.dead_lettered and now - group.last_at <= DAY]
     return [
         Finding(
             "dead letters",
             "warning",
-            f"{one.job}: {one.dead_lettered}, of {one.error.name}",
-            f"actorjobs errors show {one.id}; when it is mended, "
-            f"actorjobs {'runs retry --error' if one.remedy == 'retry' else 'errors replay'} {one.id}",
+            f"{plural(group.dead_lettered, 'dead-lettered run')} of {group.job} ({group.error.name})",
+            f"Inspect the error with `actorjobs errors show {group.id}`. Once it is fixed, run "
+            f"`actorjobs {'runs retry --error' if group.remedy == 'retry' else 'errors replay'} {group.id}`.",
         )
-        for one in groups[:SHOWN]
+        for group in groups[:MAX_SHOWN]
     ] or [Finding("dead letters", "ok", "none in the last day")]
 
 
-async def _waits(store: Store) -> list[Finding]:
-    """Runs that go on only when somebody retries a dead letter."""
-    waiting = Counter((wait.depends_on_id, wait.name) for wait in await store.dependencies.stuck(MOST_RUNS))
+async def _check_dependencies(store: Store) -> list[Finding]:
+    """Report runs that are blocked until a dead-lettered run is retried."""
+    blocked = Counter(
+        (dependency.depends_on_id, dependency.name) for dependency in await store.dependencies.list_stuck(MAX_RUNS)
+    )
     return [
         Finding(
             "dependencies",
             "warning",
-            f"{count} runs wait for {run_id} ({job}), which is a dead letter",
-            f"actorjobs runs retry {run_id}; or cancel the runs that wait",
+            f"{plural(count, 'run')} blocked by {run_id} ({job}), which is dead-lettered",
+            f"Retry it with `actorjobs runs retry {run_id}`, or cancel the blocked runs.",
         )
-        for (run_id, job), count in waiting.most_common(SHOWN)
+        for (run_id, job), count in blocked.most_common(MAX_SHOWN)
     ]
 
 
-async def _batches(store: Store) -> list[Finding]:
+async def _check_batches(store: Store) -> list[Finding]:
     return [
         Finding(
             "batches",
             "warning",
-            f"{batch.id} ({batch.name}) has been open for over a day, with {batch.total} runs",
-            f"let the code that fills it end, or give it up: actorjobs batches cancel {batch.id}",
+            f"{batch.id} ({batch.name}) has been open for over a day, with {plural(batch.total, 'run')}",
+            f"Wait for the code that fills the batch to finish, or run `actorjobs batches cancel {batch.id}`.",
         )
-        for batch in await store.batches.list_abandoned(DAY.total_seconds(), SHOWN)
+        for batch in await store.batches.list_abandoned(DAY.total_seconds(), MAX_SHOWN)
     ]
 
 
-async def _schedules(store: Store) -> list[Finding]:
+async def _check_schedules(store: Store) -> list[Finding]:
     schedules = await store.schedules.list()
     if not schedules:
         return []
-    paused = sum(one.is_paused for one in schedules)
-    failing = [one for one in schedules if one.last_error is not None]
+    paused = sum(schedule.is_paused for schedule in schedules)
+    failing = [schedule for schedule in schedules if schedule.last_error is not None]
     delays = await store.schedules.overdue()
-    overdue = [one.name for one in schedules if one.last_error is None and delays.get(one.name, 0) > LATE_SECONDS]
-    summary = Finding("schedules", "ok", f"{len(schedules)} schedules, {paused} of them paused")
-    found = [] if overdue else [summary]
-    for name in sorted(overdue, key=lambda name: -delays[name])[:SHOWN]:
-        advice = f"start a worker of its application; if the schedule is obsolete: actorjobs schedules pause {name}"
-        found.append(Finding("schedules", "error", f"{name} is overdue by {format_duration(delays[name])}", advice))
-    for one in failing[:SHOWN]:
-        advice = "it is tried again every ten seconds; mend the schedule, or pause it"
-        found.append(Finding("schedules", "error", f"{one.name} cannot make its run: {one.last_error}", advice))
-    startup_errors = [one.name for one in schedules if not (one.has_worker or one.is_paused)]
-    if startup_errors:
-        more = f" and {len(startup_errors) - SHOWN} more" if len(startup_errors) > SHOWN else ""
-        words = f"not declared by any living worker: {', '.join(startup_errors[:SHOWN])}{more}"
-        advice = "start a worker of their application; if they were removed from its code, they go within a month"
-        found.append(Finding("schedules", "warning", words, advice))
-    return found
+    overdue = [
+        schedule.name
+        for schedule in schedules
+        if schedule.last_error is None and delays.get(schedule.name, 0) > LATE_SECONDS
+    ]
+    summary = Finding("schedules", "ok", f"{plural(len(schedules), 'schedule')} ({paused} paused)")
+    findings = [] if overdue else [summary]
+    for name in sorted(overdue, key=lambda name: -delays[name])[:MAX_SHOWN]:
+        advice = f"Start a worker for its application. If the schedule is obsolete: actorjobs schedules pause {name}"
+        findings.append(Finding("schedules", "error", f"{name} is overdue by {format_duration(delays[name])}", advice))
+    for schedule in failing[:MAX_SHOWN]:
+        advice = "The dispatch is retried every 10 seconds. Fix or pause the schedule."
+        findings.append(
+            Finding("schedules", "error", f"{schedule.name} cannot dispatch its run: {schedule.last_error}", advice)
+        )
+    undeclared = [schedule.name for schedule in schedules if not (schedule.has_worker or schedule.is_paused)]
+    if undeclared:
+        more = f" and {len(undeclared) - MAX_SHOWN} more" if len(undeclared) > MAX_SHOWN else ""
+        message = f"not declared by any active worker: {', '.join(undeclared[:MAX_SHOWN])}{more}"
+        advice = "Start a worker for their application. Schedules removed from the code are deleted within a month."
+        findings.append(Finding("schedules", "warning", message, advice))
+    return findings
 
 
-async def _time_zones(store: Store) -> list[Finding]:
-    """Governments change the rules several times a year, and hosts get to know it at different times."""
-    by_release: dict[str, list[str]] = {}
+async def _check_time_zones(store: Store) -> list[Finding]:
+    """Check that all workers have the same version of the time zone database."""
+    # Time zone rules change several times a year, and hosts are updated at different
+    # times.
+    by_version: dict[str, list[str]] = {}
     for worker in await store.workers.list():
         if worker.metadata is not None and not worker.is_dead:
-            by_release.setdefault(worker.metadata.time_zones or "unknown", []).append(worker.id)
-    if len(by_release) <= 1:
-        return [Finding("time zones", "ok", f"every worker has {one}") for one in by_release]
-    words = "; ".join(f"{release} on {', '.join(ids)}" for release, ids in sorted(by_release.items()))
-    advice = "upgrade tzdata on all hosts, and restart the workers: they may disagree about the times of schedules"
-    return [Finding("time zones", "warning", words, advice)]
+            by_version.setdefault(worker.metadata.time_zones or "unknown", []).append(worker.id)
+    if len(by_version) <= 1:
+        return [Finding("time zones", "ok", f"every worker has {version}") for version in by_version]
+    message = "; ".join(f"{version} on {', '.join(ids)}" for version, ids in sorted(by_version.items()))
+    advice = "Upgrade tzdata on all hosts and restart the workers, or they may disagree about scheduled times."
+    return [Finding("time zones", "warning", message, advice)]
 
 
 async def diagnose_broker(broker: Notifier, store: Store) -> list[Finding]:
-    """Whether RabbitMQ answers, accepts messages and has all its parts. Empty without RabbitMQ."""
+    """Check RabbitMQ's connection, topology, and resource alarms, if it is in use."""
     queues = [queue.name for queue in await store.queues.list()]
     try:
-        facts = await broker.info(queues)
+        info = await broker.info(queues)
     except BrokerUnavailable as error:
-        advice = "check the address and the server; until then workers find new runs by polling, up to a second later"
+        advice = "Check the broker URL and the server. Until then, workers poll, which adds up to 1 s of latency."
         return [Finding("broker", "error", str(error), advice)]
-    if facts is None:
+    if info is None:
         return []
-    found = [Finding("broker", "ok", f"RabbitMQ {facts.version} answers")]
-    for difference in facts.differences:
-        advice = "actorjobs topology apply makes what is missing; delete what differs, then apply"
-        found.append(Finding("topology", "warning", difference, advice))
+    findings = [Finding("broker", "ok", f"RabbitMQ {info.version} is reachable")]
+    for difference in info.differences:
+        advice = "Delete any mismatched resources, then run `actorjobs topology apply` to create the missing ones."
+        findings.append(Finding("topology", "warning", difference, advice))
     if queues:
-        broker.notify(queues[0])  # RabbitMQ reports a lack of memory or disk only to connections that publish
+        # RabbitMQ reports memory and disk alarms only to connections that publish.
+        broker.notify(queues[0])
         await asyncio.sleep(BLOCKED_SECONDS)
-    for part, problem in broker.health.items():
-        advice = "until then workers find new runs by polling, up to a second later"
-        found.append(Finding(part, "error", problem, advice))
-    return found
+    for component, last_error in broker.health.items():
+        advice = "Until this is fixed, workers poll, which adds up to 1 s of latency."
+        findings.append(Finding(component, "error", last_error, advice))
+    return findings
 
 
-async def repair_store(core: Services, *, count_lost_attempts: bool) -> list[Finding]:
-    """Take back the runs of dead workers and end overdue ones. Only workers that are surely dead count as dead."""
-    repaired, lease = _Repaired(), Lease(clock=core.clock)
-    core.events.subscribe(repaired)
-    while await rescue(core, lease, count_lost_attempts=count_lost_attempts):
+async def repair_store(services: Services, *, count_lost_attempts: bool) -> list[Finding]:
+    """Rescue the runs of workers that are certainly dead, and expire overdue runs."""
+    counter = _RepairCounter()
+    lease = Lease(clock=services.clock)
+    services.events.subscribe(counter)
+    while await rescue(services, lease, count_lost_attempts=count_lost_attempts):
         pass
-    while await expire(core):
+    while await expire(services):
         pass
-    words = (
-        f"took back {repaired.rescued} runs of dead workers, ended {repaired.expired} whose time to start had passed"
-    )
-    return [Finding("repair", "ok", words)]
+    message = f"rescued {plural(counter.rescued, 'run')} from dead workers, expired {plural(counter.expired, 'run')}"
+    return [Finding("repair", "ok", message)]
 
 
-class _Repaired(Subscriber):
-    rescued = expired = 0
+class _RepairCounter(Subscriber):
+    rescued = 0
+    expired = 0
 
     def settled(self, settlement: Settlement, state: RunState | None) -> None:
         self.rescued += state is not None
@@ -388,5 +461,5 @@ class _Repaired(Subscriber):
         self.expired += change.event == "expired"
 
 
-def _bytes(count: int) -> str:
+def _format_bytes(count: int) -> str:
     return f"{count / 2**30:.1f} GB" if count >= 2**30 else f"{count / 2**20:.1f} MB"

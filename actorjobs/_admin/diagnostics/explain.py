@@ -1,8 +1,12 @@
-"""Answers why a run is not running. Facts are read first, then pure functions judge them."""
+"""Explain why a run is not running.
+
+The `load_*` functions read a snapshot from the store. Pure functions then derive the
+run's status and the reasons for it from that snapshot.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Final
@@ -10,7 +14,7 @@ from typing import Final
 from actorjobs._codec.encryption import missing_key_error
 from actorjobs._jobs.steps.names import RUN_WAIT, awaited_run_id, is_wait, message_name
 from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD, REOPENABLE, TERMINAL, WAITING
-from actorjobs._model.run import BatchState, Run, RunFilter, RunState, StepRecord
+from actorjobs._model.run import Attempt, BatchState, Outcome, Run, RunFilter, RunState, StepRecord, describe_state
 from actorjobs._store import Store
 from actorjobs._store.records import Dependency, LimitUsage, QueueInfo, WorkerInfo, active_metadata
 from actorjobs._store.search.statistics import MINUTE, quantile
@@ -18,30 +22,51 @@ from actorjobs._support.text import plural
 from actorjobs._worker.lease import DEAD_AFTER_SECONDS, has_died
 
 MAX_RUNS_AHEAD: Final = 1000
-"""How far the runs that go first are counted."""
-MOST_RUNNING: Final = 1000
-SHOWN_CHARACTERS: Final = 200
-MOST_WAITS: Final = 10
-MOST_HOLDERS: Final = 3
+"""The maximum number of runs to count when finding a run's position in its queue."""
+MAX_RUNNING: Final = 1000
+MAX_LINE_LENGTH: Final = 200
+MAX_DEPENDENCIES_SHOWN: Final = 10
+MAX_HOLDERS_SHOWN: Final = 3
 LAST_ERROR: Final = "Its last error was"
 HIDDEN: Final = ""
-"""The name of a run or batch that the caller may not see."""
-SILENT: Final = timedelta(seconds=DEAD_AFTER_SECONDS)
+"""The placeholder for the name of a run or batch that the caller may not see."""
+HEARTBEAT_TIMEOUT: Final = timedelta(seconds=DEAD_AFTER_SECONDS)
 UNAVAILABLE: Final = "unavailable"
 LIMITED: Final = "limited"
 STOPPED: Final = (UNAVAILABLE, LIMITED, "unknown job", "newer version")
-"""More slots or workers would not start such a run."""
+"""The statuses of runs that would not start even with more slots or workers."""
+AWAITING_MESSAGE: Final = "awaiting message"
+AWAITING_RUN: Final = "awaiting run"
+SLEEPING: Final = "sleeping"
 _UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Explanation:
-    """Why a run is not running.
+    """The status of a run and the reasons for it, as returned by `Runs.explain`.
 
-    `status` is the state of a run that is over; `running`, `canceling` or `lost` (its worker is dead) for one that
-    runs. For one that waits it is the first obstacle: `corrupt`, `expired`, `after others`, `not due`, `paused`, `no
-    worker`, `unknown job`, `newer version`, `held`, `limited`, `poison candidate`, `busy`, or `in line` if there is
-    none. `reasons` are sentences with all obstacles in that order.
+    The status of a finished run is its state. A running run is `running`, `canceling`,
+    or `lost` if its worker is dead. Any unfinished run whose row cannot be read is
+    `corrupt`. The status of a waiting run is the first of these that applies:
+
+    - `expired`: The deadline for starting it has passed.
+    - `blocked`: It depends on runs or batches that have not finished.
+    - `awaiting message`, `awaiting run`, or `sleeping`: Its handler is suspended.
+    - `not due`: It is scheduled for later, or is waiting for a retry.
+    - `paused`: Its queue is paused.
+    - `no worker`: No active worker is consuming its queue.
+    - `unknown job` or `newer version`: No worker supports its job or its payload
+      version.
+    - `unavailable`: The workers cannot currently run its job or consume its queue.
+    - `limited`: One of its limits has been reached.
+    - `poison candidate`: Its worker has been lost repeatedly while running it.
+    - `busy`: All slots of its queue are in use.
+    - `queued`: Nothing prevents it from starting.
+
+    Attributes:
+        run: The run that is explained.
+        status: One of the statuses above.
+        reasons: Human-readable sentences that cover every obstacle, in the order above.
     """
 
     run: Run
@@ -51,366 +76,446 @@ class Explanation:
 
 @dataclass(frozen=True, kw_only=True)
 class RunSnapshot:
-    """What is known about some runs. Verdicts need only the first four, which `facts` reads; `details` reads the others
-    for one run."""
+    """The state of the store that is needed to explain a set of runs.
+
+    `load_snapshot` reads the fields up to `open_waits`, which are enough to compute
+    statuses. `load_details` adds the remaining fields for a single run.
+    """
 
     now: datetime
     workers: Sequence[WorkerInfo] = ()
     queues: Mapping[str, QueueInfo] = field(default_factory=dict[str, QueueInfo])
     limits: Mapping[str, LimitUsage] = field(default_factory=dict[str, LimitUsage])
-    """The limits of the runs that are full, by key."""
+    """The exhausted limits of the runs, by limit key."""
+    open_waits: Mapping[str, Sequence[StepRecord]] = field(default_factory=dict[str, Sequence[StepRecord]])
+    """The pending waits and sleeps of each suspended run, by run ID."""
     ahead: int = 0
+    """The number of due runs that are ahead of the run in its queue."""
     longest: Run | None = None
-    """The run of its queue that has been running for the longest."""
+    """The longest-running run in the same queue."""
     dependencies: Sequence[Dependency] = ()
     failed_dependencies: Mapping[str, str] = field(default_factory=dict[str, str])
-    """The id of what has failed and keeps the run from ever starting, if that is none of `waits`; the same for the runs
-    that its handler waits for. By the id of the run that is stopped."""
-    sleeps: Sequence[StepRecord] = ()
-    """What its handler waits for between two steps."""
+    """The ID of the failed run or batch that blocks a run, by the blocked run's ID.
+
+    This covers the run itself, unless the failure is already listed in `dependencies`,
+    and the runs that its handler is waiting for.
+    """
+    resumptions: Collection[int] = ()
+    """The numbers of the run's attempts that resumed a suspended handler."""
     holders: Mapping[str, Sequence[Run]] = field(default_factory=dict[str, Sequence[Run]])
-    """The runs at work with the keys of full limits, the longest first."""
-    typical: float | None = None
-    """How many seconds half of the attempts of its job took at most, in the last hour."""
+    """The running runs that hold each exhausted limit key, longest-running first."""
+    median_duration: float | None = None
+    """The median duration of the job's attempts in the last hour, in seconds."""
 
     @property
     def active_workers(self) -> list[WorkerInfo]:
         return [worker for worker in self.workers if not worker.is_dead]
 
     def exhausted_limits(self, run: Run) -> list[LimitUsage]:
-        """The limits of this run that are full."""
+        """Return the run's limits that have no capacity left."""
         return [self.limits[key] for key in run.limits if key in self.limits]
 
 
 async def load_snapshot(store: Store, runs: Sequence[Run]) -> RunSnapshot:
-    """Read what the verdicts on these runs need, with as many statements for a thousand runs as for one."""
+    """Load the data needed for the statuses of `runs`, in a fixed number of queries."""
     if all(run.state in TERMINAL for run in runs):
-        return RunSnapshot(now=datetime.now(UTC))  # how a run ended is in its row
-    keys, now = {key for run in runs if run.state in WAITING for key in run.limits}, await store.now()
+        return RunSnapshot(now=datetime.now(UTC))  # A finished run's status is its state.
+    keys = {key for run in runs if run.state in WAITING for key in run.limits}
+    now = await store.now()
     return RunSnapshot(
         now=now,
         workers=await load_workers(store, now),
         queues={queue.name: queue for queue in await store.queues.list(count_waiting=False)},
-        limits={one.key: one for one in await store.limits.exhausted(keys)} if keys else {},
+        limits={limit.key: limit for limit in await store.limits.exhausted(keys)} if keys else {},
+        open_waits=await _load_open_waits(store, runs, now),
     )
+
+
+async def _load_open_waits(store: Store, runs: Sequence[Run], now: datetime) -> dict[str, Sequence[StepRecord]]:
+    run_ids = [run.id for run in runs if run.state is RunState.SCHEDULED and run.attempt > 0]
+    if not run_ids:
+        return {}
+    open_waits: dict[str, Sequence[StepRecord]] = {}
+    for run_id, steps in zip(run_ids, await store.steps.list_for_runs(run_ids), strict=True):
+        pending = [step for step in steps.values() if not step.is_finished and not (step.due_at and step.due_at <= now)]
+        # The first entry decides the status, and a wait is more informative than a sleep.
+        open_waits[run_id] = sorted(pending, key=lambda step: not is_wait(step.name))
+    return open_waits
 
 
 async def load_workers(store: Store, now: datetime) -> list[WorkerInfo]:
-    """All workers. Those that must be dead are told to be, also if no other one lives that could declare it."""
-    return [replace(one, is_dead=one.is_dead or _is_gone(one, now)) for one in await store.workers.list()]
+    """List all workers, marking any that have died but are not yet declared dead."""
+    # Only an active worker declares others dead, so the last worker to die stays
+    # undeclared in the store.
+    return [replace(worker, is_dead=worker.is_dead or _is_gone(worker, now)) for worker in await store.workers.list()]
 
 
 def _is_gone(worker: WorkerInfo, now: datetime) -> bool:
-    """Whether nobody has declared the worker dead, perhaps because no other one lives, although it must be."""
+    """Check whether the worker has died, using its heartbeat as a fallback."""
     died = has_died(worker)
-    return died or (died is None and worker.last_heartbeat_at is not None and now - worker.last_heartbeat_at > SILENT)
-
-
-async def load_details(
-    store: Store, run: Run, known: RunSnapshot, may_see: Callable[[Run], Awaitable[bool]] | None
-) -> RunSnapshot:
-    """Read what else is told of a waiting run. With `may_see`, only runs that it allows are named, and batches, which
-    belong to nobody, are not."""
-    if run.state not in WAITING:
-        return known
-    full = [one.key for one in known.exhausted_limits(run)]
-    limits = await store.limits.usage(full, before=run.id) if full else ()
-    running = await list_running(store, None) if full else ()
-    longest = next(iter(await list_running(store, run.queue)), None)
-    waits = await store.dependencies.list_for_runs([run.id]) if run.is_blocked else ()
-    steps = await store.steps.list_for_runs([run.id]) if run.attempt else ()
-    sleeps = [
-        one
-        for some in steps
-        for one in some.values()
-        if not one.is_finished and not (one.due_at and one.due_at <= known.now)
-    ]
-    awaited = [awaited_run_id(one.name) for one in sleeps if one.name.startswith(RUN_WAIT)]
-    stopped = dict(await store.dependencies.find_failed([run.id, *awaited])) if waits or awaited else {}
-    if stopped.get(run.id) in {wait.depends_on_id for wait in waits}:
-        del stopped[run.id]
-    if may_see is not None:
-        stopped = {}
-        running = [one for one in running if await may_see(one)]
-        longest = longest if longest is not None and await may_see(longest) else None
-        others = await store.runs.get_each([wait.depends_on_id for wait in waits if not wait.is_batch])
-        seen = {one.id for one in others if isinstance(one, Run) and await may_see(one)}
-        waits = [
-            wait if wait.depends_on_id in seen or wait.state is None else replace(wait, name=HIDDEN) for wait in waits
-        ]
-    return replace(
-        known,
-        limits={one.key: one for one in limits if one.is_full},
-        ahead=await store.runs.count_ahead(run, MAX_RUNS_AHEAD),
-        longest=longest,
-        dependencies=waits,
-        failed_dependencies=stopped,
-        sleeps=sleeps,
-        holders={key: [one for one in running if key in one.limits] for key in full},
-        typical=await _typical(store, run.job) if full else None,
+    return died or (
+        died is None and worker.last_heartbeat_at is not None and now - worker.last_heartbeat_at > HEARTBEAT_TIMEOUT
     )
 
 
-async def _typical(store: Store, job: str) -> float | None:
-    counted = await store.statistics.since(await store.now() - timedelta(hours=1), MINUTE)
-    return quantile([sum(bins) for bins in zip(*(one.within for one in counted if one.job == job), strict=True)], 0.5)
+def find_resumptions(attempts: Iterable[Attempt], latest: int) -> set[int]:
+    """Return the attempt numbers, up to `latest`, that follow a suspended attempt."""
+    return {
+        attempt.number + 1 for attempt in attempts if attempt.outcome is Outcome.SUSPENDED and attempt.number < latest
+    }
+
+
+def format_resumptions(count: int) -> str:
+    """Return a suffix such as ` (resumed once)`, or `""` if `count` is zero."""
+    if not count:
+        return ""
+    return f" (resumed {_format_times(count)})"
+
+
+def _format_times(count: int) -> str:
+    return "once" if count == 1 else f"{count} times"
+
+
+async def load_details(
+    store: Store, run: Run, snapshot: RunSnapshot, may_see: Callable[[Run], Awaitable[bool]] | None
+) -> RunSnapshot:
+    """Extend the snapshot with the details needed to explain a single run.
+
+    If `may_see` is given, only the runs that it allows are identified. Batches have no
+    owner to check, so they are all hidden in that case.
+
+    Returns:
+        The extended snapshot.
+    """
+    if run.state not in WAITING:
+        if run.attempt <= 1:
+            return snapshot
+        return replace(snapshot, resumptions=find_resumptions(await store.runs.attempts(run.id), run.attempt))
+    keys = [limit.key for limit in snapshot.exhausted_limits(run)]
+    limits = await store.limits.usage(keys, before=run.id) if keys else ()
+    running = await list_running(store, None) if keys else ()
+    longest = next(iter(await list_running(store, run.queue)), None)
+    dependencies = await store.dependencies.list_for_runs([run.id]) if run.is_blocked else ()
+    open_waits = snapshot.open_waits.get(run.id, ())
+    awaited = [awaited_run_id(step.name) for step in open_waits if step.name.startswith(RUN_WAIT)]
+    failed = dict(await store.dependencies.find_failed([run.id, *awaited])) if dependencies or awaited else {}
+    if failed.get(run.id) in {dependency.depends_on_id for dependency in dependencies}:
+        del failed[run.id]
+    if may_see is not None:
+        failed = {}
+        running = [other for other in running if await may_see(other)]
+        longest = longest if longest is not None and await may_see(longest) else None
+        upstream = await store.runs.get_each(
+            [dependency.depends_on_id for dependency in dependencies if not dependency.is_batch]
+        )
+        visible = {other.id for other in upstream if isinstance(other, Run) and await may_see(other)}
+        dependencies = [
+            dependency
+            if dependency.depends_on_id in visible or dependency.state is None
+            else replace(dependency, name=HIDDEN)
+            for dependency in dependencies
+        ]
+    return replace(
+        snapshot,
+        limits={limit.key: limit for limit in limits if limit.is_full},
+        ahead=await store.runs.count_ahead(run, MAX_RUNS_AHEAD),
+        longest=longest,
+        dependencies=dependencies,
+        failed_dependencies=failed,
+        holders={key: [other for other in running if key in other.limits] for key in keys},
+        median_duration=await _load_median_duration(store, run.job) if keys else None,
+    )
+
+
+async def _load_median_duration(store: Store, job: str) -> float | None:
+    rows = await store.statistics.since(await store.now() - timedelta(hours=1), MINUTE)
+    return quantile([sum(bins) for bins in zip(*(row.within for row in rows if row.job == job), strict=True)], 0.5)
 
 
 async def list_running(store: Store, queue: str | None) -> Sequence[Run]:
-    """What runs in this queue, or in all, the longest first."""
+    """List the running runs of one queue or of all queues, longest-running first."""
     where = RunFilter(queue=queue, state=(RunState.RUNNING,))
-    page = await store.runs.list(where, limit=MOST_RUNNING, cursor=None, oldest_first=True)
+    page = await store.runs.list(where, limit=MAX_RUNNING, cursor=None, oldest_first=True)
     return sorted(page, key=lambda run: run.claimed_at or run.inserted_at)
 
 
-def get_status(run: Run, known: RunSnapshot) -> str:
-    """The verdict of `explain`."""
-    return next(_told(run, known))[0]
+def get_status(run: Run, snapshot: RunSnapshot) -> str:
+    """Return the status that `explain` would report."""
+    return next(_iter_reasons(run, snapshot))[0]
 
 
-def explain(run: Run, known: RunSnapshot) -> Explanation:
-    """Judge the facts about a run."""
-    told = [*_told(run, known)]
-    return Explanation(run=run, status=told[0][0], reasons=tuple(sentence for _, sentence in told))
+def explain(run: Run, snapshot: RunSnapshot) -> Explanation:
+    """Build the explanation of a run from a snapshot."""
+    reasons = list(_iter_reasons(run, snapshot))
+    return Explanation(run=run, status=reasons[0][0], reasons=tuple(sentence for _, sentence in reasons))
 
 
-def _told(run: Run, known: RunSnapshot) -> Iterator[tuple[str, str]]:
-    """All sentences about a run, each with the verdict that it stands for."""
+def _iter_reasons(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
+    """Yield `(status, sentence)` pairs. The first pair decides the run's status."""
     if run.state in TERMINAL:
-        yield run.state.value, _end(run)
+        yield run.state.value, _describe_finished(run, len(snapshot.resumptions))
     else:
         if run.corruption is not None:
-            yield "corrupt", f"Its row is damaged ({run.corruption}): mend the row, or delete the run."
-        yield from _running(run, known) if run.state is RunState.RUNNING else _waiting(run, known)
-    for sentence in last_error(run):
+            yield "corrupt", f"Its row is corrupt ({run.corruption}). Fix the row or delete the run."
+        yield from _explain_running(run, snapshot) if run.state is RunState.RUNNING else _explain_waiting(run, snapshot)
+    for sentence in describe_last_error(run):
         yield run.state.value, sentence
     if run.missing_key is not None:
-        yield run.state.value, f"Not all of it can be shown: {missing_key_error(run.missing_key)}."
+        yield run.state.value, f"Some of its data cannot be shown: {missing_key_error(run.missing_key)}"
     if run.replayed_as is not None:
-        yield run.state.value, f"Run {run.replayed_as} has taken over its work: look at that one."
+        yield run.state.value, f"It has been superseded by run {run.replayed_as}."
     elif run.state in REOPENABLE:
-        yield run.state.value, "`runs retry` gives it one more attempt, `runs replay` makes a new run of it."
+        # The dashboard recognizes CLI hints by their leading backtick and omits them.
+        yield run.state.value, "`runs retry` gives it one more attempt, and `runs replay` dispatches it as a new run."
 
 
-def _end(run: Run) -> str:
-    at = "at an unknown time" if run.finished_at is None else f"at {_clock(run.finished_at)}"
-    when = f"{at}, after {plural(run.attempt, 'attempt')}"
+def _describe_finished(run: Run, resumptions: int) -> str:
+    at = "at an unknown time" if run.finished_at is None else f"at {_format_time(run.finished_at)}"
+    when = f"{format_resumptions(resumptions)} {at}"
+    attempts = run.attempt - resumptions
+    if attempts == 0:
+        when += " before its first attempt"
+    elif attempts > 1:
+        when += f" after {attempts} attempts"
     match run.state:
         case RunState.SUCCEEDED:
-            return f"It succeeded {when}."
+            return f"Succeeded{when}."
         case RunState.DEAD_LETTERED:
-            return f"It became a dead letter {when}: {_why_dead(run)}."
+            return f"Dead-lettered{when}: {_describe_dead_letter_reason(run)}."
         case RunState.CANCELED:
-            return f"It was canceled {when}." + (f" Reason: {first_line(run.reason)}" if run.reason else "")
+            return f"Canceled{when}." + (f" Reason: {first_line(run.reason)}" if run.reason else "")
         case _:
-            limit = "" if run.expires_at is None else f"it had to start before {_clock(run.expires_at)} and did not"
-            return f"It expired {when}: {limit or 'its time to start had passed'}."
+            deadline = "its deadline" if run.expires_at is None else _format_time(run.expires_at)
+            return f"Expired{when} because it had not started by {deadline}."
 
 
-def last_error(run: Run) -> Iterator[str]:
+def describe_last_error(run: Run) -> Iterator[str]:
+    """Yield a sentence about the run's last error, if it has one."""
     if run.errors:
-        last = run.errors[-1]
-        yield f"{LAST_ERROR} {last.name} in attempt {last.attempt}: {first_line(last.message)}"
+        error = run.errors[-1]
+        yield f"{LAST_ERROR} {error.name} in attempt {error.attempt}: {first_line(error.message)}"
 
 
-def _why_dead(run: Run) -> str:
-    # After each recorded step the failures count anew. Lost workers are no failures.
-    failed = sum(error.name != "WorkerLost" for error in run.errors)
-    since = " since its last step" if failed > run.failures else ""
-    words = {
-        "exhausted": f"it has failed {plural(run.max_attempts, 'time')}{since}",
-        "permanent": "the error is one that is not retried",
-        "poison": "its worker died again and again while performing it",
+def _describe_dead_letter_reason(run: Run) -> str:
+    # Each recorded step resets the failure count. Lost workers do not count as failures.
+    total_failures = sum(error.name != "WorkerLost" for error in run.errors)
+    since = " since its last step" if total_failures > run.failures else ""
+    descriptions = {
+        "exhausted": f"it failed {_format_times(run.max_attempts)}{since}",
+        "permanent": "non-retryable error",
+        "poison": "its worker died repeatedly while running it",
     }
-    return words.get(run.reason or "", run.reason or "no reason was recorded")
+    return descriptions.get(run.reason or "", run.reason or "no reason was recorded")
 
 
-def _running(run: Run, known: RunSnapshot) -> Iterator[tuple[str, str]]:
-    owner = next((worker for worker in known.workers if worker.id == run.claimed_by), None)
-    since = "" if run.claimed_at is None else f" for {format_duration(known.now - run.claimed_at)}"
+def _explain_running(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
+    owner = next((worker for worker in snapshot.workers if worker.id == run.claimed_by), None)
+    duration = "" if run.claimed_at is None else f" for {format_duration(snapshot.now - run.claimed_at)}"
+    is_resumed = run.attempt in snapshot.resumptions
+    attempt = format_resumptions(len(snapshot.resumptions)) if is_resumed else f" (attempt {run.attempt})"
     if owner is None or owner.is_dead:
-        died = "has died or is silent" if owner is not None else "is gone"
-        yield "lost", f"It ran{since}, in attempt {run.attempt}, on worker {run.claimed_by}, which {died}."
-        rescue = "No worker is running that could take it back: start one, or run `actorjobs doctor --repair`."
-        if known.active_workers:
-            workers = plural(len(known.active_workers), "living worker")
-            rescue = f"{workers} will take it back within seconds; then it waits for its next attempt."
+        cause = "has died or is not responding" if owner is not None else "is no longer registered"
+        yield "lost", f"It ran{duration}{attempt} on worker {run.claimed_by}, which {cause}."
+        rescue = "No worker is available to rescue it. Start a worker or run `actorjobs doctor --repair`."
+        if snapshot.active_workers:
+            workers = plural(len(snapshot.active_workers), "active worker")
+            rescue = f"It will be rescued within seconds ({workers}) and then wait for its next attempt."
         yield "lost", rescue
         return
-    how = "running" if run.cancel_requested_at is None else "canceling"
-    yield how, f"It has been running{since}, in attempt {run.attempt}, on worker {owner.id}."
+    status = "running" if run.cancel_requested_at is None else "canceling"
+    yield status, f"It has been running{duration}{attempt} on worker {owner.id}."
     if run.cancel_requested_at is not None:
-        ago = format_duration(known.now - run.cancel_requested_at)
-        yield how, f"It was asked to end {ago} ago; a handler without an `await` cannot be stopped."
+        ago = format_duration(snapshot.now - run.cancel_requested_at)
+        yield status, f"Cancellation was requested {ago} ago. A handler can only be stopped at an `await`."
     if owner.last_heartbeat_at is not None:
-        age = known.now - owner.last_heartbeat_at
-        beat = f"renewed the lease {format_duration(age)} ago; the limit is {DEAD_AFTER_SECONDS:g} s"
+        age = snapshot.now - owner.last_heartbeat_at
+        lease = f"renewed the lease {format_duration(age)} ago (timeout: {DEAD_AFTER_SECONDS:g} s)"
         if age.total_seconds() > DEAD_AFTER_SECONDS:
-            beat = f"has not renewed the lease for {format_duration(age)}; if it died, another one will take the run"
-        yield how, f"Its worker {beat}."
+            lease = f"has not renewed the lease for {format_duration(age)}. If the worker died, the run will be rescued"
+        yield status, f"Its worker {lease}."
 
 
-def _waiting(run: Run, known: RunSnapshot) -> Iterator[tuple[str, str]]:
-    """All obstacles of a waiting run, the first one first."""
-    yield from _timing(run, known)
-    queue = known.queues.get(run.queue)
+def _explain_waiting(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
+    """Yield every obstacle to a waiting run, in the order listed in `Explanation`."""
+    yield from _explain_timing(run, snapshot)
+    queue = snapshot.queues.get(run.queue)
     if queue is not None and queue.is_paused:
-        why = f": {first_line(queue.reason)}" if queue.reason else "; no reason was given"
-        yield "paused", f"Queue {run.queue} is paused{why}."
-    untaken = [*find_claim_obstacles(run, known)]
-    yield from untaken
-    yield from _limits(run, known)
-    if not untaken and run.available_at <= known.now:
-        yield from _line(run, known)
-    soon = known.now + timedelta(minutes=1)
-    if run.expires_at is not None and known.now < run.expires_at <= max(run.available_at, soon):
-        yield "queued", f"It expires in {format_duration(run.expires_at - known.now)} unless it has started by then."
+        reason = f": {first_line(queue.reason)}" if queue.reason else " (no reason given)"
+        yield "paused", f"Queue {run.queue} is paused{reason}."
+    obstacles = list(find_claim_obstacles(run, snapshot))
+    yield from obstacles
+    yield from _explain_limits(run, snapshot)
+    if not obstacles and run.available_at <= snapshot.now:
+        yield from _explain_position(run, snapshot)
+    soon = snapshot.now + timedelta(minutes=1)
+    if run.expires_at is not None and snapshot.now < run.expires_at <= max(run.available_at, soon):
+        yield "queued", f"It expires in {format_duration(run.expires_at - snapshot.now)} unless it has started by then."
 
 
-def _timing(run: Run, known: RunSnapshot) -> Iterator[tuple[str, str]]:
-    if run.expires_at is not None and run.expires_at <= known.now:
-        yield "expired", f"It had to start before {_clock(run.expires_at)}: the next sweep of a worker ends it."
+def _explain_timing(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
+    if run.expires_at is not None and run.expires_at <= snapshot.now:
+        yield "expired", f"It did not start by {_format_time(run.expires_at)}, so the next sweep will expire it."
     if run.is_blocked:
-        for wait in known.dependencies[:MOST_WAITS]:
-            yield "blocked", _waits_for(wait)
-        if len(known.dependencies) > MOST_WAITS or not known.dependencies:
-            more = (
-                f"for {len(known.dependencies) - MOST_WAITS} more runs"
-                if known.dependencies
-                else "no longer, and starts at once"
-            )
-            yield "blocked", f"It waits {more}."
-        if run.id in known.failed_dependencies:
-            yield (
-                "blocked",
-                f"What stops it is {known.failed_dependencies[run.id]}, which has failed: retry that one.",
-            )
-    elif run.available_at > known.now and known.sleeps:
-        yield from (("not due", _sleeps(one, known.failed_dependencies)) for one in known.sleeps)
-    elif run.available_at > known.now:
-        why = f" after {plural(run.failures, 'failure')}" if run.state is RunState.RETRYING else ""
-        yield (
-            "not due",
-            f"It is due in {format_duration(run.available_at - known.now)}{why}, at {_clock(run.available_at)}.",
-        )
-
-
-def _sleeps(step: StepRecord, stopped: Mapping[str, str]) -> str:
-    until = "" if step.due_at is None else f", until {_clock(step.due_at)}"
-    if step.name.startswith(RUN_WAIT):
-        other = awaited_run_id(step.name)
-        why = f" What stops that run is {stopped[other]}, which has failed: retry that one." if other in stopped else ""
-        return f"Its handler waits for the end of run {other}{until}.{why}"
-    if is_wait(step.name):
-        since = "" if step.at is None else f" since {_clock(step.at)}"
-        return f"Its handler waits for the message {message_name(step.name)!r}{since}{until}: `runs send` sends it."
-    return f"Its handler sleeps{until}."
-
-
-def _waits_for(wait: Dependency) -> str:
-    if wait.name == HIDDEN:
-        return f"It waits for a {'batch' if wait.is_batch else 'run'} that you may not see, which is {wait.state}."
-    if wait.is_batch:
-        advice = f": `actorjobs batches retry {wait.depends_on_id}`" if wait.state == BatchState.FAILED else ""
-        return f"It waits for batch {wait.depends_on_id} ({wait.name}), which is {wait.state}{advice}."
-    advice = ": retry that one, or cancel this one" if wait.state == RunState.DEAD_LETTERED else ""
-    return f"It waits for run {wait.depends_on_id} ({wait.name or 'deleted'}), which is {wait.state or 'gone'}{advice}."
-
-
-def find_claim_obstacles(run: Run, known: RunSnapshot) -> Iterator[tuple[str, str]]:
-    """Why no worker would take the run if it was due, as verdicts and sentences."""
-    fleet = active_metadata(known.workers, run.queue)
-    if not fleet:
-        count = plural(len(known.active_workers), "worker")
-        yield "no worker", f"No living worker serves queue {run.queue}; {count} live in all."
-        return
-    able = [metadata for metadata in fleet if run.version <= metadata.jobs.get(run.job, 0)]
-    if not able:
-        versions = sorted({metadata.jobs[run.job] for metadata in fleet if run.job in metadata.jobs})
-        startup_errors = [why for metadata in fleet if (why := metadata.startup_errors.get(f"job {run.job}"))]
-        if versions:
-            known_ones = ", ".join(map(str, versions))
-            words = f"Its payload is of version {run.version}; the living workers know {run.job} in {known_ones}."
-            yield "newer version", words
-        elif startup_errors:
-            yield UNAVAILABLE, f"No worker of queue {run.queue} can perform {run.job}: {startup_errors[0]}."
+        for dependency in snapshot.dependencies[:MAX_DEPENDENCIES_SHOWN]:
+            yield "blocked", _describe_dependency(dependency)
+        omitted = len(snapshot.dependencies) - MAX_DEPENDENCIES_SHOWN
+        if omitted > 0:
+            yield "blocked", f"It is waiting for {plural(omitted, 'more run')}."
+        elif not snapshot.dependencies:
+            yield "blocked", "It has no dependencies left and is about to be unblocked."
+        if run.id in snapshot.failed_dependencies:
+            failed_id = snapshot.failed_dependencies[run.id]
+            yield "blocked", f"It is blocked by {failed_id}, which has failed and must be retried."
+    elif run.available_at > snapshot.now and snapshot.open_waits.get(run.id):
+        for step in snapshot.open_waits[run.id]:
+            yield _explain_wait(step, snapshot.failed_dependencies)
+    elif run.available_at > snapshot.now:
+        delay = format_duration(run.available_at - snapshot.now)
+        due = f"due in {delay}, at {_format_time(run.available_at)}"
+        if run.state is RunState.RETRYING:
+            failures = f"It has failed {_format_times(run.failures)}. " if run.failures else ""
+            yield "not due", f"{failures}The next attempt is {due}."
         else:
-            words = f"No worker of queue {run.queue} knows the job {run.job}: add it to Runtime(jobs=[...])."
-            yield "unknown job", words
-    reasons = {metadata.unavailable_queues.get(run.queue) for metadata in able or fleet}
+            yield "not due", f"It is {due}."
+
+
+def _explain_wait(step: StepRecord, failed: Mapping[str, str]) -> tuple[str, str]:
+    deadline = "" if step.due_at is None else f" (times out at {_format_time(step.due_at)})"
+    if step.name.startswith(RUN_WAIT):
+        run_id = awaited_run_id(step.name)
+        sentence = f"It is waiting for run {run_id} to finish{deadline}."
+        if run_id in failed:
+            sentence += f" That run is blocked by {failed[run_id]}, which has failed and must be retried."
+        return AWAITING_RUN, sentence
+    if is_wait(step.name):
+        since = "" if step.at is None else f" since {_format_time(step.at)}"
+        sentence = f"It has been waiting for the message {message_name(step.name)!r}{since}{deadline}."
+        return AWAITING_MESSAGE, f"{sentence} Send the message with `runs send`."
+    until = "" if step.due_at is None else f" until {_format_time(step.due_at)}"
+    return SLEEPING, f"It is sleeping{until}."
+
+
+def _describe_dependency(dependency: Dependency) -> str:
+    state = dependency.state
+    upstream_id = dependency.depends_on_id
+    phrase = "no longer exists" if state is None else describe_state(state)
+    if dependency.name == HIDDEN:
+        kind = "batch" if dependency.is_batch else "run"
+        return f"It is waiting for a {kind} that you do not have permission to view. That {kind} {phrase}."
+    if dependency.is_batch:
+        advice = f" Run `actorjobs batches retry {upstream_id}`." if state == BatchState.FAILED else ""
+        return f"It is waiting for batch {upstream_id} ({dependency.name}), which {phrase}.{advice}"
+    advice = " Retry the dependency or cancel this run." if state == RunState.DEAD_LETTERED else ""
+    return f"It is waiting for run {upstream_id} ({dependency.name or 'deleted'}), which {phrase}.{advice}"
+
+
+def find_claim_obstacles(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
+    """Yield the reasons why no worker would claim the run even if it were due."""
+    workers = active_metadata(snapshot.workers, run.queue)
+    if not workers:
+        total = plural(len(snapshot.active_workers), "active worker")
+        yield "no worker", f"No active worker is consuming queue {run.queue} ({total} in total)."
+        return
+    capable = [metadata for metadata in workers if run.version <= metadata.jobs.get(run.job, 0)]
+    if not capable:
+        versions = sorted({metadata.jobs[run.job] for metadata in workers if run.job in metadata.jobs})
+        startup_errors = [error for metadata in workers if (error := metadata.startup_errors.get(f"job {run.job}"))]
+        if versions:
+            supported = " or ".join(map(str, versions))
+            sentence = (
+                f"Its payload is version {run.version}, but active workers have version {supported} of {run.job}."
+            )
+            yield "newer version", sentence
+        elif startup_errors:
+            yield UNAVAILABLE, f"No worker on queue {run.queue} can run {run.job}: {startup_errors[0]}"
+        else:
+            sentence = f"No worker on queue {run.queue} has the job {run.job}. Add the job to Runtime(jobs=[...])."
+            yield "unknown job", sentence
+    reasons = {metadata.unavailable_queues.get(run.queue) for metadata in capable or workers}
     if None not in reasons:
         for reason in sorted(map(str, reasons)):
-            yield UNAVAILABLE, f"The queue is held by every worker that could take it: {first_line(reason)}"
+            yield UNAVAILABLE, f"The queue is unavailable on every eligible worker: {first_line(reason)}"
 
 
-def _limits(run: Run, known: RunSnapshot) -> Iterator[tuple[str, str]]:
-    """Which limits hold the run back, who has their slots, and when it should start."""
-    paused = [one.key for one in known.exhausted_limits(run) if one.rule.is_paused or one.rule.concurrency == 0]
-    for one in known.exhausted_limits(run):
-        if one.key in paused:
-            why = f": {first_line(one.reason)}" if one.reason else ""
-            yield LIMITED, f"{one.key} is paused by an operator{why}."
+def _explain_limits(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
+    """Yield the run's exhausted limits, their holders, and an estimated start time."""
+    limits = snapshot.exhausted_limits(run)
+    paused = [limit.key for limit in limits if limit.rule.is_paused or limit.rule.concurrency == 0]
+    for limit in limits:
+        if limit.key in paused:
+            reason = f": {first_line(limit.reason)}" if limit.reason else ""
+            yield LIMITED, f"{limit.key} was paused by an operator{reason}."
             continue
-        yield LIMITED, f"The limit of {one.key} is reached: {one.rule}."
-        if holders := known.holders.get(one.key):
-            told = [
-                f"{other.id} ({other.job}, for {format_duration(known.now - (other.claimed_at or known.now))})"
-                for other in holders[:MOST_HOLDERS]
+        yield LIMITED, f"Limit ({limit.rule}) reached for {limit.key}."
+        holders = snapshot.holders.get(limit.key)
+        if holders:
+            labels = [
+                f"{holder.id} ({holder.job}, for {format_duration(snapshot.now - (holder.claimed_at or snapshot.now))})"
+                for holder in holders[:MAX_HOLDERS_SHOWN]
             ]
-            more = f" and {len(holders) - MOST_HOLDERS} more" if len(holders) > MOST_HOLDERS else ""
-            yield LIMITED, f"At work with this key: {', '.join(told)}{more}."
-    times = [seconds for one in known.exhausted_limits(run) if (seconds := _until(known, one)) is not None]
-    if times and not paused:
-        yield LIMITED, f"It should start in about {format_duration(max(times))}."
+            more = f" and {len(holders) - MAX_HOLDERS_SHOWN} more" if len(holders) > MAX_HOLDERS_SHOWN else ""
+            yield LIMITED, f"Held by: {', '.join(labels)}{more}."
+    delays = [delay for limit in limits if (delay := _estimate_delay(snapshot, limit)) is not None]
+    if delays and not paused:
+        yield LIMITED, f"It should start in about {format_duration(max(delays))}."
 
 
-def _until(known: RunSnapshot, limit: LimitUsage) -> float | None:
-    """The seconds until the run should start, as far as this limit goes. None if nothing tells."""
-    rule, opening = limit.rule, None if limit.available_at is None else (limit.available_at - known.now).total_seconds()
-    if opening is not None:
-        return opening if rule.rate is None else opening + limit.waiting // rule.rate[0] * rule.rate[1]
-    if rule.concurrency and known.typical is not None:
-        return (limit.waiting // rule.concurrency + 1) * known.typical
+def _estimate_delay(snapshot: RunSnapshot, limit: LimitUsage) -> float | None:
+    """Estimate the seconds until `limit` admits the run, if that is possible."""
+    rule = limit.rule
+    if limit.available_at is not None:
+        delay = (limit.available_at - snapshot.now).total_seconds()
+        return delay if rule.rate is None else delay + limit.waiting // rule.rate[0] * rule.rate[1]
+    if rule.concurrency and snapshot.median_duration is not None:
+        return (limit.waiting // rule.concurrency + 1) * snapshot.median_duration
     return None
 
 
-def _line(run: Run, known: RunSnapshot) -> Iterator[tuple[str, str]]:
-    """The run's place among those that could start too."""
-    fleet, queue = active_metadata(known.workers, run.queue), known.queues.get(run.queue)
-    slots, running = sum(metadata.queues[run.queue] for metadata in fleet), 0 if queue is None else queue.running
+def _explain_position(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, str]]:
+    """Yield the queue's slot usage and the run's position among its due runs."""
+    workers = active_metadata(snapshot.workers, run.queue)
+    queue = snapshot.queues.get(run.queue)
+    slots = sum(metadata.queues[run.queue] for metadata in workers)
+    running = 0 if queue is None else queue.running
     if run.lost_attempts >= POISON_CANDIDATE_THRESHOLD:
-        words = f"Its worker was lost {run.lost_attempts} times in a row while performing it: a process performs one such run "
-        yield "poison candidate", words + "at a time, and each loss makes it wait longer."
-    place, taken = ("busy", f"All {slots}") if running >= slots else ("queued", f"{running} of {slots}")
-    workers = plural(len(fleet), "living worker")
-    yield place, f"{taken} slots of queue {run.queue} on {workers} are taken."
-    if place == "busy" and (longest := known.longest) is not None and longest.claimed_at is not None:
-        age = format_duration(known.now - longest.claimed_at)
-        yield place, f"The longest of them has been running for {age}: {longest.id} ({longest.job})."
-    if known.ahead:
-        count = f"At least {MAX_RUNS_AHEAD}" if known.ahead >= MAX_RUNS_AHEAD else f"{known.ahead}"
-        yield place, f"{count} due runs of its queue go first: of higher priority, or due for longer."
+        sentence = (
+            f"Its worker was lost {run.lost_attempts} times in a row while running it. "
+            "Each process executes only one such run at a time, and each loss increases the delay."
+        )
+        yield "poison candidate", sentence
+    status = "busy" if running >= slots else "queued"
+    usage = f"{min(running, slots)} of {plural(slots, 'slot')}"
+    yield status, f"Queue {run.queue} is using {usage} on {plural(len(workers), 'active worker')}."
+    longest = snapshot.longest
+    if status == "busy" and longest is not None and longest.claimed_at is not None:
+        age = format_duration(snapshot.now - longest.claimed_at)
+        yield status, f"Run {longest.id} ({longest.job}) has held its slot the longest, for {age}."
+    if snapshot.ahead:
+        count = plural(snapshot.ahead, "due run")
+        if snapshot.ahead >= MAX_RUNS_AHEAD:
+            count = f"At least {MAX_RUNS_AHEAD} due runs"
+        yield status, f"{count} will start first because of a higher priority or an earlier due time."
 
 
 def format_duration(duration: timedelta | float | None) -> str:
-    """A duration, or seconds: `340 ms`, `12 s`, `3 min`, `2 h 5 min`."""
+    """Format a `timedelta` or seconds as `340 ms`, `12 s`, `3 min`, or `2 h 5 min`."""
     if duration is None:
         return ""
     seconds = max(duration.total_seconds() if isinstance(duration, timedelta) else duration, 0.0)
     if seconds < 10:
         return f"{seconds * 1000:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
-    for (size, unit), (smaller, its_unit) in zip(_UNITS, (*_UNITS[1:], (1, "")), strict=True):
+    for (size, unit), (minor_size, minor_unit) in zip(_UNITS, (*_UNITS[1:], (1, "")), strict=True):
         if seconds >= size:
-            rest = int(seconds % size // smaller)
-            return f"{int(seconds // size)} {unit}" + (f" {rest} {its_unit}" if rest and size > 60 else "")
+            remainder = int(seconds % size // minor_size)
+            return f"{int(seconds // size)} {unit}" + (f" {remainder} {minor_unit}" if remainder and size > 60 else "")
     return ""
 
 
-def _clock(at: datetime) -> str:
+def _format_time(at: datetime) -> str:
     return f"{at:%Y-%m-%d %H:%M:%S} UTC"
 
 
-def first_line(words: str | None) -> str:
-    """The first line of a text, and not too much of it."""
-    line = next(iter((words or "").splitlines()), "")
-    return line if len(line) <= SHOWN_CHARACTERS else line[:SHOWN_CHARACTERS] + "…"
+def first_line(text: str | None) -> str:
+    """Return the first line of `text`, truncated to `MAX_LINE_LENGTH` characters."""
+    line = next(iter((text or "").splitlines()), "")
+    return line if len(line) <= MAX_LINE_LENGTH else line[:MAX_LINE_LENGTH] + "…"

@@ -1,1 +1,1 @@
-"""Commands for applications that move from Celery."""
+"""Commands for migrating from Celery."""

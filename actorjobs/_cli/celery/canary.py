@@ -1,4 +1,8 @@
-"""`actorjobs try celery`. The work is done by a second process, which ends in order even if the command is killed."""
+"""`actorjobs try celery`: run one Celery task as a canary.
+
+The work happens in a child process, which shuts down gracefully even if the command is
+killed.
+"""
 
 from __future__ import annotations
 
@@ -26,62 +30,65 @@ from actorjobs._tasks import start_task
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry.logs import configure_logs
 
-COPY_SECONDS: Final = 0.05
+COPY_INTERVAL: Final = 0.05
 _STDIN: Final = 0
-_STOPS: Final = (signal.SIGINT, signal.SIGTERM)
+_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
-app = typer.Typer(help="Perform one task of another system here, beside its workers.", no_args_is_help=True)
+app = typer.Typer(help="Run one task from another task queue as a canary.", no_args_is_help=True)
 
 
 @app.command("celery")
 def try_celery(
-    celery_app: Annotated[str, typer.Argument(metavar="CELERY_APP", help="As for celery -A: myproj.celery:app.")],
-    task: Annotated[str | None, typer.Option(help="The name of the task: shop.tasks.send_mail.")] = None,
+    celery_app: Annotated[str, typer.Argument(metavar="CELERY_APP", help="The -A value, such as myproj.celery:app.")],
+    task: Annotated[str | None, typer.Option(help="The task name, such as shop.tasks.send_mail.")] = None,
     port: Annotated[int, typer.Option(min=0, max=65535, help="The port of the dashboard.")] = DEFAULT_PORT,
     force: Annotated[
-        bool, typer.Option("--force", help="Start although handlers of worker_init are not called.")
+        bool, typer.Option("--force", help="Start even though worker_init handlers will not be called.")
     ] = False,
 ) -> None:
-    """Perform one task here until SIGTERM or SIGINT, beside Celery's workers, and show it on the dashboard.
+    """Run one task alongside Celery's workers and show it on the dashboard.
 
-    Nothing has to be changed or deployed, and nothing stays. Tasks that have begun are finished, even if you kill it.
+    Runs until SIGTERM or SIGINT. It needs no code changes or deployment and leaves
+    nothing behind. Tasks that have started will finish even if you kill the command.
     """
     options = [f"--task={task or ''}", f"--port={port}", "--force" if force else "--no-force"]
-    raise typer.Exit(_run_detached(["trial", *options, "--", celery_app]))
+    raise typer.Exit(_run_detached(["canary", *options, "--", celery_app]))
 
 
 def _run_detached(arguments: Sequence[str]) -> int:
-    """Run `actorjobs` with these arguments in a session of its own, show its output, and return its exit status. Its
-    standard input closes when this process is stopped or dies."""
-    # Files, because a task's print() would fail half way once a terminal or the reader of a pipe is gone.
+    """Run `actorjobs` in a new session, relay its output, and return its exit status.
+
+    The child's standard input closes when this process is stopped or dies.
+    """
+    # Use files, because a task's print() would fail if the terminal or pipe were closed.
     with TemporaryFile() as stdout, TemporaryFile() as stderr:
         command = [sys.executable, "-u", "-m", "actorjobs", *arguments]
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=stdout, stderr=stderr, start_new_session=True)
-        outputs = (_Output(stdout, sys.stdout), _Output(stderr, sys.stderr))
-        stops = list[int]()
-        for number in _STOPS:
-            signal.signal(number, lambda number, _: stops.append(number))
-        lifeline = process.stdin
-        assert lifeline is not None
+        outputs = (_OutputRelay(stdout, sys.stdout), _OutputRelay(stderr, sys.stderr))
+        signals: list[int] = []
+        for number in _STOP_SIGNALS:
+            signal.signal(number, lambda number, _: signals.append(number))
+        child_stdin = process.stdin
+        assert child_stdin is not None
         while True:
             status = process.poll()
             for output in outputs:
                 output.copy()
             if status is not None:
                 if status == -signal.SIGKILL:
-                    print_error(f"process {process.pid} was killed: the next trial names the tasks that were cut off")
+                    print_error(f"Process {process.pid} was killed. The next canary will list the interrupted tasks.")
                 return exit_status(status)
-            if stops and not lifeline.closed:
-                lifeline.close()
-                process.terminate()  # it may still be importing the application
-                print_error(f"process {process.pid} finishes the tasks that have begun, also after a second Ctrl+C")
-            if len(stops) > 1:
-                return exit_status(-stops[-1])
-            time.sleep(COPY_SECONDS)
+            if signals and not child_stdin.closed:
+                child_stdin.close()
+                process.terminate()  # It may still be importing the application.
+                print_error(f"Process {process.pid} will finish its running tasks, even after a second Ctrl+C.")
+            if len(signals) > 1:
+                return exit_status(-signals[-1])
+            time.sleep(COPY_INTERVAL)
 
 
-class _Output:
-    """A file that another process writes, and the stream that shows it."""
+class _OutputRelay:
+    """A relay that copies a child process's output file to a stream."""
 
     def __init__(self, file: IO[bytes], stream: TextIO) -> None:
         self._fd = file.fileno()
@@ -89,35 +96,40 @@ class _Output:
         self._copied = 0
 
     def copy(self) -> None:
-        """Show what is new."""
-        if new := os.pread(self._fd, max(os.fstat(self._fd).st_size - self._copied, 0), self._copied):
-            self._copied += len(new)
-            self._stream.write(new.decode(self._stream.encoding, "ignore"))
+        """Copy any new output to the stream."""
+        data = os.pread(self._fd, max(os.fstat(self._fd).st_size - self._copied, 0), self._copied)
+        if data:
+            self._copied += len(data)
+            self._stream.write(data.decode(self._stream.encoding, "ignore"))
             self._stream.flush()
 
 
 def run_canary(celery_app: str, task: str = "", port: int = DEFAULT_PORT, force: bool = False) -> None:
-    """The second process of `try celery`. It stops when its standard input closes."""
-    application, place = load_celery_app(celery_app)
+    """Run the child process of `try celery` until its standard input closes."""
+    application, app_path = load_celery_app(celery_app)
     if task not in application.tasks:
-        names = sorted(one for one in application.tasks if not one.startswith("celery."))
-        meant = [one for one in names if task in one] or names
-        raise InvalidOption(f"which task? Give --task one of these: {', '.join(meant)}")
+        names = sorted(name for name in application.tasks if not name.startswith("celery."))
+        candidates = [name for name in names if task in name] or names
+        raise InvalidOption(f"Specify a registered task with --task. Choose from: {', '.join(candidates)}.")
     configure_logs(logging.WARNING, "text")
     from actorjobs.integrations.celery._canary_state import create_canary_directory, find_interrupted_tasks
 
     for line in asyncio.run(find_interrupted_tasks()):
         print_error(line)
-    with create_canary_directory() as folder:
-        bridge = load_integration().CanaryBridge(application, place=place, task=task, folder=folder, force=force)
+    with create_canary_directory() as directory:
+        bridge = load_integration().CanaryBridge(
+            application, app_path=app_path, task=task, directory=directory, force=force
+        )
         for line in bridge.notes:
             print_error(line)
-        counts = asyncio.run(_try(bridge.runtime, bridge, port))
+        counts = asyncio.run(_serve_canary(bridge.runtime, bridge, port))
     print_line(f"{task}: {', '.join(f'{count} {state}' for state, count in counts.items() if count) or 'no messages'}")
 
 
-async def _try(runtime: Runtime, bridge: AbstractAsyncContextManager[object], port: int) -> Mapping[RunState, int]:
-    """Perform what the bridge takes until a signal arrives. Returns the number of runs by state."""
+async def _serve_canary(
+    runtime: Runtime, bridge: AbstractAsyncContextManager[object], port: int
+) -> Mapping[RunState, int]:
+    """Perform bridged tasks until a signal arrives, and return run counts by state."""
     loop = asyncio.get_running_loop()
 
     def stop() -> None:
@@ -125,12 +137,12 @@ async def _try(runtime: Runtime, bridge: AbstractAsyncContextManager[object], po
         signal.raise_signal(signal.SIGTERM)
 
     async with runtime:
-        # The dashboard catches the signals, and ignores them once it has stopped. It starts first, so that none ends
-        # the process with a task in hand.
+        # The dashboard handles the signals and ignores them once it has stopped. Start it
+        # first so that no signal can kill the process while a task is running.
         dashboard = start_task(serve(runtime, "127.0.0.1", port))
         await asyncio.sleep(0)
         if dashboard.done():
-            dashboard.result()  # the port is taken
+            dashboard.result()  # Raises if the port is in use.
         loop.add_reader(_STDIN, stop)
         async with bridge:
             await dashboard

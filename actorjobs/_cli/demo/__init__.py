@@ -1,1 +1,1 @@
-"""`actorjobs demo`: sends mails and webhooks for a file of signups, to servers that fail at first."""
+"""`actorjobs demo`: send emails and webhooks for a file of signups to flaky servers."""

@@ -1,4 +1,4 @@
-"""`actorjobs demo`: reads signups from a file, dispatches them, shows the progress and checks the result."""
+"""Dispatch the demo's signups, show their progress, and verify the result."""
 
 from __future__ import annotations
 
@@ -26,94 +26,98 @@ from actorjobs._cli.deploy.dashboard import DEFAULT_PORT, serve
 from actorjobs._cli.manage.runs import print_run
 from actorjobs._cli.output import STYLES, cell, console, print_line, print_table
 from actorjobs._model.lifecycle import TERMINAL
+from actorjobs._support.text import plural
 from actorjobs.config import load_settings
 
 FILE_NAME = "signups.jsonl"
-GROUP_ROWS = 500
+CHUNK_SIZE = 500
 REFRESH_SECONDS = 0.2
-LONGEST_SECONDS = 900.0
+TIMEOUT_SECONDS = 900.0
 DATABASE = "actorjobs-demo.db"
 
 
 @dataclass(frozen=True)
 class Result:
-    """The number of runs that were created, of signups that were in the file twice, and of runs in each state."""
+    """The outcome of the demo. `duplicates` counts repeated signups in the file."""
 
     created: int
-    repeated: int
+    duplicates: int
     counts: Mapping[aj.RunState, int]
     seconds: float
 
 
 def run_demo(*, with_dashboard: bool = False) -> int:
-    """Run the demo; the exit status is 1 if the record of the runs does not match what the servers received. With the
-    dashboard it goes on until a signal arrives."""
+    """Run the demo, and return 1 if the runs do not match what the servers received.
+
+    With `with_dashboard`, keep serving the dashboard until a signal arrives.
+    """
     logging.getLogger("mail.log").setLevel(logging.CRITICAL)
     return 1 if asyncio.run(_run(with_dashboard=with_dashboard)) else 0
 
 
 async def _run(*, with_dashboard: bool) -> Sequence[str]:
     namespace = f"demo-{datetime.now(UTC):%Y%m%d-%H%M%S}"
-    is_given = "ACTORJOBS_STORE_URL" in os.environ or os.environ.get("ACTORJOBS_STORE_URL_FILE")
-    store = None if is_given else f"sqlite:///{Path.cwd() / DATABASE}"
+    has_store_url = "ACTORJOBS_STORE_URL" in os.environ or os.environ.get("ACTORJOBS_STORE_URL_FILE")
+    store = None if has_store_url else f"sqlite:///{Path.cwd() / DATABASE}"
     envelopes = read_signups()
-    async with connected_store(load_settings(store_url=store)) as opened:
-        await opened.migrate()
+    async with connected_store(load_settings(store_url=store)) as connected:
+        await connected.migrate()
     async with running_servers() as servers:
         runtime = make_runtime(namespace=namespace, store=store, smtp_port=servers.smtp_port, web_port=servers.web_port)
         async with runtime:
-            result = await perform(runtime, envelopes)
-            await show_record(runtime, result)
-            problems = await check(runtime, servers, envelopes, result)
-            for problem in problems:
-                console().print(cell(f"ERROR: {problem}"), style="bold red")
+            result = await dispatch_and_wait(runtime, envelopes)
+            await print_report(runtime, result)
+            errors = await verify(runtime, servers, envelopes, result)
+            for error in errors:
+                console().print(cell(f"ERROR: {error}"), style="bold red")
             variables = f"ACTORJOBS_NAMESPACE={namespace}"
             variables += f" ACTORJOBS_STORE_URL={runtime.store.url}" if store else ""
             print_line("")
-            print_line(f"All runs are in {runtime.store.url}. To look at them:")
+            print_line(f"All runs are in {runtime.store.url}. To inspect them:")
             for command in ("runs count", "runs list --state dead_lettered", "runs show RUN"):
                 print_line(f"  {variables} {executable_name()} {command}")
             if with_dashboard:
                 await serve(runtime, "127.0.0.1", DEFAULT_PORT)
-    return problems
+    return errors
 
 
 def read_signups() -> list[aj.Envelope]:
-    """One envelope for each valid line of the file, with the email address as idempotency key."""
+    """Build an envelope per valid signup, with its email as the idempotency key."""
     packaged = Path(str(resources.files("actorjobs._cli.demo").joinpath(FILE_NAME)))
     path = packaged if packaged.is_file() else Path(__file__).parents[3] / "examples" / FILE_NAME
     envelopes: list[aj.Envelope] = []
-    refused: list[tuple[int, str]] = []
+    rejected: list[tuple[int, str]] = []
     for number, line in enumerate(path.read_bytes().splitlines(), start=1):
         try:
             signup = Signup.model_validate(welcome.definition.encode_payload(codec.parse(line)))
             envelopes.append(welcome.envelope(signup, idempotency_key=signup.email))
         except aj.PayloadInvalid as error:
-            refused.append((number, str(error)))
-    print_table(f"{len(envelopes)} signups read, {len(refused)} invalid lines refused", ("line", "reason"), refused)
+            rejected.append((number, str(error)))
+    title = f"{plural(len(envelopes), 'signup')} read, {plural(len(rejected), 'invalid line')} rejected"
+    print_table(title, ("line", "reason"), rejected)
     return envelopes
 
 
-async def perform(runtime: aj.Runtime, envelopes: Sequence[aj.Envelope]) -> Result:
-    """Dispatch the signups, and show the states until all runs have ended."""
-    began = time.monotonic()
+async def dispatch_and_wait(runtime: aj.Runtime, envelopes: Sequence[aj.Envelope]) -> Result:
+    """Dispatch the signups and show live state counts until all runs have finished."""
+    started_at = time.monotonic()
     handles: list[aj.RunHandle[object]] = []
-    for start in range(0, len(envelopes), GROUP_ROWS):
-        handles += await runtime.dispatch_many(envelopes[start : start + GROUP_ROWS])
+    for start in range(0, len(envelopes), CHUNK_SIZE):
+        handles += await runtime.dispatch_many(envelopes[start : start + CHUNK_SIZE])
     with Live(refresh_per_second=8, transient=True) as live:
         while True:
             counts = await runtime.runs.count_by_state()
-            seconds = time.monotonic() - began
-            live.update(chart(counts, seconds))
-            if seconds > LONGEST_SECONDS or not any(counts[state] for state in counts.keys() - TERMINAL):
+            seconds = time.monotonic() - started_at
+            live.update(build_chart(counts, seconds))
+            if seconds > TIMEOUT_SECONDS or not any(counts[state] for state in counts.keys() - TERMINAL):
                 break
             await asyncio.sleep(REFRESH_SECONDS)
-    repeated = sum(handle.existing for handle in handles)
-    return Result(created=len(handles) - repeated, repeated=repeated, counts=counts, seconds=seconds)
+    duplicates = sum(handle.existing for handle in handles)
+    return Result(created=len(handles) - duplicates, duplicates=duplicates, counts=counts, seconds=seconds)
 
 
-def chart(counts: Mapping[aj.RunState, int], seconds: float) -> Table:
-    """The number of runs in each state, with bars."""
+def build_chart(counts: Mapping[aj.RunState, int], seconds: float) -> Table:
+    """Build a bar chart of the number of runs in each state."""
     total = max(1, sum(counts.values()))
     table = Table(title=f"{seconds:5.1f} s", title_justify="left", box=None, show_header=False)
     for state, number in counts.items():
@@ -122,32 +126,34 @@ def chart(counts: Mapping[aj.RunState, int], seconds: float) -> Table:
     return table
 
 
-async def show_record(runtime: aj.Runtime, result: Result) -> None:
-    """Print the states, the attempts of each job, some dead letters and the history of one run."""
+async def print_report(runtime: aj.Runtime, result: Result) -> None:
+    """Print state counts, attempts per job, some dead letters, and a run's history."""
+    duplicates = plural(result.duplicates, "duplicate")
     print_table(
-        f"{result.created} signups accepted ({result.repeated} lines were repeated) in {result.seconds:.1f} s",
+        f"{plural(result.created, 'signup')} accepted ({duplicates}) in {result.seconds:.1f} s",
         ("state", "runs"),
         [(state, number) for state, number in result.counts.items() if number],
     )
-    runs = await every_run(runtime)
+    runs = await list_all_runs(runtime)
     rows: list[tuple[object, ...]] = []
     for job in (welcome.name, deliver.name):
-        tries = [run.attempt for run in runs if run.job == job]
+        attempts = [run.attempt for run in runs if run.job == job]
         dead = sum(run.job == job and run.state is aj.RunState.DEAD_LETTERED for run in runs)
-        rows.append((job, len(tries), sum(tries), sum(tries) - len(tries), sum(n > 1 for n in tries), dead))
-    print_table("attempts", ("job", "runs", "attempts", "retries", "runs retried", "dead letters"), rows)
+        retried = sum(count > 1 for count in attempts)
+        rows.append((job, len(attempts), sum(attempts), sum(attempts) - len(attempts), retried, dead))
+    print_table("Attempts", ("job", "runs", "attempts", "retries", "runs retried", "dead letters"), rows)
     dead_letters = [run for run in runs if run.state is aj.RunState.DEAD_LETTERED]
     print_table(
-        "dead letters (the first five)",
+        "Dead letters (first five)",
         ("run", "reason", "last error"),
         [(run.id, run.reason, run.errors[-1].message) for run in dead_letters[:5]],
     )
     run = max((run for run in runs if run.state is aj.RunState.SUCCEEDED), key=lambda run: run.attempt)
-    print_line("The run with the most attempts:")
+    print_line(f"The run with the most attempts: {run.id}")
     print_run(run, await runtime.runs.attempts(run.id), await runtime.runs.history(run.id))
 
 
-async def every_run(runtime: aj.Runtime) -> list[aj.Run]:
+async def list_all_runs(runtime: aj.Runtime) -> list[aj.Run]:
     page = await runtime.runs.list(limit=1000)
     runs = list(page.runs)
     while page.cursor is not None:
@@ -156,32 +162,35 @@ async def every_run(runtime: aj.Runtime) -> list[aj.Run]:
     return runs
 
 
-async def check(
+async def verify(
     runtime: aj.Runtime, servers: Servers, envelopes: Sequence[aj.Envelope], result: Result
 ) -> Sequence[str]:
-    """Compare the record of the runs with what the servers received, and return all differences."""
-    problems: list[str] = []
+    """Return any mismatches between the stored runs and what the servers received."""
+    errors: list[str] = []
     unfinished = sum(number for state, number in result.counts.items() if state not in TERMINAL)
     if unfinished:
-        problems.append(f"{unfinished} runs had not ended after {LONGEST_SECONDS:.0f} s")
+        errors.append(f"{plural(unfinished, 'run')} did not finish within {TIMEOUT_SECONDS:.0f} s.")
     addresses = {envelope.idempotency_key for envelope in envelopes}
     mailed = servers.mail.delivered
     if set(mailed) != addresses or result.created != len(addresses):
-        problems.append(
-            f"{len(addresses)} people signed up, {result.created} runs were created, {len(mailed)} got mail"
+        errors.append(
+            f"Expected a run and an email for each of {plural(len(addresses), 'signup')}, "
+            f"got {plural(result.created, 'run')} and {plural(len(mailed), 'recipient')}."
         )
-    if more := [address for address, times in mailed.items() if times > 1]:
-        problems.append(f"{len(more)} people got more than one mail")
+    emailed_twice = [address for address, times in mailed.items() if times > 1]
+    if emailed_twice:
+        errors.append(f"{plural(len(emailed_twice), 'recipient')} received more than one email.")
     webhooks = await runtime.runs.count_by_state(job=deliver.name)
-    succeeded, arrived = webhooks[aj.RunState.SUCCEEDED], len(servers.web.accepted)
+    succeeded = webhooks[aj.RunState.SUCCEEDED]
+    arrived = len(servers.web.accepted)
     if succeeded != arrived:
-        problems.append(f"{succeeded} webhooks succeeded, {arrived} arrived")
+        errors.append(f"{plural(succeeded, 'webhook')} succeeded, but {arrived} arrived.")
     if not (servers.mail.rejected and servers.web.rejected and webhooks[aj.RunState.DEAD_LETTERED]):
-        problems.append("the servers refused nothing, so the demo showed no retry")
-    return problems
+        errors.append("The servers rejected nothing, so the demo showed no retries.")
+    return errors
 
 
 def executable_name() -> str:
-    """How to call this `actorjobs` in the shell: by its name or, if the shell would not find it, by its path."""
+    """Return `actorjobs` if this executable is on `PATH`, otherwise its full path."""
     path = str(Path(sys.executable).with_name("actorjobs"))
     return "actorjobs" if shutil.which("actorjobs") == path else path

@@ -1,4 +1,4 @@
-"""The application of the demo: two jobs, their clients and the runtime."""
+"""The demo application: two jobs, their clients, and the runtime."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Signup(BaseModel):
 
 
 class Notice(BaseModel):
-    """The webhook that tells the system of a team about a signup."""
+    """The webhook payload that notifies a team of a signup."""
 
     email: EmailStr
     plan: Plan
@@ -37,40 +37,42 @@ class Notice(BaseModel):
 
 @dataclass(frozen=True)
 class DemoContext:
-    """What the jobs use to reach the mail server and the web server."""
+    """The resources that the jobs use to reach the SMTP server and the web server."""
 
     smtp_port: int
     web: httpx.AsyncClient
 
 
-# A mail server with greylisting refuses mail at first: the retries go on until it accepts.
+# A greylisting SMTP server rejects the first delivery, so retry until it accepts.
 @aj.job("signup:welcome", queue="mail", retry=aj.Retry(attempts=6, backoff=aj.Exponential(0.5, cap=4)), timeout=20)
 async def welcome(signup: Signup, ctx: aj.JobContext[DemoContext]) -> str:
-    mail = EmailMessage()
-    mail["From"], mail["To"], mail["Subject"] = "hello@example.org", signup.email, "Welcome"
-    mail.set_content(f"Welcome, {signup.name}.\n")
-    _, answer = await aiosmtplib.send(mail, hostname="127.0.0.1", port=ctx.app.smtp_port, start_tls=False)
+    message = EmailMessage()
+    message["From"] = "hello@example.org"
+    message["To"] = signup.email
+    message["Subject"] = "Welcome"
+    message.set_content(f"Welcome, {signup.name}.\n")
+    _, reply = await aiosmtplib.send(message, hostname="127.0.0.1", port=ctx.app.smtp_port, start_tls=False)
     if signup.plan == "team":
         await ctx.dispatch(deliver, Notice(email=signup.email, plan=signup.plan))
-    return answer
+    return reply
 
 
-# In production the delays would be a hundred times as long: Custom(10, 30, 120, 300, 900).
+# In production the delays would be 100 times longer: Custom(10, 30, 120, 300, 900).
 @aj.job(
     "webhook:deliver", queue="webhooks", retry=aj.Retry(attempts=8, backoff=aj.Custom(0.1, 0.3, 1.2, 3, 9)), timeout=20
 )
 async def deliver(notice: Notice, ctx: aj.JobContext[DemoContext]) -> int:
-    once = {"Idempotency-Key": ctx.run_id}
-    response = await ctx.app.web.post("/hooks/signup", json=notice.model_dump(), headers=once)
+    headers = {"Idempotency-Key": ctx.run_id}
+    response = await ctx.app.web.post("/hooks/signup", json=notice.model_dump(), headers=headers)
     if response.status_code == HTTPStatus.GONE:
-        raise aj.Fail(f"{notice.email} has unsubscribed: the endpoint answered 410")
+        raise aj.Fail(f"{notice.email} has unsubscribed (HTTP 410).")
     if response.is_error:
-        raise ConnectionError(f"the endpoint answered {response.status_code}")
+        raise ConnectionError(f"The endpoint returned HTTP {response.status_code}.")
     return response.status_code
 
 
 def make_runtime(*, namespace: str, store: str | None, smtp_port: int, web_port: int) -> aj.Runtime:
-    """The runtime of the demo. If `store` is None, it uses the store of the environment."""
+    """Create the demo's runtime. If `store` is `None`, use the configured store."""
 
     @asynccontextmanager
     async def services() -> AsyncGenerator[DemoContext]:

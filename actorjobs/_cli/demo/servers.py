@@ -1,6 +1,6 @@
-"""The servers of the demo: a real SMTP server and a real web server, which refuse requests in the first seconds.
+"""Real SMTP and HTTP servers for the demo that reject requests for a few seconds.
 
-Both listen on free ports of this machine and remember what has reached them.
+Both listen on free local ports and record what they receive.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from aiosmtpd.smtp import SMTP, Envelope, Session
 
 GREYLISTED_SECONDS = 4.0
 DOWN_SECONDS = 3.0
-GREYLISTED_SHARE = 5
-GONE_SHARE = 40
+GREYLIST_ONE_IN = 5
+UNSUBSCRIBED_ONE_IN = 40
 
 
 class MailServer:
-    """Accepts mail, but at first tells every fifth recipient to try again later."""
+    """An SMTP handler that initially greylists one in five recipients."""
 
     def __init__(self) -> None:
         self.delivered: Counter[str] = Counter()
         self.rejected = 0
-        self._opens_at = 0.0
+        self._available_at = 0.0
 
     async def handle_RCPT(
         self, server: SMTP, session: Session, envelope: Envelope, address: str, options: list[str]
     ) -> str:
-        self._opens_at = self._opens_at or time.monotonic() + GREYLISTED_SECONDS
-        if time.monotonic() < self._opens_at and crc32(address.encode()) % GREYLISTED_SHARE == 0:
+        self._available_at = self._available_at or time.monotonic() + GREYLISTED_SECONDS
+        if time.monotonic() < self._available_at and crc32(address.encode()) % GREYLIST_ONE_IN == 0:
             self.rejected += 1
             return "451 4.7.1 Greylisted, try again later"
         envelope.rcpt_tos.append(address)
@@ -49,7 +49,7 @@ class MailServer:
 
 
 class WebServer(ThreadingHTTPServer):
-    """Accepts webhooks, but answers 503 at first, and always 410 for those who have unsubscribed."""
+    """A webhook server that returns 503 at first, and 410 for unsubscribed users."""
 
     daemon_threads = True
     request_queue_size = 128
@@ -59,15 +59,15 @@ class WebServer(ThreadingHTTPServer):
         self.accepted: Counter[str] = Counter()
         self.rejected = 0
         self._lock = threading.Lock()
-        self._opens_at = 0.0
+        self._available_at = 0.0
 
     def respond(self, email: str) -> int:
         with self._lock:
-            self._opens_at = self._opens_at or time.monotonic() + DOWN_SECONDS
-            if time.monotonic() < self._opens_at:
+            self._available_at = self._available_at or time.monotonic() + DOWN_SECONDS
+            if time.monotonic() < self._available_at:
                 self.rejected += 1
                 return 503
-            if crc32(email.encode()) % GONE_SHARE == 0:
+            if crc32(email.encode()) % UNSUBSCRIBED_ONE_IN == 0:
                 return 410
             self.accepted[email] += 1
             return 204
@@ -75,7 +75,7 @@ class WebServer(ThreadingHTTPServer):
 
 class _WebhookHandler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    server: WebServer  # pyright: ignore[reportIncompatibleVariableOverride] - the one that made it
+    server: WebServer  # pyright: ignore[reportIncompatibleVariableOverride] - always a WebServer
 
     def do_POST(self) -> None:
         body: dict[str, Any] = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
@@ -84,7 +84,7 @@ class _WebhookHandler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Log nothing."""
+        """Suppress request logging."""
 
 
 @dataclass(frozen=True)
@@ -99,8 +99,9 @@ class Servers:
 
 @asynccontextmanager
 async def running_servers() -> AsyncGenerator[Servers]:
-    """Run both servers in this block."""
-    mail, web = MailServer(), WebServer()
+    """Run both servers for the duration of the block."""
+    mail = MailServer()
+    web = WebServer()
     listener = await asyncio.get_running_loop().create_server(
         lambda: SMTP(mail, hostname="localhost", enable_SMTPUTF8=True), "127.0.0.1", 0
     )

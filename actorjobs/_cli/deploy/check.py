@@ -1,4 +1,4 @@
-"""`actorjobs check`: whether this version of the application can be deployed."""
+"""`actorjobs check`: verify that this version of the application can be deployed."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from actorjobs._cli.connection import AppArgument, JsonOption
 from actorjobs._cli.output import print_error, print_json, print_line, print_table
 from actorjobs._cli.schema_check import ADVICE, Outdated, find_outdated
 from actorjobs._runtime import PendingReport, Runtime
+from actorjobs._support.text import plural
 from actorjobs.errors import SchemaOutdated
 
 
@@ -19,52 +20,65 @@ def check(
     app_name: AppArgument = None,
     against_pending: Annotated[
         bool,
-        typer.Option("--against-pending", help="Also check that this code can perform all waiting and running runs."),
+        typer.Option(
+            "--against-pending", help="Also check that all waiting and running runs are compatible with this code."
+        ),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Exit with 1 unless this version of the application can work with its settings and its store."""
+    """Check that the application is compatible with its settings and its store.
+
+    Exits with status 1 if it is not.
+    """
     runtime = load_app(app_name)
-    report, old = asyncio.run(_check(runtime, against_pending=against_pending))
+    report, outdated = asyncio.run(_check(runtime, against_pending=against_pending))
     startup_errors = runtime.startup_errors
-    if old is not None:
-        print_error(f"warning: {old}: {ADVICE}")
+    if outdated is not None:
+        print_error(f"Warning: {outdated}. {ADVICE}")
     for job, names in report.unchecked.items():
-        print_error(f"warning: not checked, because they were not found in the code of {job}: {', '.join(names)}")
+        print_error(f"Warning: Skipped steps and messages not found in the code of {job}: {', '.join(names)}.")
     if as_json:
-        jobs, queues = runtime.job_names, sorted(runtime.declared_queues)
-        found = {"startup_errors": startup_errors, "checked": report.checked, "incompatible": report.incompatible}
-        print_json({"jobs": jobs, "queues": queues, **found})
+        jobs = runtime.job_names
+        queues = sorted(runtime.declared_queues)
+        results = {"startup_errors": startup_errors, "checked": report.checked, "incompatible": report.incompatible}
+        print_json({"jobs": jobs, "queues": queues, **results})
     else:
-        _print(runtime, report, against_pending=against_pending, is_old=old is not None)
-        for part, why in startup_errors.items():
-            print_error(f"error: {part} will not be served: {why}")
+        _print_report(runtime, report, against_pending=against_pending, outdated=outdated is not None)
+        for component, error in startup_errors.items():
+            print_error(f"Error: {component} will be disabled: {error}")
     if report.incompatible or startup_errors:
         raise typer.Exit(1)
 
 
 async def _check(runtime: Runtime, *, against_pending: bool) -> tuple[PendingReport, Outdated | None]:
-    """Check without upgrading the store; `SchemaOutdated` if it has runs that only an upgraded store can show."""
-    nothing = PendingReport(checked=0, incompatible=())
-    old = await find_outdated(runtime.settings)
-    if old is not None:
-        if old.version is not None and against_pending:
-            raise SchemaOutdated(f"{old}: {ADVICE}; its runs were not checked")
-        return nothing, old
+    """Run the checks without upgrading the store.
+
+    Raises:
+        SchemaOutdated: The pending runs cannot be read until the store is upgraded.
+    """
+    empty_report = PendingReport(checked=0, incompatible=())
+    outdated = await find_outdated(runtime.settings)
+    if outdated is not None:
+        if outdated.version is not None and against_pending:
+            raise SchemaOutdated(f"Cannot check pending runs: {outdated}. {ADVICE}")
+        return empty_report, outdated
     async with runtime.client():
-        return (await runtime.check_pending() if against_pending else nothing), None
+        return (await runtime.check_pending() if against_pending else empty_report), None
 
 
-def _print(runtime: Runtime, report: PendingReport, *, against_pending: bool, is_old: bool) -> None:
+def _print_report(runtime: Runtime, report: PendingReport, *, against_pending: bool, outdated: bool) -> None:
     queues = ", ".join(sorted(runtime.declared_queues)) or "none"
-    fine = "settings are fine" if is_old else "settings and schema are fine"
-    print_line(f"{len(runtime.job_names)} jobs on queues {queues}; {fine}")
+    validity = "Settings are valid." if outdated else "Settings and schema are valid."
+    print_line(f"{plural(len(runtime.job_names), 'job')} (queues: {queues}). {validity}")
     if against_pending:
-        good = report.checked - sum(find_incompatibility.runs for find_incompatibility in report.incompatible)
-        print_line(f"{report.checked} runs wait or run; this code can perform {good} of them")
+        compatible = report.checked - sum(group.runs for group in report.incompatible)
+        print_line(f"Pending runs compatible with this code: {compatible} of {report.checked}.")
     if report.incompatible:
         print_table(
             "",
             ("job", "version", "runs", "reason", "examples"),
-            [(m.job, m.version, m.runs, m.reason, ", ".join(m.examples)) for m in report.incompatible],
+            [
+                (group.job, group.version, group.runs, group.reason, ", ".join(group.examples))
+                for group in report.incompatible
+            ],
         )

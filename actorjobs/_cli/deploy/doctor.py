@@ -1,4 +1,4 @@
-"""`actorjobs doctor`: checks everything, and says what is wrong and what to do about it."""
+"""`actorjobs doctor`: diagnose an installation and suggest fixes."""
 
 from __future__ import annotations
 
@@ -16,51 +16,54 @@ from actorjobs._runtime import Finding, Runtime
 from actorjobs._support.text import one_line
 from actorjobs.errors import ActorJobsError, BrokerUnavailable, InvalidOption, TopologyMismatch
 
-MARKS = {"ok": "ok     ", "warning": "warning", "error": "error  "}
+LABELS = {"ok": "ok     ", "warning": "warning", "error": "error  "}
 
 
 def doctor(
     repair: Annotated[
-        bool, typer.Option("--repair", help="Take back runs of dead workers, end runs that are overdue to expire.")
+        bool, typer.Option("--repair", help="Rescue the runs of dead workers and expire overdue runs.")
     ] = False,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Check settings, store, workers and late runs. Exit with 1 if something is wrong."""
+    """Check the settings, store, workers and queues. Exits with status 1 on errors."""
     runtime = load_app_if_any(app_name)
     settings = Finding(check="settings", level="ok", message=f"namespace {runtime.settings.namespace}")
     with acting_as(system_user(), via="cli"):
-        findings = [settings, *asyncio.run(_examined(runtime, repair=repair))]
+        findings = [settings, *asyncio.run(_diagnose(runtime, repair=repair))]
     if as_json:
         print_json({"findings": findings})
     else:
         for finding in findings:
-            _print(finding)
+            _print_finding(finding)
     if any(finding.level == "error" for finding in findings):
         raise typer.Exit(1)
 
 
-async def _examined(runtime: Runtime, *, repair: bool) -> list[Finding]:
-    """Do not upgrade the store: an old SQLite file is reported, not examined."""
+async def _diagnose(runtime: Runtime, *, repair: bool) -> list[Finding]:
+    """Run all checks. An outdated SQLite file is reported instead of upgraded."""
     try:
-        if (old := await find_outdated(runtime.settings)) is not None:
-            return [Finding(check="store", level="warning", message=f"{old}; the rest is left out", advice=ADVICE)]
+        outdated = await find_outdated(runtime.settings)
+        if outdated is not None:
+            return [Finding(check="store", level="warning", message=f"{outdated}; other checks skipped", advice=ADVICE)]
         async with runtime.client():
-            reached = Finding(check="store", level="ok", message=f"{runtime.store.url} answers; its schema is current")
-            return [reached, *await runtime.diagnose(repair=repair)]
+            reachable = Finding(
+                check="store", level="ok", message=f"{runtime.store.url} is reachable; schema is up to date"
+            )
+            return [reachable, *await runtime.diagnose(repair=repair)]
     except (InvalidOption, BrokerUnavailable, TopologyMismatch) as error:
-        return [_failed("address" if isinstance(error, InvalidOption) else "broker", error, "see the message")]
+        return [_error_finding("url" if isinstance(error, InvalidOption) else "broker", error, "See the error above.")]
     except ActorJobsError as error:
-        return [_failed("store", error, "see the message; `actorjobs db check` tells about the schema")]
+        return [_error_finding("store", error, "See the error above. To check the schema, run `actorjobs db check`.")]
 
 
-def _failed(check: str, error: ActorJobsError, advice: str) -> Finding:
+def _error_finding(check: str, error: ActorJobsError, advice: str) -> Finding:
     return Finding(check=check, level="error", message=one_line(str(error)), advice=advice)
 
 
-def _print(finding: Finding) -> None:
-    line = cell(f"{MARKS[finding.level]} {finding.check}: {finding.message}")
-    line.stylize({"ok": "green", "warning": "yellow", "error": "red"}[finding.level], 0, len(MARKS["ok"]))
+def _print_finding(finding: Finding) -> None:
+    line = cell(f"{LABELS[finding.level]} {finding.check}: {finding.message}")
+    line.stylize({"ok": "green", "warning": "yellow", "error": "red"}[finding.level], 0, len(LABELS["ok"]))
     console().print(line, soft_wrap=True)
     if finding.advice:
         console().print(cell(f"        -> {finding.advice}"), soft_wrap=True)

@@ -1,4 +1,4 @@
-"""`actorjobs topology`: the queues and exchanges that RabbitMQ needs, and what it has."""
+"""`actorjobs topology`: manage RabbitMQ exchanges, queues and bindings."""
 
 from __future__ import annotations
 
@@ -12,24 +12,25 @@ from actorjobs._cli.connection import AppOption, JsonOption
 from actorjobs._cli.output import cell, console, print_json
 from actorjobs._runtime import Runtime
 from actorjobs._runtime.broker import OpenTopology
+from actorjobs._support.text import plural
 from actorjobs.config import EMBEDDED
 from actorjobs.errors import InvalidOption
 
 app = typer.Typer(
-    help="RabbitMQ's exchanges, queues and bindings. The broker is ACTORJOBS_BROKER_URL's.",
+    help="Manage the exchanges, queues and bindings on the RabbitMQ broker at ACTORJOBS_BROKER_URL.",
     no_args_is_help=True,
 )
 
 QueuesOption = Annotated[
-    list[str] | None, typer.Option("-Q", "--queue", help="These queues; otherwise those that the application declares.")
+    list[str] | None, typer.Option("-Q", "--queue", help="The queues to include. Default: all declared queues.")
 ]
 
 
 @app.command()
 def show(queues: QueuesOption = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Print all parts. Connects to nothing."""
-    topology = _open(app_name, queues)
-    lines = topology.parts()
+    """Print the required exchanges, queues and bindings without connecting."""
+    topology = _load_topology(app_name, queues)
+    lines = topology.describe()
     if as_json:
         print_json({"namespace": topology.namespace, "parts": lines})
         return
@@ -39,38 +40,43 @@ def show(queues: QueuesOption = None, app_name: AppOption = None, as_json: JsonO
 
 @app.command()
 def apply(queues: QueuesOption = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Create what is missing. Changes nothing that exists. Exit with 1 if a part exists with other arguments."""
-    topology = _open(app_name, queues)
+    """Create missing resources, leaving existing ones unchanged.
+
+    Exits with status 1 if a resource exists with different arguments.
+    """
+    topology = _load_topology(app_name, queues)
     asyncio.run(topology.apply())
     if as_json:
-        print_json({"applied": len(topology.parts())})
+        print_json({"applied": len(topology.describe())})
     else:
-        console().print(cell(f"{len(topology.parts())} parts are as they should be"))
-        _tell_of_no_queues(topology)
+        console().print(cell(f"Topology is up to date ({plural(len(topology.describe()), 'resource')})."))
+        _warn_if_no_queues(topology)
 
 
 @app.command()
 def delete(
     queues: QueuesOption = None,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Delete all parts, for example before a namespace is given up. Runs stay in the store."""
-    topology = _open(app_name, queues)
-    parts = topology.parts()
-    if yes or typer.confirm(f"delete {len(parts)} parts of namespace {topology.namespace}?", err=True):
+    """Delete all of the namespace's resources. Runs stay in the store."""
+    topology = _load_topology(app_name, queues)
+    resources = topology.describe()
+    if yes or typer.confirm(
+        f"Delete {plural(len(resources), 'resource')} in namespace {topology.namespace}?", err=True
+    ):
         asyncio.run(topology.delete())
         if as_json:
-            print_json({"deleted": len(parts)})
+            print_json({"deleted": len(resources)})
         else:
-            console().print(cell(f"{len(parts)} parts are deleted"))
+            console().print(cell(f"Deleted {plural(len(resources), 'resource')}."))
 
 
 @app.command()
 def verify(queues: QueuesOption = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Name each part that is missing or has other arguments. Exit with 1 if there is one."""
-    topology = _open(app_name, queues)
+    """List missing or mismatched resources. Exits with status 1 if there are any."""
+    topology = _load_topology(app_name, queues)
     differences = asyncio.run(topology.verify())
     if as_json:
         print_json({"differences": differences})
@@ -78,20 +84,20 @@ def verify(queues: QueuesOption = None, app_name: AppOption = None, as_json: Jso
         for difference in differences:
             console().print(cell(str(difference)), soft_wrap=True)
         if not differences:
-            console().print("all exchanges and queues are as they should be")
-            console().print("(no broker shows its bindings: `topology apply` makes them anew)")
-        _tell_of_no_queues(topology)
+            console().print("All exchanges and queues are up to date.")
+            console().print("Bindings cannot be inspected. `topology apply` recreates them.")
+        _warn_if_no_queues(topology)
     if differences:
         raise typer.Exit(1)
 
 
-def _tell_of_no_queues(topology: OpenTopology) -> None:
+def _warn_if_no_queues(topology: OpenTopology) -> None:
     if not topology.queues:
-        console().print("no queue was looked at: name the application (--app module:runtime) or queues (-Q NAME)")
+        console().print("No queues were checked. Pass --app module:runtime or -Q NAME.")
 
 
-def _open(app_name: str | None, queues: list[str] | None) -> OpenTopology:
+def _load_topology(app_name: str | None, queues: list[str] | None) -> OpenTopology:
     runtime: Runtime = load_app_if_any(app_name)
     if runtime.settings.broker_url == EMBEDDED:
-        raise InvalidOption("there is no topology without RabbitMQ: set ACTORJOBS_BROKER_URL to amqp://...")
+        raise InvalidOption("Topology commands require RabbitMQ. Set ACTORJOBS_BROKER_URL to an amqp:// URL.")
     return OpenTopology(runtime.settings, sorted(queues or runtime.declared_queues))

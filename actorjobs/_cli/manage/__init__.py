@@ -1,1 +1,1 @@
-"""Commands that inspect and change runs, queues and their siblings."""
+"""Commands that inspect and manage runs, queues, and related resources."""

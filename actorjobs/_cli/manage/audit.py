@@ -1,4 +1,4 @@
-"""`actorjobs audit`: list, export and purge the audit trail."""
+"""`actorjobs audit`: list, export and purge the audit log."""
 
 from __future__ import annotations
 
@@ -13,32 +13,35 @@ from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_json, print_line, print_list
 from actorjobs._runtime import Runtime
 from actorjobs._store.records import AuditEntry
+from actorjobs._support.text import plural
 
-app = typer.Typer(help="List, export and purge the audit trail: who changed what.", no_args_is_help=True)
+app = typer.Typer(help="List, export and purge the audit log.", no_args_is_help=True)
 
-Since = Annotated[str | None, typer.Option(help="Only entries since then: 2h, 7d, 2026-01-31 or 2026-01-31T12:00Z.")]
+Since = Annotated[
+    str | None, typer.Option(help="Only entries since this time or age: 2h, 7d, 2026-01-31 or 2026-01-31T12:00Z.")
+]
 
 
 @app.command("list")
 def list_entries(
     since: Since = None,
-    principal: Annotated[str | None, typer.Option(help="Only what this person or program did.")] = None,
-    action: Annotated[str | None, typer.Option(help="Only this kind, like delete, reveal or refused.")] = None,
-    limit: Annotated[int, typer.Option(min=1, max=MAX_PAGE_SIZE, help="At most so many.")] = 50,
+    principal: Annotated[str | None, typer.Option(help="Only entries for this user or service.")] = None,
+    action: Annotated[str | None, typer.Option(help="Only this action, such as delete, reveal or cancel.")] = None,
+    limit: Annotated[int, typer.Option(min=1, max=MAX_PAGE_SIZE, help="Show at most this many entries.")] = 50,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """List the newest entries."""
     start = None if since is None else parse_time("--since", since)
-    found = with_client(
+    entries = with_client(
         app_name, lambda runtime: runtime.audit.list(since=start, principal=principal, action=action, limit=limit)
     )
-    print_list(found, ("at", "principal", "via", "action", "target", "runs", "reason"), _row, as_json)
+    print_list(entries, ("at", "principal", "via", "action", "target", "runs", "reason"), _format_row, as_json)
 
 
 @app.command()
 def export(since: Since = None, app_name: AppOption = None) -> None:
-    """Write all entries to standard output, the oldest first: one JSON object on each line."""
+    """Write all entries to standard output as JSON Lines, oldest first."""
     start = None if since is None else parse_time("--since", since)
 
     async def work(runtime: Runtime) -> None:
@@ -50,16 +53,20 @@ def export(since: Since = None, app_name: AppOption = None) -> None:
 
 @app.command()
 def purge(
-    before: Annotated[str, typer.Option(help="Delete the entries from before then: 365d or 2026-01-31.")],
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    before: Annotated[str, typer.Option(help="Delete entries older than this: 365d or 2026-01-31.")],
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
     app_name: AppOption = None,
 ) -> None:
-    """Delete old entries. Where the trail is append-only, this needs the database user who owns the tables."""
+    """Delete old entries.
+
+    If the audit log is append-only, connect as the database user that owns the tables.
+    """
     until = parse_time("--before", before)
     if not yes:
-        typer.confirm(f"delete the audit trail from before {until:%Y-%m-%d %H:%M %Z}?", err=True, abort=True)
-    print_line(f"{with_client(app_name, lambda runtime: runtime.audit.purge(until))} entries are deleted")
+        typer.confirm(f"Delete audit entries from before {until:%Y-%m-%d %H:%M %Z}?", err=True, abort=True)
+    deleted = with_client(app_name, lambda runtime: runtime.audit.purge(until))
+    print_line(f"Deleted {plural(deleted, 'audit entry')}.")
 
 
-def _row(one: AuditEntry) -> Sequence[object]:
-    return one.at, one.principal, one.via, one.action, one.target, one.runs, one.reason
+def _format_row(entry: AuditEntry) -> Sequence[object]:
+    return entry.at, entry.principal, entry.via, entry.action, entry.target, entry.runs, entry.reason

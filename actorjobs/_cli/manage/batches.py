@@ -13,13 +13,13 @@ from actorjobs._cli.output import print_json, print_list, print_table
 from actorjobs._model.run import BatchInfo, Run, RunState
 from actorjobs._runtime import Runtime
 from actorjobs._runtime.redaction import redact_runs
-from actorjobs._store.workflows.batches import callback_batch_id
+from actorjobs._store.workflows.batches import callback_batch_ids
 
-app = typer.Typer(help="List, show, cancel and retry batches.", no_args_is_help=True)
+app = typer.Typer(help="List, show, seal, cancel and retry batches.", no_args_is_help=True)
 
-BatchId = Annotated[str, typer.Argument(metavar="BATCH", help="The id of the batch.")]
+BatchId = Annotated[str, typer.Argument(metavar="BATCH", help="The batch ID.")]
 
-MOST_FAILED = 20
+MAX_DEAD_LETTERS = 20
 
 
 @app.command("list")
@@ -30,25 +30,29 @@ def list_batches(
     as_json: JsonOption = False,
 ) -> None:
     """List batches with their progress, newest first."""
-    _print(with_client(app_name, lambda runtime: runtime.batches.list(name=name, limit=limit)), as_json)
+    _print_batches(with_client(app_name, lambda runtime: runtime.batches.list(name=name, limit=limit)), as_json)
 
 
 @app.command()
 def show(batch_id: BatchId, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Show a batch with its callbacks and the newest of its dead letters."""
+    """Show a batch with its callbacks and its most recent dead letters."""
 
     async def work(runtime: Runtime) -> tuple[BatchInfo, Sequence[Run], Sequence[Run]]:
         info = await runtime.batches.get(batch_id)
-        callbacks = [run for own in callback_batch_id(batch_id) for run in await runtime.runs.list(batch=own)]
-        dead = await runtime.runs.list(batch=batch_id, state=RunState.DEAD_LETTERED, limit=MOST_FAILED)
-        return info, await redact_runs(runtime, callbacks), await redact_runs(runtime, dead)
+        callbacks = [
+            run
+            for callback_batch in callback_batch_ids(batch_id)
+            for run in await runtime.runs.list(batch=callback_batch)
+        ]
+        dead_letters = await runtime.runs.list(batch=batch_id, state=RunState.DEAD_LETTERED, limit=MAX_DEAD_LETTERS)
+        return info, await redact_runs(runtime, callbacks), await redact_runs(runtime, dead_letters)
 
-    info, callbacks, dead = with_client(app_name, work)
+    info, callbacks, dead_letters = with_client(app_name, work)
     if as_json:
-        print_json({"batch": info, "callbacks": list(callbacks), "dead_lettered": list(dead)})
+        print_json({"batch": info, "callbacks": list(callbacks), "dead_lettered": list(dead_letters)})
         return
-    _print([info], as_json)
-    for title, runs in (("callbacks", callbacks), ("dead letters, newest first", dead)):
+    _print_batches([info], as_json)
+    for title, runs in (("Callbacks", callbacks), ("Dead letters (newest first)", dead_letters)):
         if runs:
             rows = [(run.id, run.job, run.state, run.errors[-1].name if run.errors else run.reason) for run in runs]
             print_table(title, ("run", "job", "state", "last error"), rows)
@@ -56,25 +60,34 @@ def show(batch_id: BatchId, app_name: AppOption = None, as_json: JsonOption = Fa
 
 @app.command()
 def cancel(batch_id: BatchId, reason: Reason = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Cancel all runs of a batch. Its `finally_` still runs."""
-    _print([with_client(app_name, lambda runtime: runtime.batches.cancel(batch_id, reason=reason, by=BY))], as_json)
+    """Cancel all runs in a batch. Its `finally_` callback still runs."""
+    _print_batches(
+        [with_client(app_name, lambda runtime: runtime.batches.cancel(batch_id, reason=reason, by=BY))], as_json
+    )
 
 
 @app.command()
 def seal(batch_id: BatchId, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Let a batch end that nobody fills any more, because its process has died: with the runs that it has."""
-    _print([with_client(app_name, lambda runtime: runtime.batches.seal(batch_id))], as_json)
+    """Seal an abandoned batch so that it can finish with the runs that it has.
+
+    Use this if the process that was filling the batch has died.
+    """
+    _print_batches([with_client(app_name, lambda runtime: runtime.batches.seal(batch_id))], as_json)
 
 
 @app.command()
 def retry(batch_id: BatchId, reason: Reason = None, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Retry what has failed in a batch. Then the batch goes on."""
-    _print([with_client(app_name, lambda runtime: runtime.batches.retry(batch_id, reason=reason, by=BY))], as_json)
+    """Retry the failed runs in a batch and resume the batch."""
+    _print_batches(
+        [with_client(app_name, lambda runtime: runtime.batches.retry(batch_id, reason=reason, by=BY))], as_json
+    )
 
 
-def _print(batches: Sequence[BatchInfo], as_json: bool) -> None:
-    print_list(batches, ("batch", "name", "tenant", "state", "done", "failed", "total", "created"), _row, as_json)
+def _print_batches(batches: Sequence[BatchInfo], as_json: bool) -> None:
+    print_list(
+        batches, ("batch", "name", "tenant", "state", "done", "failed", "total", "created"), _format_row, as_json
+    )
 
 
-def _row(one: BatchInfo) -> Sequence[object]:
-    return one.id, one.name, one.tenant, one.state, one.done, one.failed, one.total, one.created_at
+def _format_row(batch: BatchInfo) -> Sequence[object]:
+    return batch.id, batch.name, batch.tenant, batch.state, batch.done, batch.failed, batch.total, batch.created_at

@@ -1,4 +1,4 @@
-"""`actorjobs dispatch`: create one run, or one per line of a file."""
+"""`actorjobs dispatch`: dispatch one run, or one run per line of a file."""
 
 from __future__ import annotations
 
@@ -21,41 +21,42 @@ from actorjobs._model.principal import acting_as
 from actorjobs._model.run import Envelope
 from actorjobs._runtime import Runtime
 from actorjobs._runtime.audited_dispatch import dispatch_with_audit
+from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption, PayloadInvalid
 from actorjobs.telemetry.setup import configure
 
-GROUP_ROWS = 500
+CHUNK_SIZE = 500
 
 
 def dispatch(
     name: Annotated[str, typer.Argument(metavar="JOB", help="The name of the job.")],
-    payload: Annotated[str | None, typer.Argument(metavar="[JSON]", help="The payload.")] = None,
+    payload: Annotated[str | None, typer.Argument(metavar="JSON", help="The payload, as JSON.")] = None,
     file: Annotated[
-        Path | None, typer.Option(help="A JSON Lines file with one payload per line; - is standard input.")
+        Path | None, typer.Option(help="A JSON Lines file with one payload per line, or - for standard input.")
     ] = None,
-    queue: Annotated[str | None, typer.Option(help="Another queue than that of the job.")] = None,
-    delay: Annotated[float | None, typer.Option(help="Seconds until the run may start.")] = None,
+    queue: Annotated[str | None, typer.Option(help="Override the job's queue.")] = None,
+    delay: Annotated[float | None, typer.Option(help="Delay the run by this many seconds.")] = None,
     priority: Annotated[int | None, typer.Option(min=0, max=9, help="Runs with a higher priority start first.")] = None,
-    key: Annotated[str | None, typer.Option(help="The idempotency key; not with --file.")] = None,
+    key: Annotated[str | None, typer.Option(help="The idempotency key. Cannot be used with --file.")] = None,
     tenant: Annotated[str | None, typer.Option(help="The tenant of the run.")] = None,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Create a run of a job, or one run for each line of a file."""
+    """Dispatch a run of a job, or one run per line of a file."""
     if (payload is None) == (file is None):
-        raise InvalidOption("give the payload as JSON, or --file with one payload per line")
+        raise InvalidOption("Specify either a JSON payload or --file with one payload per line.")
     if file is not None and key is not None:
-        raise InvalidOption("--key is for one run: it cannot be used with --file")
+        raise InvalidOption("--key applies to a single run and cannot be used with --file.")
     options = {"queue": queue, "delay": delay, "priority": priority, "idempotency_key": key, "tenant": tenant}
-    given = {option: value for option, value in options.items() if value is not None}
+    overrides = {option: value for option, value in options.items() if value is not None}
     runtime = load_app(app_name)
     telemetry = configure(service_name=get_service_name(app_name))
     try:
         with acting_as(system_user(), via="cli"):
             if file is None:
-                _dispatch_one(runtime, name, codec.parse(payload or ""), given, as_json)
+                _dispatch_one(runtime, name, codec.parse(payload or ""), overrides, as_json)
             else:
-                _dispatch_file(runtime, name, file, given, as_json)
+                _dispatch_file(runtime, name, file, overrides, as_json)
     finally:
         telemetry.close()
 
@@ -65,7 +66,7 @@ def _dispatch_one(runtime: Runtime, name: str, payload: Any, options: dict[str, 
         [accepted] = runtime.run_sync(
             partial(dispatch_with_audit, runtime, [runtime.envelope(name, payload, **options)])
         )
-    with _reported(f"run {accepted.id} is accepted"):
+    with _fall_back_to_stderr(f"Dispatched run {accepted.id}."):
         if as_json:
             print_json({"id": accepted.id, "existing": accepted.existing})
         else:
@@ -73,8 +74,11 @@ def _dispatch_one(runtime: Runtime, name: str, payload: Any, options: dict[str, 
 
 
 @contextmanager
-def _reported(result: str) -> Generator[None]:
-    """Write the result to standard error if standard output fails in this block: the runs exist all the same."""
+def _fall_back_to_stderr(result: str) -> Generator[None]:
+    """Write `result` to standard error if standard output fails inside the block.
+
+    The runs have already been dispatched, so the user must still learn about them.
+    """
     try:
         yield
         sys.stdout.flush()
@@ -84,42 +88,43 @@ def _reported(result: str) -> Generator[None]:
 
 
 def _dispatch_file(runtime: Runtime, name: str, file: Path, options: dict[str, Any], as_json: bool) -> None:
-    """Create a run for each valid line; exit with 2 if a line was refused."""
-    accepted, refused = 0, list[tuple[int, str]]()
-    with _open(file) as lines, runtime.client_sync(), progress_bar(is_hidden=as_json) as bar:
+    """Dispatch a run per valid line, and exit with status 2 if any line is rejected."""
+    accepted = 0
+    rejected: list[tuple[int, str]] = []
+    with _open_input(file) as lines, runtime.client_sync(), progress_bar(hidden=as_json) as bar:
         task = bar.add_task(name, total=None)
         numbered = ((number, line.strip()) for number, line in enumerate(lines, start=1) if line.strip())
-        while group := list(islice(numbered, GROUP_ROWS)):
+        while chunk := list(islice(numbered, CHUNK_SIZE)):
             envelopes: list[Envelope] = []
-            for number, line in group:
+            for number, line in chunk:
                 try:
                     envelopes.append(runtime.envelope(name, codec.parse(line), **options))
                 except PayloadInvalid as error:
-                    refused.append((number, str(error)))
+                    rejected.append((number, str(error)))
             runtime.run_sync(partial(dispatch_with_audit, runtime, envelopes))
             accepted += len(envelopes)
             bar.update(task, completed=accepted)
-    _print(accepted, refused, as_json)
-    if refused:
+    _print_summary(accepted, rejected, as_json)
+    if rejected:
         raise typer.Exit(2)
 
 
-def _open(file: Path) -> BinaryIO:
+def _open_input(file: Path) -> BinaryIO:
     if str(file) == "-":
         return sys.stdin.buffer
     try:
         return file.open("rb")
     except OSError as error:
-        raise InvalidOption(f"{file} cannot be read: {error.strerror}") from None
+        raise InvalidOption(f"Cannot read {file}: {error.strerror}.") from None
 
 
-def _print(accepted: int, refused: list[tuple[int, str]], as_json: bool) -> None:
-    result = f"{accepted} runs accepted, {len(refused)} lines refused"
-    with _reported(result):
+def _print_summary(accepted: int, rejected: list[tuple[int, str]], as_json: bool) -> None:
+    result = f"{plural(accepted, 'run')} accepted, {plural(len(rejected), 'line')} rejected."
+    with _fall_back_to_stderr(result):
         if as_json:
-            lines = [{"line": number, "reason": reason} for number, reason in refused]
-            print_json({"accepted": accepted, "refused": lines})
+            lines = [{"line": number, "reason": reason} for number, reason in rejected]
+            print_json({"accepted": accepted, "rejected": lines})
             return
         print_line(result)
-    for number, reason in refused:
-        print_error(f"line {number}: {reason}")
+    for number, reason in rejected:
+        print_error(f"Line {number}: {reason}")

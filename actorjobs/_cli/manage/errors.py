@@ -1,4 +1,4 @@
-"""`actorjobs errors`: runs that have failed, by cause."""
+"""`actorjobs errors`: inspect and replay failed runs, grouped by cause."""
 
 from __future__ import annotations
 
@@ -14,33 +14,34 @@ from actorjobs._cli.output import print_json, print_line, print_list
 from actorjobs._cli.selection import Selection
 from actorjobs._runtime import Runs
 from actorjobs._store.records import ErrorGroup
+from actorjobs._support.text import plural
 
-app = typer.Typer(help="List errors by cause, and replay the runs that they have ended.", no_args_is_help=True)
+app = typer.Typer(help="List errors by cause and replay their dead letters.", no_args_is_help=True)
 
-Group = Annotated[str, typer.Argument(metavar="GROUP", help="The id of the group, from `errors list`.")]
+Group = Annotated[str, typer.Argument(metavar="GROUP", help="The error group ID, from `errors list`.")]
 
 
 @app.command("list")
 def list_errors(app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """List the causes for which runs are dead letters or are tried again, the most frequent first."""
+    """List the errors of dead-lettered and retrying runs, most frequent first."""
     groups = with_client(app_name, lambda runtime: runtime.errors.list())
-    print_list(groups, ("group", "job", "dead letters", "retrying", "time", "last error"), _row, as_json)
+    print_list(groups, ("group", "job", "dead letters", "retrying", "last seen", "last error"), _format_row, as_json)
 
 
-def _row(group: ErrorGroup) -> tuple[object, ...]:
-    shown = f"{group.error.name}: {group.error.message.partition(chr(10))[0]}"
-    return group.id, group.job, group.dead_lettered, group.retrying, group.last_at, shown
+def _format_row(group: ErrorGroup) -> tuple[object, ...]:
+    summary = f"{group.error.name}: {group.error.message.partition(chr(10))[0]}"
+    return group.id, group.job, group.dead_lettered, group.retrying, group.last_at, summary
 
 
 @app.command()
 def show(group_id: Group, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Show a group with the traceback of its last error."""
+    """Show an error group with its most recent traceback."""
     group = with_client(app_name, lambda runtime: runtime.errors.get(group_id))
     if as_json:
         print_json(group)
         return
-    print_line(f"{group.job}: {group.dead_lettered} dead letters, {group.retrying} runs are tried again")
-    print_line(f"the last one, in run {group.example}:")
+    print_line(f"{group.job}: {plural(group.dead_lettered, 'dead-lettered run')}, {group.retrying} retrying")
+    print_line(f"Last error (run {group.example}):")
     for line in (group.error.stack or group.error.message).splitlines():
         print_line(f"  {line}")
 
@@ -48,13 +49,15 @@ def show(group_id: Group, app_name: AppOption = None, as_json: JsonOption = Fals
 @app.command()
 def replay(
     group_id: Group,
-    rate: Annotated[float | None, typer.Option(parser=parse_rate, metavar="N/s", help="At most so many.")] = None,
-    reason: Annotated[str | None, typer.Option(help="The reason, which is kept with the new runs.")] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count them.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    rate: Annotated[
+        float | None, typer.Option(parser=parse_rate, metavar="N/s", help="The maximum replay rate.")
+    ] = None,
+    reason: Annotated[str | None, typer.Option(help="A reason to record with the new runs.")] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the matching runs.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Create new runs with the payloads of a group's dead letters."""
+    """Replay the dead letters of an error group as new runs."""
     selection = Selection(error=group_id, rate=rate, dry_run=dry_run, yes=yes)
     change("replay", selection, replay_one, Runs.replay_many, app_name, as_json, reason=reason)

@@ -1,4 +1,4 @@
-"""`actorjobs keys`: make and rotate the keys of encryption."""
+"""`actorjobs keys`: generate and rotate encryption keys."""
 
 from __future__ import annotations
 
@@ -9,32 +9,47 @@ import typer
 from actorjobs._cli.connection import AppOption, JsonOption, with_client
 from actorjobs._cli.output import print_json, print_line
 from actorjobs._codec.encryption import Keys
+from actorjobs._support.text import plural
 
-app = typer.Typer(help="Make and rotate the keys that encrypt payloads, results and errors.", no_args_is_help=True)
+app = typer.Typer(help="Generate and rotate the keys that encrypt payloads, results and errors.", no_args_is_help=True)
 
 
 @app.command()
 def new() -> None:
-    """Print a new key."""
+    """Generate and print a new key."""
     typer.echo(Keys.generate())
 
 
 @app.command()
 def rotate(
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count.")] = False,
-    decrypt: Annotated[bool, typer.Option("--decrypt", help="Write plain text, to turn encryption off.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the values to rewrite.")] = False,
+    decrypt: Annotated[
+        bool, typer.Option("--decrypt", help="Rewrite values as plaintext to disable encryption.")
+    ] = False,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Encrypt all that this namespace has stored with the first key. Exits with 1 if something is left."""
-    found = with_client(app_name, lambda runtime: runtime.rotate_keys(dry_run=dry_run, decrypt=decrypt))
-    left = {f"with the key {key}, which is missing here": count for key, count in found.missing_keys.items()}
-    left |= {f"of {job}, left plain (give the --app with this job)": count for job, count in found.unknown_jobs.items()}
-    left |= {"in use (rotate again)": found.missed, "corrupt": found.corrupt}
+    """Re-encrypt all data in this namespace with the first key.
+
+    Exits with status 1 if any values are skipped.
+    """
+    rotation = with_client(app_name, lambda runtime: runtime.rotate_keys(dry_run=dry_run, decrypt=decrypt))
+    skipped = {f"encrypted with the missing key {key}": count for key, count in rotation.missing_keys.items()}
+    skipped |= {
+        f"of unknown job {job}, left unencrypted (pass an --app that has this job)": count
+        for job, count in rotation.unknown_jobs.items()
+    }
+    skipped |= {"in use (rotate again)": rotation.missed, "with corrupt data": rotation.corrupt}
     if as_json:
-        print_json({name: getattr(found, name) for name in found.__dataclass_fields__})
+        print_json({name: getattr(rotation, name) for name in rotation.__dataclass_fields__})
     else:
-        print_line(f"values {'to write' if dry_run else 'written'} anew: {found.changed:,}")
-        for what in filter(left.get, left):
-            print_line(f"values {what}: {left[what]:,}")
-    raise typer.Exit(1 if any(left.values()) else 0)
+        verb = "decrypt" if decrypt else "re-encrypt"
+        action = f"Would {verb}" if dry_run else f"{verb.capitalize()}ed"
+        print_line(f"{action} {_format_count(rotation.changed)}.")
+        for reason in filter(skipped.get, skipped):
+            print_line(f"Skipped {_format_count(skipped[reason])} {reason}.")
+    raise typer.Exit(1 if any(skipped.values()) else 0)
+
+
+def _format_count(count: int) -> str:
+    return plural(count, "value", "{:,}".format)

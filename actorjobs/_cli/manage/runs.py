@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Annotated, Any
 
 import typer
 
 from actorjobs import _codec as codec
-from actorjobs._admin.diagnostics.explain import first_line
+from actorjobs._admin.diagnostics.explain import (
+    AWAITING_MESSAGE,
+    AWAITING_RUN,
+    SLEEPING,
+    find_resumptions,
+    first_line,
+    format_resumptions,
+)
 from actorjobs._admin.filters import parse_time
 from actorjobs._cli.confirm import change
 from actorjobs._cli.connection import AppOption, JsonOption, with_client, with_run
 from actorjobs._cli.manage.tail import tail
 from actorjobs._cli.output import console, print_json, print_line, print_table
 from actorjobs._cli.selection import Filter, Job, Queue, Selection, Tenant, selects_runs
-from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run
+from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState
 from actorjobs._runtime import Explanation, Runs, Runtime
 from actorjobs._runtime.redaction import RedactorRegistry, redact_runs
 from actorjobs.errors import InvalidOption
@@ -24,18 +31,16 @@ from actorjobs.errors import InvalidOption
 app = typer.Typer(help="List, show and change runs.", no_args_is_help=True)
 app.command()(tail)
 
-RunId = Annotated[str, typer.Argument(metavar="RUN", help="The id of the run, or its last characters.")]
-Reason = Annotated[str | None, typer.Option(help="The reason, which is kept with the run.")]
-FromStep = Annotated[
-    str | None, typer.Option(help="Do this step and all after it again, as `runs show` names it; not with a filter.")
-]
+RunId = Annotated[str, typer.Argument(metavar="RUN", help="The run ID or its suffix.")]
+Reason = Annotated[str | None, typer.Option(help="A reason to record with the run.")]
+FromStep = Annotated[str | None, typer.Option(help="Rerun from this step, as named by `runs show`. Requires a run ID.")]
 
 BY = "command line"
-"""Who did it, in the history of a run."""
+"""The name under which CLI actions appear in a run's history."""
 
-MOST_CHILDREN = 20
-WIDE = 120
-"""Characters in a line that has room for errors."""
+MAX_CHILDREN = 20
+WIDE_TERMINAL = 120
+"""The minimum terminal width for the "last error" column."""
 
 
 @app.command("list")
@@ -43,35 +48,47 @@ WIDE = 120
 def list_runs(
     where: Filter,
     limit: Annotated[int, typer.Option(min=1, max=1000, help="Show at most this many runs.")] = 20,
-    cursor: Annotated[str | None, typer.Option(help="Continue after the previous page.")] = None,
+    cursor: Annotated[str | None, typer.Option(help="The cursor printed by the previous page.")] = None,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """List runs, newest first. The time is when a run is due, has started or has ended. If it is due and does not
-    start, it says why."""
+    """List runs, newest first.
+
+    The "time" column shows when a run is due, started or finished. The "waiting for"
+    column shows why a run is not running.
+    """
     criteria = where.criteria()
 
     async def work(runtime: Runtime) -> tuple[Sequence[Run], Mapping[str, str], str | None]:
         page = await runtime.runs.list(**criteria, limit=limit, cursor=cursor)
         return await redact_runs(runtime, page), await runtime.runs.statuses(page), page.cursor
 
-    runs, statuses, after = with_client(app_name, work)
+    runs, statuses, next_cursor = with_client(app_name, work)
     if as_json:
-        print_json({"runs": runs, "statuses": statuses, "cursor": after})
+        print_json({"runs": runs, "statuses": statuses, "cursor": next_cursor})
         return
-    columns = ["run", "job", "state", "failures", "time", "last error"]
-    if console().width < WIDE:
+    columns = ["run", "job", "state", "failures", "time", "waiting for", "last error"]
+    if console().width < WIDE_TERMINAL:
         columns.pop()
-    print_table("", columns, [_summary(run, statuses[run.id])[: len(columns)] for run in runs])
-    if after is not None:
-        print_line(f"more with --cursor {after}")
+    print_table("", columns, [_format_row(run, statuses[run.id])[: len(columns)] for run in runs])
+    if next_cursor is not None:
+        print_line(f"Next page: --cursor {next_cursor}")
 
 
-def _summary(run: Run, status: str) -> Sequence[object]:
+def _awaits_event(run: Run, status: str) -> bool:
+    """Return `True` if an event resumes the run, so `available_at` is only a bound."""
+    return run.is_blocked or status in (AWAITING_MESSAGE, AWAITING_RUN)
+
+
+def _format_row(run: Run, status: str) -> Sequence[object]:
     failures = f"{run.failures}/{run.max_attempts}" if run.failures else ""
-    since: Mapping[str, object] = {"not due": run.available_at, "running": run.claimed_at}
-    time = run.finished_at or since.get(status, status)
-    return run.id, run.job, run.state, failures, time, _shown(run.errors[-1]) if run.errors else ""
+    is_running = run.state is RunState.RUNNING
+    time = run.finished_at or (run.claimed_at if is_running else run.available_at)
+    if _awaits_event(run, status):
+        time = None
+    waiting_for = "" if status in (run.state, "not due", "queued") else status
+    error = _format_error(run.errors[-1]) if run.errors else ""
+    return run.id, run.job, run.state, failures, time, waiting_for, error
 
 
 @app.command()
@@ -81,28 +98,28 @@ def show(run_id: RunId, app_name: AppOption = None, as_json: JsonOption = False)
     async def work(runtime: Runtime, run_id: str) -> tuple[Run, str, Mapping[str, Any], Sequence[Run]]:
         runs = runtime.runs
         run = await runs.get(run_id)
-        children = await runs.list(parent=run_id, since=run.inserted_at, limit=MOST_CHILDREN)
-        mask = (await RedactorRegistry(runtime).refresh()).for_run(run)
+        children = await runs.list(parent=run_id, since=run.inserted_at, limit=MAX_CHILDREN)
+        redactor = (await RedactorRegistry(runtime).refresh()).for_run(run)
         steps = await runs.steps(run_id) if run.attempt else ()
-        more = {
+        details = {
             "steps": [
-                {"name": one.name, "at": one.at, "until": None if one.is_finished else one.due_at} for one in steps
+                {"name": step.name, "at": step.at, "until": None if step.is_finished else step.due_at} for step in steps
             ],
-            "attempts": [mask.attempt(one) for one in await runs.attempts(run_id)],
-            "history": [mask.entry(one) for one in await runs.history(run_id)],
+            "attempts": [redactor.attempt(attempt) for attempt in await runs.attempts(run_id)],
+            "history": [redactor.entry(entry) for entry in await runs.history(run_id)],
         }
         status = (await runs.statuses([run]))[run.id]
-        return mask.run(run), status, more, await redact_runs(runtime, children)
+        return redactor.run(run), status, details, await redact_runs(runtime, children)
 
-    run, status, more, children = with_run(app_name, run_id, work)
+    run, status, details, children = with_run(app_name, run_id, work)
     if as_json:
-        print_json({"run": run, "status": status, **more, "children": children})
+        print_json({"run": run, "status": status, **details, "children": children})
         return
-    print_standing(run, status)
-    print_run(run, **more)
+    print_status(run, status, len(find_resumptions(details["attempts"], run.attempt)))
+    print_run(run, **details, status=status)
     if children:
         rows = [(child.id, child.job, child.state) for child in children]
-        print_table("child runs, newest first", ("run", "job", "state"), rows)
+        print_table("Child runs (newest first)", ("run", "job", "state"), rows)
     print_traceback(run)
 
 
@@ -111,69 +128,87 @@ def print_run(
     attempts: Sequence[Attempt],
     history: Sequence[HistoryEntry],
     steps: Sequence[Mapping[str, Any]] = (),
+    *,
+    status: str = "",
 ) -> None:
     """Print a run, its steps, its attempts and its history as tables."""
-    fields = [(name, getattr(run, name)) for name in Run.__slots__ if name not in ("errors", "id")]
-    print_table(f"run {run.id}", ("field", "value"), [(n, v) for n, v in fields if v not in (None, (), {})])
+    resumptions = find_resumptions(attempts, run.attempt)
+    fields: dict[str, Any] = {name: getattr(run, name) for name in Run.__slots__ if name not in ("errors", "id")}
+    if _awaits_event(run, status):
+        del fields["available_at"]
+    if run.attempt in resumptions:
+        fields["attempt"] = f"{run.attempt} (resumed)"
+    rows = [(name, value) for name, value in fields.items() if value not in (None, (), {})]
+    print_table("", ("field", "value"), rows)
     if steps:
-        print_table("steps", ("step", "recorded", "until"), [tuple(one.values()) for one in steps])
+        print_table("Steps", ("step", "recorded", "until"), [tuple(step.values()) for step in steps])
     print_table(
-        "attempts",
-        ("attempt", "outcome", "started", "ended", "actor", "error"),
-        [(a.number, a.outcome, a.started_at, a.ended_at, a.actor, _error(a)) for a in attempts],
+        "Attempts",
+        ("attempt", "outcome", "started", "finished", "actor", "error"),
+        [_format_attempt(attempt, resumptions) for attempt in attempts],
     )
     print_table(
-        "history",
+        "History",
         ("at", "event", "state", "attempt", "detail"),
-        [(e.at, e.event, e.state, e.attempt, _detail(e)) for e in history],
+        [_format_entry(entry, resumptions) for entry in history],
     )
 
 
-def print_standing(run: Run, status: str) -> None:
-    """Print how the run is, and what holds it up."""
-    told = run.state if run.state == status else f"{run.state}: {status}"
-    print_line(f"run {run.id} of {run.job} on queue {run.queue} is {told}")
+def print_status(run: Run, status: str, resumptions: int = 0) -> None:
+    """Print a one-line summary of the run's state and status."""
+    omit_state = status in (run.state, AWAITING_MESSAGE, AWAITING_RUN, SLEEPING)
+    summary = status if omit_state else f"{run.state}, {status}"
+    print_line(f"Run {run.id} of {run.job} on queue {run.queue}: {summary}{format_resumptions(resumptions)}")
 
 
 def print_traceback(run: Run) -> None:
     """Print the traceback of the last error."""
     if run.errors and run.errors[-1].stack:
-        print_line(f"the last error, in attempt {run.errors[-1].attempt}:")
+        print_line(f"Last error (attempt {run.errors[-1].attempt}):")
         for line in run.errors[-1].stack.splitlines():
             print_line(f"  {line}")
 
 
-def _error(attempt: Attempt) -> str:
-    return "" if attempt.error is None else _shown(attempt.error)
+def _format_attempt(attempt: Attempt, resumptions: Collection[int]) -> Sequence[object]:
+    number = f"{attempt.number} (resumed)" if attempt.number in resumptions else attempt.number
+    error = "" if attempt.error is None else _format_error(attempt.error)
+    return number, attempt.outcome, attempt.started_at, attempt.ended_at, attempt.actor, error
 
 
-def _shown(error: ErrorInfo) -> str:
+def _format_entry(entry: HistoryEntry, resumptions: Collection[int]) -> Sequence[object]:
+    event = "resumed" if entry.event == "started" and entry.attempt in resumptions else entry.event
+    return entry.at, event, entry.state, entry.attempt, _format_detail(entry)
+
+
+def _format_error(error: ErrorInfo) -> str:
     return f"{error.name}: {first_line(error.message)}"
 
 
-def _detail(entry: HistoryEntry) -> str:
-    """Without what the table of attempts shows."""
-    shown = {key: value for key, value in entry.detail.items() if key not in ("worker", "error", "message")}
-    return ", ".join(f"{key}: {first_line(str(value))}" for key, value in shown.items())
+def _format_detail(entry: HistoryEntry) -> str:
+    """Format an entry's details, omitting those already in the attempts table."""
+    details = {key: value for key, value in entry.detail.items() if key not in ("worker", "error", "message")}
+    return ", ".join(f"{key}: {first_line(str(value))}" for key, value in details.items())
 
 
 @app.command()
 def explain(run_id: RunId, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Explain why a run does not start, where it runs, or how it ended."""
+    """Explain why a run is waiting, where it is running, or how it finished."""
 
     async def work(runtime: Runtime, run_id: str) -> Explanation:
-        found = await runtime.runs.explain(run_id)
-        mask = (await RedactorRegistry(runtime).refresh()).for_run(found.run)
-        return replace(found, run=mask.run(found.run), reasons=tuple(map(mask.text, found.reasons)))
+        explanation = await runtime.runs.explain(run_id)
+        redactor = (await RedactorRegistry(runtime).refresh()).for_run(explanation.run)
+        return replace(
+            explanation, run=redactor.run(explanation.run), reasons=tuple(map(redactor.text, explanation.reasons))
+        )
 
-    found = with_run(app_name, run_id, work)
+    explanation = with_run(app_name, run_id, work)
     if as_json:
-        print_json(found)
+        print_json(explanation)
         return
-    print_standing(found.run, found.status)
-    for reason in found.reasons:
+    print_status(explanation.run, explanation.status)
+    for reason in explanation.reasons:
         print_line(f"  {reason}")
-    print_traceback(found.run)
+    print_traceback(explanation.run)
 
 
 @app.command()
@@ -194,8 +229,11 @@ def retry(
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Give one more attempt to a dead-lettered, canceled or expired run, or to all that match a filter."""
-    options = {"reason": reason, "by": BY} | of_one_run(selection, from_step=from_step)
+    """Retry one run, or all runs that match a filter.
+
+    Each dead-lettered, canceled or expired run gets one more attempt.
+    """
+    options = {"reason": reason, "by": BY} | check_single_run_options(selection, from_step=from_step)
     change("retry", selection, Runs.retry, Runs.retry_many, app_name, as_json, **options)
 
 
@@ -203,34 +241,34 @@ def retry(
 @selects_runs
 def replay(
     selection: Selection,
-    delay: Annotated[float | None, typer.Option(help="Seconds until the new run may start.")] = None,
-    payload: Annotated[
-        str | None, typer.Option(help="Another payload for the new run, as JSON; not with a filter.")
-    ] = None,
+    delay: Annotated[float | None, typer.Option(help="Delay the new run by this many seconds.")] = None,
+    payload: Annotated[str | None, typer.Option(help="Override the payload, as JSON. Requires a run ID.")] = None,
     from_step: FromStep = None,
     reason: Reason = None,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Create a new run with the payload of an old one, or for all dead letters that match a filter."""
-    new = None if payload is None else codec.parse(payload)
-    options = {"delay": delay, "reason": reason} | of_one_run(selection, payload=new, from_step=from_step)
+    """Replay one run, or all dead letters that match a filter, as new runs."""
+    new_payload = None if payload is None else codec.parse(payload)
+    options = {"delay": delay, "reason": reason} | check_single_run_options(
+        selection, payload=new_payload, from_step=from_step
+    )
     change("replay", selection, replay_one, Runs.replay_many, app_name, as_json, **options)
 
 
-def of_one_run(selection: Selection, **options: Any) -> dict[str, Any]:
-    """Those of these options that are given. `InvalidOption` unless one run is selected."""
-    given = {name: value for name, value in options.items() if value is not None}
-    if given and selection.run_id is None:
-        name = next(iter(given)).replace("_", "-")
-        raise InvalidOption(f"--{name} is for one run, not for all that match a filter")
-    return given
+def check_single_run_options(selection: Selection, **options: Any) -> dict[str, Any]:
+    """Return the options that were set, rejecting them if the selection is a filter."""
+    specified = {name: value for name, value in options.items() if value is not None}
+    if specified and selection.run_id is None:
+        name = next(iter(specified)).replace("_", "-")
+        raise InvalidOption(f"--{name} requires a run ID and cannot be used with a filter.")
+    return specified
 
 
 async def replay_one(runs: Runs, run_id: str, **options: Any) -> Run:
-    """A new run with the payload of an old one."""
-    new = await runs.replay(run_id, **options)
-    return await new.run()
+    """Replay a run and return the new run."""
+    handle = await runs.replay(run_id, **options)
+    return await handle.run()
 
 
 @app.command()
@@ -238,17 +276,19 @@ def send(
     run_id: RunId,
     name: Annotated[str, typer.Argument(help="The name of the message that the handler waits for.")],
     value: Annotated[str, typer.Argument(help="The message, as JSON.")] = "null",
-    key: Annotated[str | None, typer.Option(help="Of several messages with this key the run gets the first.")] = None,
+    key: Annotated[
+        str | None, typer.Option(help="An idempotency key. Later messages with this key are ignored.")
+    ] = None,
     app_name: AppOption = None,
 ) -> None:
-    """Send a message to a run whose handler waits for it, now or later."""
+    """Send a message to a run. The message is kept until the handler waits for it."""
     message = codec.parse(value)
 
     async def work(runtime: Runtime, run_id: str) -> str:
         await runtime.runs.send(run_id, name, message, key=key)
         return run_id
 
-    print_line(f"sent to run {with_run(app_name, run_id, work)}")
+    print_line(f"Sent the message to run {with_run(app_name, run_id, work)}.")
 
 
 @app.command()
@@ -256,16 +296,18 @@ def send(
 def reschedule(
     selection: Selection,
     at: Annotated[
-        str | None, typer.Option(help="When they may start, like 2026-01-31T12:00Z, or how long from now, like 5m.")
+        str | None, typer.Option(help="The new due time (2026-01-31T12:00Z) or a delay from now (5m).")
     ] = None,
-    now: Annotated[bool, typer.Option("--now", help="They may start at once.")] = False,
+    now: Annotated[bool, typer.Option("--now", help="Make the runs due immediately.")] = False,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Change when a waiting run may start, or all that match a filter: without --state those that wait for their next
-    attempt."""
+    """Change the due time of one waiting run, or of all runs that match a filter.
+
+    Without --state, a filter selects only retrying runs.
+    """
     if (at is None) != now:
-        raise InvalidOption("say when: --now, or --at 5m")
+        raise InvalidOption("Specify either --now or --at, such as --at 5m.")
     run_at = parse_time("--at", "now" if at is None else at, future=True)
     change("reschedule", selection, Runs.reschedule, Runs.reschedule_many, app_name, as_json, run_at=run_at, by=BY)
 
@@ -273,7 +315,10 @@ def reschedule(
 @app.command()
 @selects_runs
 def delete(selection: Selection, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Delete one run with its attempts, or all that match a filter: without --state those that are over."""
+    """Delete one run and its attempts, or all runs that match a filter.
+
+    Without --state, a filter selects only finished runs.
+    """
     change("delete", selection, Runs.delete, Runs.delete_many, app_name, as_json)
 
 

@@ -1,4 +1,4 @@
-"""`actorjobs schedules`: list, run, pause and resume schedules, and show when a cron expression fires."""
+"""`actorjobs schedules`: manage schedules and preview cron expressions."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ Name = Annotated[str, typer.Argument(metavar="SCHEDULE", help="The name of the s
 
 @app.command("list")
 def list_schedules(app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """List all schedules with their next and last ticks."""
-    _print(app_name, as_json, lambda runtime: runtime.schedules.list())
+    """List all schedules with their next and last scheduled times."""
+    _print_schedules(app_name, as_json, lambda runtime: runtime.schedules.list())
 
 
 @app.command()
 def run(name: Name, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Make a run at once. The next tick stays as it is."""
+    """Dispatch a schedule's job now, without changing its next scheduled time."""
     handle = with_client(app_name, lambda runtime: runtime.schedules.run_now(name))
     if as_json:
         print_json({"id": handle.id})
@@ -41,34 +41,37 @@ def run(name: Name, app_name: AppOption = None, as_json: JsonOption = False) -> 
 @app.command()
 def pause(
     name: Name,
-    reason: Annotated[str | None, typer.Option(help="The reason, which is shown in the list of schedules.")] = None,
+    reason: Annotated[str | None, typer.Option(help="A reason to show in `schedules list`.")] = None,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Pause a schedule: it makes no runs until it is resumed."""
-    _print(app_name, as_json, lambda runtime: _one(runtime.schedules.pause(name, reason=reason)))
+    """Pause a schedule. It dispatches no runs until it is resumed."""
+    _print_schedules(app_name, as_json, lambda runtime: _as_list(runtime.schedules.pause(name, reason=reason)))
 
 
 @app.command()
 def resume(name: Name, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """Resume a paused schedule with its next tick from now."""
-    _print(app_name, as_json, lambda runtime: _one(runtime.schedules.resume(name)))
+    """Resume a paused schedule, starting with its next scheduled time."""
+    _print_schedules(app_name, as_json, lambda runtime: _as_list(runtime.schedules.resume(name)))
 
 
 @app.command("next")
 def next_ticks(
-    expression: Annotated[str, typer.Argument(metavar="CRON", help="Five fields in quotes, like '30 2 * * *'.")],
-    tz: Annotated[str, typer.Option(help="The time zone that it is read in, like Europe/Berlin.")] = "UTC",
+    expression: Annotated[str, typer.Argument(metavar="CRON", help="A quoted cron expression, such as '30 2 * * *'.")],
+    tz: Annotated[str, typer.Option(help="The time zone of the expression, such as Europe/Berlin.")] = "UTC",
     since: Annotated[
-        str | None, typer.Option("--from", help="Ticks after this time, like 2027-03-27T12:00Z. Default: now.")
+        str | None, typer.Option("--from", help="Start after this time, such as 2027-03-27T12:00Z. Default: now.")
     ] = None,
-    count: Annotated[int, typer.Option(min=1, max=10_000, help="The number of ticks.")] = 5,
+    count: Annotated[int, typer.Option(min=1, max=10_000, help="The number of times to show.")] = 5,
     as_json: JsonOption = False,
 ) -> None:
-    """Show the next ticks of a cron expression. Needs neither a store nor an application."""
+    """Show when a cron expression fires next. Requires no store or application."""
     cron = Cron(expression, tz)
     tick = datetime.now(UTC) if since is None else parse_time("--from", since)
-    ticks = [tick := cron.next_after(tick) for _ in range(count)]
+    ticks: list[datetime] = []
+    for _ in range(count):
+        tick = cron.next_after(tick)
+        ticks.append(tick)
     if as_json:
         print_json([f"{tick:%Y-%m-%dT%H:%MZ}" for tick in ticks])
         return
@@ -76,32 +79,46 @@ def next_ticks(
         print_line(f"{tick:%Y-%m-%dT%H:%MZ}  {tick.astimezone(load_zone(tz)):%a %Y-%m-%d %H:%M %Z}")
 
 
-async def _one(schedule: Awaitable[ScheduleInfo]) -> Sequence[ScheduleInfo]:
+async def _as_list(schedule: Awaitable[ScheduleInfo]) -> Sequence[ScheduleInfo]:
     return [await schedule]
 
 
-def _print(app_name: str | None, as_json: bool, ask: Callable[[Runtime], Awaitable[Sequence[ScheduleInfo]]]) -> None:
-    """Print what `ask` returns, without the secrets in payloads."""
+def _print_schedules(
+    app_name: str | None, as_json: bool, fetch: Callable[[Runtime], Awaitable[Sequence[ScheduleInfo]]]
+) -> None:
+    """Print the schedules that `fetch` returns, with secrets redacted from payloads."""
 
     async def work(runtime: Runtime) -> Sequence[ScheduleInfo]:
-        found, redactors = await ask(runtime), await RedactorRegistry(runtime).refresh()
-        return [replace(one, payload=redactors.for_job(one.job, one.payload).content(one.payload)) for one in found]
+        schedules = await fetch(runtime)
+        redactors = await RedactorRegistry(runtime).refresh()
+        return [
+            replace(schedule, payload=redactors.for_job(schedule.job, schedule.payload).content(schedule.payload))
+            for schedule in schedules
+        ]
 
-    columns = ("schedule", "job", "times", "next", "last", "missed", "remarks")
-    print_list(with_client(app_name, work), columns, _row, as_json)
+    columns = ("schedule", "job", "recurrence", "next", "last", "missed", "status")
+    print_list(with_client(app_name, work), columns, _format_row, as_json)
 
 
-def _row(one: ScheduleInfo) -> Sequence[object]:
-    return one.name, one.job, _times(one), one.next_at, one.last_tick_at, one.missed, _remarks(one)
+def _format_row(schedule: ScheduleInfo) -> Sequence[object]:
+    return (
+        schedule.name,
+        schedule.job,
+        _format_recurrence(schedule),
+        schedule.next_at,
+        schedule.last_tick_at,
+        schedule.missed,
+        _format_status(schedule),
+    )
 
 
-def _times(schedule: ScheduleInfo) -> str:
+def _format_recurrence(schedule: ScheduleInfo) -> str:
     if schedule.every is not None:
         return f"every {schedule.every:g} s"
     return "unknown" if schedule.cron is None else f"{schedule.cron} {schedule.tz}"
 
 
-def _remarks(schedule: ScheduleInfo) -> str:
+def _format_status(schedule: ScheduleInfo) -> str:
     if schedule.is_paused:
         return f"paused: {schedule.reason}" if schedule.reason else "paused"
-    return schedule.last_error or ("" if schedule.has_worker else "not declared by any living worker")
+    return schedule.last_error or ("" if schedule.has_worker else "not declared by any active worker")

@@ -1,4 +1,4 @@
-"""`actorjobs runs tail`: follow what happens to runs."""
+"""`actorjobs runs tail`: stream changes to runs."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import Annotated, Any
 
 import typer
 
+from actorjobs._admin.diagnostics.explain import find_resumptions
 from actorjobs._admin.filters import parse_time
 from actorjobs._cli.app_loader import load_app_if_any
 from actorjobs._cli.connection import AppOption, JsonOption
@@ -20,86 +21,105 @@ from actorjobs._cli.interrupts import ignore_interrupts
 from actorjobs._cli.output import cell, print_error, print_json
 from actorjobs._cli.selection import Job, Queue, Tenant
 from actorjobs._runtime import Change, Runtime
+from actorjobs._support.text import plural
 from actorjobs._tasks import start_task
+from actorjobs.errors import RunNotFound
 
-LONGEST_CLOSING_SECONDS = 0.7
+CLOSE_TIMEOUT = 0.7
 
 
 def tail(
-    state: Annotated[list[str] | None, typer.Option(help="Only changes to this state; may be repeated.")] = None,
+    state: Annotated[list[str] | None, typer.Option(help="Only changes to this state. Repeatable.")] = None,
     job: Job = None,
     queue: Queue = None,
     tenant: Tenant = None,
     since: Annotated[
-        str | None, typer.Option(help="Start at this time: 2026-01-31T12:00Z, or 15m, 2h, 7d ago. Default: now.")
+        str | None, typer.Option(help="Start at this time (2026-01-31T12:00Z) or age (15m, 2h, 7d). Default: now.")
     ] = None,
     limit: Annotated[int | None, typer.Option(min=1, help="Exit after this many lines.")] = None,
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Follow what happens to runs in all processes, until Ctrl-C."""
+    """Stream changes to runs from all processes until Ctrl+C."""
     start = None if since is None else parse_time("--since", since)
 
     async def work(runtime: Runtime) -> None:
         changes: Any = runtime.runs.tail(
-            state=state or None, job=job, queue=queue, tenant=tenant, since=start, on_skipped=_warn_of_missing
+            state=state or None, job=job, queue=queue, tenant=tenant, since=start, on_skipped=_warn_skipped
         )
         lines = 0
         async with aclosing(changes):
             async for change in changes:
-                _print(change, as_json)
+                _print_change(change, as_json, resumed=not as_json and await _is_resumption(runtime, change))
                 lines += 1
                 if lines == limit:
                     return
 
     with suppress(KeyboardInterrupt):
-        asyncio.run(_until_interrupted(load_app_if_any(app_name), work))
+        asyncio.run(_run_until_interrupted(load_app_if_any(app_name), work))
 
 
-async def _until_interrupted(runtime: Runtime, work: Callable[[Runtime], Awaitable[None]]) -> None:
-    """Run `work` with an open client until it ends or SIGINT arrives.
+async def _is_resumption(runtime: Runtime, change: Change) -> bool:
+    """Check whether the change belongs to an attempt that resumed a suspended run."""
+    number = change.entry.attempt
+    if number <= 1:
+        return False
+    # The suspension may predate this command or be filtered out, so query the store.
+    try:
+        return number in find_resumptions(await runtime.runs.attempts(change.run_id), number)
+    except RunNotFound:
+        return False
 
-    SIGINT must not raise `KeyboardInterrupt` here: if that comes while a thread starts or ends, the thread is never
-    joined, and Python waits for it at its exit.
+
+async def _run_until_interrupted(runtime: Runtime, work: Callable[[Runtime], Awaitable[None]]) -> None:
+    """Run `work` with an open client until it returns or SIGINT arrives.
+
+    SIGINT must not raise `KeyboardInterrupt` here. If it interrupts a thread's startup
+    or shutdown, the thread is never joined and Python hangs at exit.
     """
 
-    async def connected() -> None:
+    async def connect_and_call() -> None:
         async with runtime.client():
             await work(runtime)
 
-    loop, task = asyncio.get_running_loop(), start_task(connected())
+    loop = asyncio.get_running_loop()
+    task = start_task(connect_and_call())
 
     def stop(_number: int, _frame: object) -> None:
         ignore_interrupts()
         _exit_soon()
         loop.call_soon_threadsafe(task.cancel)
 
-    before = signal.signal(signal.SIGINT, stop)
+    previous_handler = signal.signal(signal.SIGINT, stop)
     with suppress(asyncio.CancelledError):
         await task
     if signal.getsignal(signal.SIGINT) is stop:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous_handler)
 
 
 def _exit_soon() -> None:
-    """Exit with 0 even if closing the client takes longer: this command only reads, so nothing is lost."""
-    timer = threading.Timer(LONGEST_CLOSING_SECONDS, os._exit, (0,))
+    """Force a successful exit if closing the client takes too long.
+
+    This is safe because the command only reads.
+    """
+    timer = threading.Timer(CLOSE_TIMEOUT, os._exit, (0,))
     timer.daemon = True
     timer.start()
 
 
-def _print(change: Change, as_json: bool) -> None:
+def _print_change(change: Change, as_json: bool, *, resumed: bool) -> None:
     if as_json:
         print_json(change)
     else:
         entry = change.entry
-        said = {key: value for key, value in entry.detail.items() if key != "worker"}
-        detail = "".join(f"  {key}: {next(iter(str(value).splitlines()), '')}" for key, value in said.items())
+        details = {key: value for key, value in entry.detail.items() if key != "worker"}
+        detail = "".join(f"  {key}: {next(iter(str(value).splitlines()), '')}" for key, value in details.items())
         at = f"{entry.at:%H:%M:%S.%f}"[:-3] + "Z"
-        line = f"{at}  {change.run_id}  {change.job}  {entry.event} -> {entry.state}  attempt {entry.attempt}{detail}"
+        attempt = "resumed" if resumed else f"attempt {entry.attempt}"
+        line = f"{at}  {change.run_id}  {change.job}  {entry.event} -> {entry.state}  {attempt}{detail}"
         sys.stdout.write(cell(line).plain + "\n")
     sys.stdout.flush()
 
 
-def _warn_of_missing(count: int) -> None:
-    print_error(f"{count} more runs have changed and are not shown: select fewer with --job or --queue")
+def _warn_skipped(count: int) -> None:
+    print_error(f"Skipped changes to {plural(count, 'run')}. Narrow the selection with --job or --queue.")

@@ -1,4 +1,4 @@
-"""`actorjobs tenants`: pause, limit, cancel, export and purge the runs of one tenant."""
+"""`actorjobs tenants`: pause, limit, cancel, export and purge a tenant's runs."""
 
 from __future__ import annotations
 
@@ -20,21 +20,22 @@ from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import RunState
 from actorjobs._runtime import Runs, Runtime
 from actorjobs._store.records import LimitUsage
+from actorjobs._support.text import plural
 from actorjobs.errors import InvalidOption
 
 app = typer.Typer(help="Pause, limit, cancel, export and purge the runs of one tenant.", no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="TENANT", help="The name of the tenant.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and show which runs it is about.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the affected runs without changing anything.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
 
 
 @app.command()
 def pause(
     name: Name, reason: Reason = None, dry_run: DryRun = False, app_name: AppOption = None, as_json: JsonOption = False
 ) -> None:
-    """Start no more runs of a tenant. Running ones go on."""
-    _change(name, app_name, dry_run, as_json, lambda limits, key: limits.pause(key, reason=reason))
+    """Stop starting a tenant's runs. Running runs continue."""
+    _change_limit(name, app_name, dry_run, as_json, lambda limits, key: limits.pause(key, reason=reason))
 
 
 @app.command()
@@ -47,21 +48,23 @@ def limit(
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Limit how many runs of a tenant work at once, or start in a period."""
+    """Set a concurrency limit or a rate limit for a tenant."""
     count, per = parse_rate(rate)
     if concurrency is None and count is None:
-        raise InvalidOption("give --concurrency or --rate; `actorjobs limits clear tenant=NAME` ends both")
+        raise InvalidOption(
+            "Specify --concurrency or --rate. To remove both, use `actorjobs limits clear tenant=NAME`."
+        )
 
     def work(limits: Limits, key: str) -> Awaitable[LimitUsage]:
         return limits.set(key, concurrency=concurrency, rate=count, per=per, reason=reason)
 
-    _change(name, app_name, dry_run, as_json, work)
+    _change_limit(name, app_name, dry_run, as_json, work)
 
 
 @app.command()
 def resume(name: Name, dry_run: DryRun = False, app_name: AppOption = None, as_json: JsonOption = False) -> None:
-    """End the pause of a tenant. Its limits hold as before."""
-    _change(name, app_name, dry_run, as_json, lambda limits, key: limits.resume(key))
+    """Resume a paused tenant. Its limits still apply."""
+    _change_limit(name, app_name, dry_run, as_json, lambda limits, key: limits.resume(key))
 
 
 @app.command()
@@ -73,26 +76,29 @@ def cancel(
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Cancel all runs of a tenant that wait or run."""
+    """Cancel all of a tenant's waiting and running runs."""
     selection = Selection(tenant=name, dry_run=dry_run, yes=yes)
     change("cancel", selection, Runs.cancel, Runs.cancel_many, app_name, as_json, reason=reason, by=BY)
 
 
 @app.command()
 def export(name: Name, dry_run: DryRun = False, app_name: AppOption = None) -> None:
-    """Write all runs of a tenant with attempts, steps and history to standard output: one JSON object on each line."""
+    """Write a tenant's runs to standard output as JSON Lines.
+
+    Each run includes its attempts, steps and history.
+    """
     if dry_run:
-        _count(name, app_name, as_json=False)
+        _print_counts(name, app_name, as_json=False)
         return
 
     async def work(runtime: Runtime) -> int:
         count = 0
-        async for one in runtime.runs.export(tenant=name):
-            print_json(one)
+        async for record in runtime.runs.export(tenant=name):
+            print_json(record)
             count += 1
         return count
 
-    print_error(f"{with_client(app_name, work)} runs")
+    print_error(f"Exported {plural(with_client(app_name, work), 'run')}.")
 
 
 @app.command()
@@ -103,35 +109,41 @@ def purge(
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Delete the schedules and batches of a tenant, and all its runs, with payloads, results and history, except those
-    that are running. Schedules in the code of an application come back with its next worker."""
-    idle = sorted(state.value for state in WAITING | TERMINAL)
-    selection = Selection(tenant=name, state=idle, dry_run=dry_run, yes=yes)
+    """Delete a tenant's schedules, batches and runs, except running runs.
 
-    async def end_others(runtime: Runtime) -> str | None:
-        schedules = [one.name for one in await runtime.schedules.list() if one.tenant == name]
+    Payloads, results and history are deleted with the runs. Schedules that are declared
+    in code are recreated when the next worker starts.
+    """
+    states = sorted(state.value for state in WAITING | TERMINAL)
+    selection = Selection(tenant=name, state=states, dry_run=dry_run, yes=yes)
+
+    async def delete_related(runtime: Runtime) -> str | None:
+        schedules = [schedule.name for schedule in await runtime.schedules.list() if schedule.tenant == name]
         batches = await runtime.store.batches.count(name)
-        what = f"{len(schedules)} schedules and {batches} batches"
+        summary = f"{plural(len(schedules), 'schedule')} and {plural(batches, 'batch')}"
         shared = await runtime.store.batches.count_shared(name)
         if shared:
-            what += f", and {shared} unsuccessful runs from other batches"
+            summary += f", and {plural(shared, 'unsuccessful run')} from other batches"
         if (schedules or batches or shared) and not dry_run:
-            if not yes:  # without their runs, batches would succeed and call `then`
-                typer.confirm(f"delete {what}?", err=True, abort=True)
+            # Delete the batches first. If their runs were deleted first, the batches
+            # would succeed and dispatch their `then` callbacks.
+            if not yes:
+                typer.confirm(f"Delete {summary}?", err=True, abort=True)
             for schedule in schedules:
                 await runtime.schedules.delete(schedule)
             await runtime.store.batches.delete_for_tenant(name)
-            await runtime.audit.record_done("delete", f"{batches} batches of tenant {name}", tenant=name)
-        return what if schedules or batches or shared else None
+            await runtime.audit.record_done("delete", f"{plural(batches, 'batch')} of tenant {name}", tenant=name)
+        return summary if schedules or batches or shared else None
 
-    if what := with_client(app_name, end_others):
-        print_error(what)
+    summary = with_client(app_name, delete_related)
+    if summary:
+        print_error(f"{'Would delete' if dry_run else 'Deleted'} {summary}.")
     change("delete", selection, Runs.delete, Runs.delete_many, app_name, as_json)
-    if not dry_run and (left := _states(name, app_name).get(RunState.RUNNING)):
-        print_error(f"{left} runs are at work: cancel them, and purge again")
+    if not dry_run and (running := _count_by_state(name, app_name).get(RunState.RUNNING)):
+        print_error(f"Skipped {plural(running, 'running run')}. Use `tenants cancel`, then purge again.")
 
 
-def _change(
+def _change_limit(
     name: str,
     app_name: str | None,
     dry_run: bool,
@@ -139,21 +151,21 @@ def _change(
     work: Callable[[Limits, str], Awaitable[LimitUsage]],
 ) -> None:
     if dry_run:
-        _count(name, app_name, as_json)
+        _print_counts(name, app_name, as_json)
         return
     key = limit_key("tenant", check_tenant(name))
     print_limits([with_client(app_name, lambda runtime: work(runtime.limits, key))], as_json)
 
 
-def _states(name: str, app_name: str | None) -> dict[RunState, int]:
+def _count_by_state(name: str, app_name: str | None) -> dict[RunState, int]:
     return dict(with_client(app_name, lambda runtime: runtime.runs.count_by_state(tenant=name)))
 
 
-def _count(name: str, app_name: str | None, as_json: bool) -> None:
-    """Print how many runs of the tenant there are."""
-    states = {state.value: count for state, count in _states(name, app_name).items() if count}
+def _print_counts(name: str, app_name: str | None, as_json: bool) -> None:
+    """Print the number of the tenant's runs in each state."""
+    states = {state.value: count for state, count in _count_by_state(name, app_name).items() if count}
     if as_json:
         print_json(states)
     else:
-        told = ", ".join(f"{count} {state}" for state, count in states.items())
-        print_line(f"tenant {name} has {told or 'no runs'}; nothing was changed")
+        summary = ", ".join(f"{count} {state}" for state, count in states.items())
+        print_line(f"Tenant {name}: {summary or 'no runs'}. Nothing was changed.")

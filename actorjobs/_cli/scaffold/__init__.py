@@ -1,1 +1,1 @@
-"""What `actorjobs make` needs: the names of a job, the places of its files, their text, and writing them."""
+"""Scaffolding for new jobs: `actorjobs make`."""

@@ -1,4 +1,4 @@
-"""`actorjobs make`: write the source files of a new job, with a schedule if wanted."""
+"""`actorjobs make`: scaffold a new job, optionally with a schedule."""
 
 from __future__ import annotations
 
@@ -10,76 +10,79 @@ import typer
 from actorjobs._cli.connection import JsonOption
 from actorjobs._cli.output import print_json
 from actorjobs._cli.scaffold.files import write_new
-from actorjobs._cli.scaffold.names import JobNames, read_names
+from actorjobs._cli.scaffold.names import JobNames, parse_names
 from actorjobs._cli.scaffold.paths import ScaffoldPaths, resolve_paths
-from actorjobs._cli.scaffold.templates import module_text, schedule_text, test_text
+from actorjobs._cli.scaffold.templates import render_module, render_schedule, render_test
 from actorjobs._jobs.options.spec import DEFAULT_QUEUE, check_queue_name
 from actorjobs._model.cron import Cron
 from actorjobs._support.text import one_line
 from actorjobs.errors import InvalidOption
 
-app = typer.Typer(help="Write the source files of a new job.", no_args_is_help=True)
+app = typer.Typer(help="Scaffold a new job.", no_args_is_help=True)
 
-Name = Annotated[str, typer.Argument(metavar="NAME", help="The job, like reports:generate or SendWelcomeEmail.")]
-QueueOption = Annotated[str, typer.Option("--queue", help="The queue of the job.")]
-FolderOption = Annotated[
+Name = Annotated[
+    str, typer.Argument(metavar="NAME", help="The job name, such as reports:generate or SendWelcomeEmail.")
+]
+QueueOption = Annotated[str, typer.Option("--queue", help="The job's queue.")]
+DirectoryOption = Annotated[
     str | None,
     typer.Option(
-        "--dir", metavar="PATH", help="The package for the job. Default: jobs, in your package if there is one."
+        "--dir", metavar="PATH", help="The package for the job. Default: jobs, inside your package if you have one."
     ),
 ]
 
 
 @app.command()
 def job(
-    name: Name, queue: QueueOption = DEFAULT_QUEUE, folder: FolderOption = None, as_json: JsonOption = False
+    name: Name, queue: QueueOption = DEFAULT_QUEUE, directory: DirectoryOption = None, as_json: JsonOption = False
 ) -> None:
-    """Write a job and its test, and show how to register it."""
-    _make(read_names(name), queue, folder, None, as_json)
+    """Generate a job and its test, and show how to register the job."""
+    _scaffold(parse_names(name), queue, directory, None, as_json)
 
 
 @app.command()
 def schedule(
     name: Name,
-    cron: Annotated[str, typer.Option(help="When to run it: five fields in quotes.")] = "0 7 * * *",
-    tz: Annotated[str, typer.Option(help="The time zone of these times, like Europe/Berlin.")] = "UTC",
+    cron: Annotated[str, typer.Option(help="A quoted five-field cron expression.")] = "0 7 * * *",
+    tz: Annotated[str, typer.Option(help="The time zone of the expression, such as Europe/Berlin.")] = "UTC",
     queue: QueueOption = DEFAULT_QUEUE,
-    folder: FolderOption = None,
+    directory: DirectoryOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Write a job with its test and its schedule, and show how to register them."""
-    _make(read_names(name), queue, folder, Cron(one_line(cron), tz), as_json)
+    """Generate a job with a test and a schedule, and show how to register them."""
+    _scaffold(parse_names(name), queue, directory, Cron(one_line(cron), tz), as_json)
 
 
-def _make(names: JobNames, queue: str, folder: str | None, cron: Cron | None, as_json: bool) -> None:
+def _scaffold(names: JobNames, queue: str, directory: str | None, cron: Cron | None, as_json: bool) -> None:
     check_queue_name(queue)
     try:
-        places = resolve_paths(Path.cwd(), folder, names.function)
+        paths = resolve_paths(Path.cwd(), directory, names.function)
         files = {
-            places.module: module_text(names.job, names.function, queue)
-            + ("" if cron is None else schedule_text(names.function, cron)),
-            places.test: test_text(names.job, names.function, queue, places.import_name),
+            paths.module: render_module(names.job, names.function, queue)
+            + ("" if cron is None else render_schedule(names.function, cron)),
+            paths.test: render_test(names.job, names.function, queue, paths.import_name),
         }
-        written = write_new(files, places.packages)
+        written = write_new(files, paths.packages)
     except OSError as error:
-        raise InvalidOption(f"{error.filename or 'this folder'} cannot be written: {error.strerror or error}") from None
-    _print(written, names, places, queue, cron is not None, as_json)
+        target = error.filename or "to this directory"
+        raise InvalidOption(f"Cannot write {target}: {error.strerror or error}.") from None
+    _print_instructions(written, names, paths, queue, cron is not None, as_json)
 
 
-def _print(
-    written: list[Path], names: JobNames, places: ScaffoldPaths, queue: str, has_schedule: bool, as_json: bool
+def _print_instructions(
+    written: list[Path], names: JobNames, paths: ScaffoldPaths, queue: str, has_schedule: bool, as_json: bool
 ) -> None:
     schedule = f"{names.function}_schedule"
-    statement = f"from {places.import_name} import {names.function}{f', {schedule}' * has_schedule}"
+    statement = f"from {paths.import_name} import {names.function}{f', {schedule}' * has_schedule}"
     if as_json:
         register = {"import": statement, "job": names.function, "name": names.job, "queue": queue}
         if has_schedule:
             register["schedule"] = schedule
         print_json({"files": [str(path) for path in written], "register": register})
         return
-    lines = [*(f"wrote {path}" for path in written), "", f"Register {names.job} in your runtime:", ""]
+    lines = [*(f"Wrote {path}" for path in written), "", f"Register {names.job} in your runtime:", ""]
     schedules = f", schedules=[..., {schedule}]" * has_schedule
     lines += [f"    {statement}", f"    Runtime(jobs=[..., {names.function}]{schedules})"]
     if queue != DEFAULT_QUEUE:
-        lines += ["", f'The concurrency of its queue is 10. To change it: queues={{"{queue}": 4}}']
+        lines += ["", f'The queue has a default concurrency of 10. To change it, pass queues={{"{queue}": 4}}']
     typer.echo("\n".join(lines))

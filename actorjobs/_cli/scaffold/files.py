@@ -1,4 +1,4 @@
-"""Writes new files: all of them or none."""
+"""Create a set of files, rolling back on failure."""
 
 from __future__ import annotations
 
@@ -8,19 +8,23 @@ from pathlib import Path
 
 
 def write_new(files: Mapping[Path, str], packages: Iterable[Path]) -> list[Path]:
-    """Write `files` and the folders they need, and an `__init__.py` for each of `packages` that does not exist yet.
+    """Create `files`, their directories, and an `__init__.py` in each new package.
 
-    Returns the files that were written. `OSError` if a file exists or cannot be written: then everything is undone.
+    Returns:
+        The paths of the files that were written.
+
+    Raises:
+        OSError: A file exists or cannot be written. All changes are rolled back.
     """
-    texts = {folder / "__init__.py": "" for folder in packages if not folder.is_dir()} | dict(files)
+    contents = {directory / "__init__.py": "" for directory in packages if not directory.is_dir()} | dict(files)
     with ExitStack() as undo:
-        for path, text in texts.items():
-            for folder in reversed(path.parents):
-                if not folder.is_dir():
-                    folder.mkdir()
-                    undo.callback(folder.rmdir)
+        for path, text in contents.items():
+            for directory in reversed(path.parents):
+                if not directory.is_dir():
+                    directory.mkdir()
+                    undo.callback(directory.rmdir)
             with path.open("x", encoding="utf-8", newline="\n") as file:
                 undo.callback(path.unlink)
                 file.write(text)
         undo.pop_all()
-    return list(texts)
+    return list(contents)

@@ -1,4 +1,4 @@
-"""The places of a new job: its module, its test and the packages that they need."""
+"""Resolve the paths of a new job's module, test, and packages."""
 
 from __future__ import annotations
 
@@ -9,89 +9,98 @@ from pathlib import Path
 
 from actorjobs.errors import InvalidOption
 
-DEFAULT_FOLDER = "jobs"
+DEFAULT_DIRECTORY = "jobs"
 TESTS = "tests"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScaffoldPaths:
-    """Paths relative to the project, and the name to import the module by."""
+    """The project-relative paths of a new job, and its module's import name."""
 
     module: Path
     test: Path
     import_name: str
     packages: tuple[Path, ...]
-    """Folders that need an `__init__.py` if they are new."""
+    """Directories that need an `__init__.py` if they are new."""
 
 
 def default_directory(project: Path) -> Path:
-    """`<package>/jobs` if the project (or else its `src`) has one package besides its tests; otherwise `jobs`."""
-    here = _packages(project)
-    root, found = (Path(), here) if here else (Path("src"), _packages(project / "src"))
-    # `jobs` comes from an earlier call and is not the package of the project: the next job goes there too.
-    has_package = len(found) == 1 and found != [DEFAULT_FOLDER]
-    return root / found[0] / DEFAULT_FOLDER if has_package else Path(DEFAULT_FOLDER)
+    """Return `<package>/jobs` if the project has exactly one package, otherwise `jobs`.
+
+    Test packages do not count. `src` is searched if there is no top-level package.
+    """
+    top_level = _list_packages(project)
+    root, packages = (Path(), top_level) if top_level else (Path("src"), _list_packages(project / "src"))
+    # A lone `jobs` package comes from an earlier scaffold. Reuse it instead of nesting in it.
+    has_package = len(packages) == 1 and packages != [DEFAULT_DIRECTORY]
+    return root / packages[0] / DEFAULT_DIRECTORY if has_package else Path(DEFAULT_DIRECTORY)
 
 
-def _packages(folder: Path) -> list[str]:
-    return [init.parent.name for init in folder.glob("*/__init__.py") if init.parent.name not in (TESTS, "test")]
+def _list_packages(directory: Path) -> list[str]:
+    return [init.parent.name for init in directory.glob("*/__init__.py") if init.parent.name not in (TESTS, "test")]
 
 
-def resolve_paths(project: Path, folder: str | None, function: str) -> ScaffoldPaths:
-    """The places of the job `function`; `InvalidOption` if they are outside the project or cannot be imported."""
-    inside = default_directory(project) if folder is None else _inside(project, folder)
-    root = Path("src") if inside.parts[:1] == ("src",) and not (project / "src/__init__.py").exists() else Path()
-    package = inside.relative_to(root)
+def resolve_paths(project: Path, directory: str | None, function: str) -> ScaffoldPaths:
+    """Resolve the paths for the job whose handler is named `function`.
+
+    Raises:
+        InvalidOption: A path is outside the project or could not be imported.
+    """
+    relative = default_directory(project) if directory is None else _resolve_in_project(project, directory)
+    root = Path("src") if relative.parts[:1] == ("src",) and not (project / "src/__init__.py").exists() else Path()
+    package = relative.relative_to(root)
     _check_importable(project / root, package)
-    module = inside / f"{function}.py"
-    if (project / inside / function).is_dir():
-        raise InvalidOption(f"the folder {inside / function} would hide {module}")
+    module = relative / f"{function}.py"
+    if (project / relative / function).is_dir():
+        raise InvalidOption(f"The directory {relative / function} would shadow {module}. Choose another name.")
     # The tests mirror the package without its top-level name.
     test = Path(TESTS, *(package.parts[1:] or package.parts), f"test_{function}.py")
     if not (project / test.parent).resolve().is_relative_to(project):
-        raise InvalidOption(f"{test.parent} leads out of {project}")
+        raise InvalidOption(f"The test directory {test.parent} resolves to a path outside {project}.")
     return ScaffoldPaths(
         module=module,
         test=test,
         import_name=".".join((*package.parts, function)),
-        packages=(*_folders(root, package), *_test_packages(project, test.parent)),
+        packages=(*_list_directories(root, package), *_list_test_packages(project, test.parent)),
     )
 
 
-def _inside(project: Path, folder: str) -> Path:
-    """`folder` relative to the project, with its symbolic links resolved."""
-    if not folder or "\0" in folder:
-        raise InvalidOption("--dir takes a folder of this project, like shop/jobs")
+def _resolve_in_project(project: Path, directory: str) -> Path:
+    """Return `directory` relative to the project, with symbolic links resolved."""
+    if not directory or "\0" in directory:
+        raise InvalidOption("--dir must be a directory in this project, such as shop/jobs.")
     try:
-        return (project / folder).resolve().relative_to(project)
+        return (project / directory).resolve().relative_to(project)
     except (ValueError, OSError, RuntimeError):
-        raise InvalidOption(f"--dir {folder} is not inside {project}: run this in the folder of the project") from None
+        raise InvalidOption(f"--dir {directory} is not inside {project}. Run this from the project root.") from None
 
 
 def _check_importable(root: Path, package: Path) -> None:
-    """`InvalidOption` if Python could not import the package, or if it would hide a module that exists."""
+    """Reject a package that cannot be imported or would shadow an existing module."""
     for part in package.parts:
         if not (part.isascii() and part.isidentifier()) or keyword.iskeyword(part):
-            raise InvalidOption(f"{part!r} cannot be imported: --dir takes folders that are packages, like shop/jobs")
+            raise InvalidOption(f"{part!r} is not a valid package name. Pass a --dir such as shop/jobs.")
     top = package.parts[0] if package.parts else ""
     if top in (*sys.stdlib_module_names, "actorjobs") and not (root / top).exists():
-        raise InvalidOption(f"a package {top!r} here would hide the installed one: choose another --dir")
-    for folder in _folders(root, package):
-        module = folder.with_suffix(".py")
-        if module.exists() and not (folder / "__init__.py").exists():
-            raise InvalidOption(f"a package would hide {module.name}, which exists: choose another --dir")
+        raise InvalidOption(f"A package named {top!r} would shadow the installed module. Choose another --dir.")
+    for directory in _list_directories(root, package):
+        module = directory.with_suffix(".py")
+        if module.exists() and not (directory / "__init__.py").exists():
+            raise InvalidOption(f"The new package would shadow {module.name}. Choose another --dir.")
 
 
-def _folders(root: Path, package: Path) -> tuple[Path, ...]:
-    """`a/b/c` as `a`, `a/b`, `a/b/c`."""
+def _list_directories(root: Path, package: Path) -> tuple[Path, ...]:
+    """Expand `a/b/c` into `a`, `a/b`, and `a/b/c`, each under `root`."""
     return tuple(root.joinpath(*package.parts[: index + 1]) for index in range(len(package.parts)))
 
 
-def _test_packages(project: Path, folder: Path) -> tuple[Path, ...]:
-    """The folders of the test, unless the tests of this project are no packages.
+def _list_test_packages(project: Path, directory: Path) -> tuple[Path, ...]:
+    """Return the test directories to turn into packages.
 
-    As packages they let pytest put the project on the import path. Below a `tests` that is no package, they would have
-    the same names as the packages that they test.
+    This applies only if `tests` is already a package or does not exist yet.
+
+    Test packages make pytest put the project on the import path. If `tests` is not a
+    package, its subpackages would clash with the names of the packages under test.
     """
     tests = project / TESTS
-    return _folders(Path(), folder) if not tests.exists() or (tests / "__init__.py").exists() else ()
+    return _list_directories(Path(), directory) if not tests.exists() or (tests / "__init__.py").exists() else ()

@@ -1,4 +1,4 @@
-"""The source code of a new job and its test."""
+"""Source code templates for a new job and its test."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ from string import Template
 from actorjobs._model.cron import Cron
 
 LINE_LENGTH = 88
-"""The default of formatters. A longer line is split, with a trailing comma: then no formatter joins it again."""
+"""The default line length of formatters.
+
+Longer lines are split with a trailing comma, so that formatters do not rejoin them.
+"""
 
 MODULE = Template('''\
-"""The job `$job`."""
+"""The `$job` job."""
 
 import actorjobs as aj
 from pydantic import BaseModel
@@ -20,21 +23,21 @@ NAME = "$job"
 
 
 class Payload(BaseModel):
-    """The payload of a run. Keep it small: ids, not documents."""
+    """The job's input. Keep it small by passing IDs instead of documents."""
 
     reference: str
 
 
 @aj.job(NAME, queue="$queue")
 $handler
-    """Do the work. If this raises an error, the run is retried."""
-    ctx.log.info("attempt %d for %s", ctx.attempt, payload.reference)
-    # Do the work here. The result is stored with the run.
+    """Process the payload. If this raises an exception, the run is retried."""
+    ctx.log.info("Attempt %d for %s", ctx.attempt, payload.reference)
+    # Add your code here. The return value is stored with the run.
     return f"done: {payload.reference}"
 
 
 $dispatch
-    """Create a run."""
+    """Dispatch a run of this job."""
 $send
 ''')
 
@@ -50,7 +53,7 @@ ${function}_schedule = aj.Schedule(
 """)
 
 TEST = Template('''\
-"""Tests of the job `$job`."""
+"""Tests for the `$job` job."""
 
 import pytest
 from actorjobs.testing import RecordingDispatcher, fake_context
@@ -61,7 +64,7 @@ $imports
 @pytest.mark.asyncio
 async def test_dispatch_creates_a_run() -> None:
     with RecordingDispatcher() as recorded:
-$ask
+$dispatch
     payload = Payload(reference="r-1")
     recorded.assert_dispatched(NAME, payload, times=1, queue="$queue")
 
@@ -74,43 +77,45 @@ $perform
 ''')
 
 
-def module_text(job: str, function: str, queue: str) -> str:
-    """The module of the job."""
+def render_module(job: str, function: str, queue: str) -> str:
+    """Render the job's module."""
     parameters = ("payload: Payload", "ctx: aj.JobContext")
     return MODULE.substitute(
         job=job,
         queue=queue,
-        handler=_call(f"async def {function}(", parameters, ") -> str:"),
-        dispatch=_call(f"async def dispatch_{function}(", ("reference: str",), ") -> aj.RunHandle[str]:"),
-        send=_call(f"    return await {function}.dispatch(", ("Payload(reference=reference)",), ")"),
+        handler=_format_call(f"async def {function}(", parameters, ") -> str:"),
+        dispatch=_format_call(f"async def dispatch_{function}(", ("reference: str",), ") -> aj.RunHandle[str]:"),
+        send=_format_call(f"    return await {function}.dispatch(", ("Payload(reference=reference)",), ")"),
     )
 
 
-def schedule_text(function: str, cron: Cron) -> str:
-    """What the module of a job has besides, if the job has a schedule."""
+def render_schedule(function: str, cron: Cron) -> str:
+    """Render the schedule that is appended to the job's module."""
     return SCHEDULE.substitute(function=function, cron=cron.expression, tz=cron.tz)
 
 
-def test_text(job: str, function: str, queue: str, import_name: str) -> str:
-    """The test of the job in the module `import_name`."""
+def render_test(job: str, function: str, queue: str, import_name: str) -> str:
+    """Render the test module for the job defined in `import_name`."""
     names = ("NAME", "Payload", *sorted((f"dispatch_{function}", function)))
-    plain = f"from {import_name} import {', '.join(names)}"
+    single_line = f"from {import_name} import {', '.join(names)}"
     return TEST.substitute(
         job=job,
         queue=queue,
-        imports=plain if len(plain) <= LINE_LENGTH else _split(f"from {import_name} import (", names, ")"),
-        ask=_call(f"        await dispatch_{function}(", ('"r-1"',), ")"),
-        perform=_call(f"    result = await {function}(", ("payload", "fake_context()"), ")"),
+        imports=single_line
+        if len(single_line) <= LINE_LENGTH
+        else _format_multiline(f"from {import_name} import (", names, ")"),
+        dispatch=_format_call(f"        await dispatch_{function}(", ('"r-1"',), ")"),
+        perform=_format_call(f"    result = await {function}(", ("payload", "fake_context()"), ")"),
     )
 
 
-def _call(head: str, items: tuple[str, ...], tail: str) -> str:
-    """`head`, the items and `tail` on one line if that is short enough."""
+def _format_call(head: str, items: tuple[str, ...], tail: str) -> str:
+    """Join `head`, `items`, and `tail`, on one line if they fit."""
     line = f"{head}{', '.join(items)}{tail}"
-    return line if len(line) <= LINE_LENGTH else _split(head, items, tail)
+    return line if len(line) <= LINE_LENGTH else _format_multiline(head, items, tail)
 
 
-def _split(head: str, items: tuple[str, ...], tail: str) -> str:
-    """The items on lines of their own, between `head` and `tail`."""
+def _format_multiline(head: str, items: tuple[str, ...], tail: str) -> str:
+    """Put each item on its own line between `head` and `tail`."""
     indent = " " * (len(head) - len(head.lstrip()))
     return "\n".join((head, *(f"{indent}    {item}," for item in items), f"{indent}{tail}"))

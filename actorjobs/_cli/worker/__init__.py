@@ -1,1 +1,1 @@
-"""`actorjobs worker`."""
+"""The processes behind `actorjobs worker`."""

@@ -1,4 +1,4 @@
-"""How the parent of worker processes starts them: by a fork, or as new interpreters where a fork is not safe."""
+"""Start worker processes by forking, or by spawning where forking is unsafe."""
 
 from __future__ import annotations
 
@@ -26,107 +26,124 @@ from actorjobs.config import Settings
 
 _STDIN: Final = 0
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD)
-_CONNECTIONS: Final = ("socket:", "anon_inode:[eventpoll]")
+_UNSAFE_FD_PREFIXES: Final = ("socket:", "anon_inode:[eventpoll]")
 
 
 def import_drivers(settings: Settings) -> None:
-    """Import what a runtime with these settings will need, without connecting to anything."""
+    """Import the drivers that these settings require, without connecting."""
 
-    async def make() -> None:
+    async def load() -> None:
         CapacityLimiter(1)
         get_destination(settings)
         await open_store(settings.store_url, namespace=settings.namespace, clock=SystemClock())
 
-    run_on_uvloop(make())
+    run_on_uvloop(load())
 
 
 def find_fork_hazard() -> str | None:
-    """What makes a fork of this process unsafe; None if nothing does. A thread would be missing in the child, with what
-    it has locked. Connections and event loops would be used by all processes at once."""
+    """Return the reason why forking this process is unsafe, or `None` if it is safe.
+
+    Threads do not survive a fork, so their locks would never be released. Connections
+    and event loops would be shared by all processes.
+    """
     if sys.platform != "linux":
-        return "this system does not fork safely"
+        return "forking is unsafe on this platform"
     threads = len(os.listdir("/proc/self/task")) - 1
     if threads:
-        named = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
-        return f"importing the application starts threads ({', '.join(named) or f'{threads} of a library'})"
-    if any(_target(file).startswith(_CONNECTIONS) for file in Path("/proc/self/fd").iterdir() if int(file.name) > 2):
+        names = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
+        return f"importing the application starts threads ({', '.join(names) or f'{threads} native'})"
+    if any(
+        _read_link(file).startswith(_UNSAFE_FD_PREFIXES)
+        for file in Path("/proc/self/fd").iterdir()
+        if int(file.name) > 2
+    ):
         return "importing the application opens a connection or an event loop"
     return None
 
 
-def _target(file: Path) -> str:
+def _read_link(file: Path) -> str:
     try:
         return str(file.readlink())
-    except OSError:  # the listing's own
+    except OSError:  # The descriptor used to list the directory is already closed.
         return ""
 
 
-def _leave_exits_to_parent() -> None:
-    """Forget what the application wanted to be done at its exit: the first worker that ends would delete a temporary
-    folder that the others still use."""
+def _clear_exit_handlers() -> None:
+    """Drop the application's exit handlers so that only the parent runs them.
+
+    Otherwise, the first worker to exit could delete a temporary directory that the
+    others still use.
+    """
     atexit._clear()  # pyright: ignore[reportPrivateUsage]
     atexit.register(logging.shutdown)
     finalize: Any = weakref.finalize
-    for one in [*finalize._registry]:
-        one.atexit = False
-    finalize._registered_with_atexit = False  # the next one does it again
+    for finalizer in list(finalize._registry):
+        finalizer.atexit = False
+    finalize._registered_with_atexit = False  # The next finalizer registers the hook again.
 
 
 class Parent:
-    """The signals that a parent process gets, and a pipe that its children have as standard input. The pipe closes when
-    the parent dies. It has neither threads nor an event loop, which would not survive a fork."""
+    """The signal handling and process creation of a supervisor.
+
+    Children get a pipe as standard input, which closes when the parent dies. The parent
+    uses no threads or event loop because neither would survive a fork.
+    """
 
     def __init__(self) -> None:
-        self.stops = 0
-        """How often it was asked to stop."""
-        self._lifeline = os.pipe()
-        self._woken, self._wake = os.pipe()
-        os.set_blocking(self._wake, False)
-        self._handlers_before = {number: signal.signal(number, self._signaled) for number in _SIGNALS}
-        signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
+        self.stop_requests = 0
+        """The number of stop signals received."""
+        self._parent_pipe = os.pipe()
+        self._wakeup_reader, self._wakeup_writer = os.pipe()
+        os.set_blocking(self._wakeup_writer, False)
+        self._previous_handlers = {number: signal.signal(number, self._on_signal) for number in _SIGNALS}
+        signal.set_wakeup_fd(self._wakeup_writer, warn_on_full_buffer=False)
 
-    def _signaled(self, number: int, _frame: FrameType | None) -> None:
-        self.stops += number != signal.SIGCHLD
+    def _on_signal(self, number: int, _frame: FrameType | None) -> None:
+        self.stop_requests += number != signal.SIGCHLD
 
-    def wait(self, seconds: float) -> None:
-        """Until a signal arrives or a child ends, for at most so long."""
-        if select.select([self._woken], [], [], seconds)[0]:
-            os.read(self._woken, 1024)
+    def wait(self, timeout: float) -> None:
+        """Block until a signal arrives, a child exits, or `timeout` seconds pass."""
+        if select.select([self._wakeup_reader], [], [], timeout)[0]:
+            os.read(self._wakeup_reader, 1024)
 
-    def fork(self, perform: Callable[[], int]) -> int:
-        """Start a child that exits with what `perform` returns. Its process id. In the child it raises `SystemExit`."""
+    def fork(self, target: Callable[[], int]) -> int:
+        """Fork a child that runs `target`, and return its PID.
+
+        In the child, this raises `SystemExit` with the status that `target` returns.
+        """
         sys.stdout.flush()
         sys.stderr.flush()
-        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # the child must not take one for the parent's
+        # Block signals until the child has replaced the parent's handlers.
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         pid = os.fork()
         if pid == 0:
-            self._leave()
+            self._init_child()
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
         if pid == 0:
-            raise SystemExit(perform())
+            raise SystemExit(target())
         return pid
 
-    def _leave(self) -> None:
-        """In a child: become what a new interpreter would be."""
+    def _init_child(self) -> None:
+        """Reset a forked child to match a freshly spawned interpreter."""
         signal.set_wakeup_fd(-1)
-        for number, handler in self._handlers_before.items():
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler or signal.SIG_DFL)
-        os.dup2(self._lifeline[0], _STDIN)
-        for end in (self._lifeline[1], self._woken, self._wake):
-            os.close(end)
+        os.dup2(self._parent_pipe[0], _STDIN)
+        for fd in (self._parent_pipe[1], self._wakeup_reader, self._wakeup_writer):
+            os.close(fd)
         os.environ[CHILD_VARIABLE] = "1"
-        _leave_exits_to_parent()
-        # Ctrl-C in a terminal signals the whole process group. Only the parent must get it, and passes it on.
+        _clear_exit_handlers()
+        # Ctrl+C in a terminal signals the whole process group. Only the parent should get it and forward it.
         os.setsid()
 
     def spawn(self, arguments: Sequence[str]) -> int:
-        """Start `actorjobs` with these arguments as a child. Its process id."""
-        # Not os.posix_spawn: in a Python built for an old glibc, such as conda-forge's, it cannot start a session.
-        started = subprocess.Popen(
+        """Spawn `actorjobs` with these arguments and return the child's PID."""
+        # os.posix_spawn cannot start a session if Python was built for an old glibc, as on conda-forge.
+        process = subprocess.Popen(
             [sys.executable, "-m", "actorjobs", *arguments],
             env=os.environ | {CHILD_VARIABLE: "1"},
-            stdin=self._lifeline[0],
+            stdin=self._parent_pipe[0],
             start_new_session=True,
         )
-        started.returncode = 0  # this object must not wait for the process: the fleet does
-        return started.pid
+        process.returncode = 0  # The supervisor reaps the process, so Popen must not.
+        return process.pid

@@ -1,4 +1,4 @@
-"""One worker process: it performs runs until a signal stops it."""
+"""Run a single worker process until a signal stops it."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from actorjobs._cli.worker.health import health_server
 from actorjobs._cli.worker.systemd import SystemdNotifier
 from actorjobs._runtime import PoolsFailing, Runtime
 from actorjobs._store import redact_store_url
+from actorjobs._support.text import plural
 from actorjobs._tasks import wait_for_event
 from actorjobs._worker.subprocesses import stop_subprocesses
 from actorjobs.errors import InvalidOption
@@ -31,21 +32,21 @@ logger = logging.getLogger("actorjobs.worker")
 T = TypeVar("T")
 
 EXIT_FAILING = 1
-EXIT_HURRIED = 3
-"""A second signal ended the process before running work had ended."""
+EXIT_FORCED = 3
+"""The exit status after a second signal has cut the graceful shutdown short."""
 
-HURRY_SECONDS = 8.0
-THREAD_END_SECONDS = 0.5
-YOUNG_OBJECTS = 10_000
-"""How many new objects there are before the garbage collector looks at them."""
-CHECK_SECONDS = 0.05
-FAILING_CHECKS = 200
+FORCE_STOP_TIMEOUT = 8.0
+EXIT_TIMEOUT = 0.5
+GC_THRESHOLD = 10_000
+"""The number of allocations that triggers a young-generation garbage collection."""
+IDLE_CHECK_INTERVAL = 0.05
+UNHEALTHY_IDLE_CHECKS = 200
 CHILD_VARIABLE = "ACTORJOBS_PARENT_PIPE"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerOptions:
-    """The options of `actorjobs worker` that concern one process."""
+    """The per-process options of `actorjobs worker`."""
 
     queues: Mapping[str, int | None] | None = None
     burst: bool = False
@@ -54,65 +55,70 @@ class WorkerOptions:
     service_name: str = "actorjobs"
 
 
-def parse_queues(given: list[str]) -> dict[str, int | None] | None:
-    """`emails:10,reports` as a mapping of names to concurrencies; None if nothing was given."""
+def parse_queues(values: list[str]) -> dict[str, int | None] | None:
+    """Parse `emails:10,reports` into concurrencies by queue, or `None` if empty."""
     queues: dict[str, int | None] = {}
-    for item in (part.strip() for text in given for part in text.split(",")):
+    for item in (part.strip() for text in values for part in text.split(",")):
         name, colon, number = item.partition(":")
         if not name or (colon and not (number.isascii() and number.isdigit() and 1 <= int(number) <= 10_000)):
-            raise InvalidOption(f"-Q takes queues like emails:10,reports, not {item!r}; concurrency is 1 to 10000")
+            raise InvalidOption(
+                f"Expected --queues to be NAME[:CONCURRENCY],... with a concurrency from 1 to 10,000, got {item!r}."
+            )
         if name in queues:
-            raise InvalidOption(f"-Q names the queue {name!r} twice")
+            raise InvalidOption(f"Queue {name!r} appears more than once in --queues.")
         queues[name] = int(number) if colon else None
     return queues or None
 
 
 def exit_status(code: int) -> int:
-    """How a process ended, as a shell says it: 128 plus the number of the signal if one killed it."""
+    """Convert a return code to a shell exit status (128 + N if killed by signal N)."""
     return code if code >= 0 else 128 - code
 
 
 def run_worker(runtime: Runtime, options: WorkerOptions) -> int:
-    """Execute runs until a signal arrives, and return the exit status."""
-    # Before the runtime opens: it measures only if something reads the metrics.
+    """Perform runs until a signal arrives, and return the exit status."""
+    # This must precede opening the runtime, which records metrics only if there is a reader.
     server = None if options.metrics_port is None else MetricsServer(port=options.metrics_port)
     if server is not None and is_disabled():
-        logger.warning("OTEL_SDK_DISABLED=true: --metrics-port has nothing to show")
+        logger.warning("--metrics-port will serve no metrics because OTEL_SDK_DISABLED=true")
     telemetry = configure(service_name=options.service_name, readers=[] if server is None else [server.start()])
     try:
-        status = run_on_uvloop(_Process(runtime, options, telemetry).run())
+        status = run_on_uvloop(_WorkerProcess(runtime, options, telemetry).run())
     finally:
         if server is not None:
             server.stop()
     stop_subprocesses()
-    if not _threads_end():  # a handler ignores its cancellation; its run has been handed back
+    if not _join_threads():  # A handler is ignoring cancellation. Its run has already been released.
         _exit_now(status)
     flush_open_files()
     return status
 
 
 async def _exit_if_stuck(status: int) -> None:
-    """Exit now if a task ignores its cancellation: the event loop would wait for it for ever."""
-    left = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in left:
+    """Exit immediately if a task ignores cancellation, which would hang the loop."""
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
         task.cancel()
-    if left and (await asyncio.wait(left, timeout=THREAD_END_SECONDS))[1]:
+    if tasks and (await asyncio.wait(tasks, timeout=EXIT_TIMEOUT))[1]:
         _exit_now(status)
 
 
 def flush_open_files() -> None:
-    """Write what is left in the buffers of files that the application has kept open. At its exit Python does so only
-    for files that are freed then: not after `gc.freeze()`, nor if a function refers to their module."""
+    """Flush all files that the application has left open.
+
+    At exit, Python flushes only the files that it frees. That excludes objects frozen
+    by `gc.freeze()` and globals of a module that a function still references.
+    """
     gc.unfreeze()
-    for one in gc.get_objects():
-        if type(one) in (TextIOWrapper, BufferedWriter, BufferedRandom):
-            with suppress(OSError, ValueError):  # it is closed, or cannot be written to
-                one.flush()
+    for obj in gc.get_objects():
+        if type(obj) in (TextIOWrapper, BufferedWriter, BufferedRandom):
+            with suppress(OSError, ValueError):  # The file is closed or not writable.
+                obj.flush()
 
 
-def _threads_end() -> bool:
-    """Whether all threads end for which Python waits at its exit."""
-    deadline = time.monotonic() + THREAD_END_SECONDS
+def _join_threads() -> bool:
+    """Wait briefly for all non-daemon threads, and return whether they exited."""
+    deadline = time.monotonic() + EXIT_TIMEOUT
     for thread in threading.enumerate():
         if thread is not threading.current_thread() and not thread.daemon:
             thread.join(max(0.0, deadline - time.monotonic()))
@@ -129,123 +135,128 @@ def _exit_now(status: int) -> NoReturn:
 
 
 def freeze_gc() -> None:
-    """Exclude the objects that exist by now from garbage collection, and collect new ones less often.
+    """Exclude existing objects from garbage collection, and collect less often.
 
-    Modules are never freed. Looking at all of them again and again takes a fifth of the time of a short run.
+    Modules are never freed, and rescanning them takes a fifth of a short run's time.
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(YOUNG_OBJECTS, *gc.get_threshold()[1:])
+    gc.set_threshold(GC_THRESHOLD, *gc.get_threshold()[1:])
 
 
-def run_on_uvloop(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on uvloop if that is installed, otherwise on asyncio's own event loop."""
+def run_on_uvloop(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on uvloop if it is installed, otherwise on the default loop."""
     run: Callable[[Coroutine[Any, Any, T]], T] = asyncio.run
     with suppress(ImportError):
         import uvloop
 
         run = uvloop.run
-    # Not inside that block: the ImportError would become the context of every error in a handler.
-    return run(work)
+    # Call this outside the block, or the ImportError would become the context of every handler error.
+    return run(coroutine)
 
 
-class _Process:
+class _WorkerProcess:
     def __init__(self, runtime: Runtime, options: WorkerOptions, telemetry: Telemetry) -> None:
         self._runtime = runtime
         self._options = options
         self._telemetry = telemetry
         self._signals = 0
-        self._is_performing = self._is_draining = False
+        self._is_started = False
+        self._is_draining = False
         self._notifier = SystemdNotifier()
 
     async def run(self) -> int:
         self._stop = asyncio.Event()
         self._watch_signals()
         async with self._notifier, health_server(self._options.health_port, self._is_ready):
-            await self._runtime.open(only=self._options.queues, is_worker_process=True)
-            self._is_performing = True
+            await self._runtime.open(only=self._options.queues, worker_process=True)
+            self._is_started = True
             freeze_gc()
-            status_line = f"performing runs of {', '.join(self._runtime.statistics())}, stored at {self._store}"
+            status_line = f"Worker started: queues={','.join(self._runtime.statistics())} store={self._store_url}"
             logger.info("%s", status_line)
             self._notifier.ready(status_line)
-            await self._until_done()
+            await self._wait_until_done()
             if self._options.burst:
-                self._count_what_was_done()
-                await self._name_what_is_left()
+                self._log_totals()
+                await self._log_backlog()
             async with self._telemetry:
                 status = await self._drain()
             await _exit_if_stuck(status)
             return status
 
     def _is_ready(self) -> bool:
-        return self._is_performing and not self._is_draining and not self._runtime.health
+        return self._is_started and not self._is_draining and not self._runtime.health
 
     def _watch_signals(self) -> None:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._signaled)
+            loop.add_signal_handler(number, self._on_signal)
         if os.environ.get(CHILD_VARIABLE):
             threading.Thread(target=self._watch_parent, args=(loop,), daemon=True, name="parent-watch").start()
 
     def _watch_parent(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Stop when the parent process ends: standard input is a pipe from it."""
-        # Not sys.stdin.read(): Python needs the lock of that reader at its exit.
+        """Stop when the parent process exits, which closes the pipe on standard input."""
+        # sys.stdin.read() would hold a lock that Python needs at exit.
         while os.read(0, 1024):
             pass
         loop.call_soon_threadsafe(self._stop.set)
 
-    def _signaled(self) -> None:
+    def _on_signal(self) -> None:
         self._signals += 1
         self._stop.set()
         if self._signals == 1:
-            logger.info("stopping: running work has %g s to end; a second signal exits at once", self._grace)
+            logger.info("Shutting down: grace period is %g s; signal again to exit immediately", self._grace)
             return
         self._runtime.force_stop()
-        # Handing runs back takes milliseconds. If even that hangs, another worker takes them when their lease ends.
-        timer = threading.Timer(HURRY_SECONDS, _exit_now, (EXIT_HURRIED,))
+        # Releasing runs takes milliseconds. If it hangs, they are rescued when the lease expires.
+        timer = threading.Timer(FORCE_STOP_TIMEOUT, _exit_now, (EXIT_FORCED,))
         timer.daemon = True
         timer.start()
 
     @property
-    def _store(self) -> str:
+    def _store_url(self) -> str:
         return redact_store_url(self._runtime.settings.store_url)
 
     @property
     def _grace(self) -> float:
         return self._runtime.settings.grace
 
-    async def _until_done(self) -> None:
-        """Wait for a signal, or with --burst until there was nothing to do three times in a row."""
-        calm = 0
-        # An actor that cannot start is given the time to fail for good, for the exit status.
-        while not self._stop.is_set() and calm < (FAILING_CHECKS if self._runtime.health else 3):
+    async def _wait_until_done(self) -> None:
+        """Wait for a signal or, with `--burst`, for three consecutive idle checks."""
+        idle_checks = 0
+        # Wait longer while the runtime is unhealthy. An actor that cannot start then
+        # has time to fail permanently, which is reflected in the exit status.
+        while not self._stop.is_set() and idle_checks < (UNHEALTHY_IDLE_CHECKS if self._runtime.health else 3):
             try:
-                if not await wait_for_event(self._stop, CHECK_SECONDS if self._options.burst else None):
-                    calm = calm + 1 if self._runtime.is_idle else 0
+                if not await wait_for_event(self._stop, IDLE_CHECK_INTERVAL if self._options.burst else None):
+                    idle_checks = idle_checks + 1 if self._runtime.is_idle else 0
             except asyncio.CancelledError:
-                # A handler has canceled all tasks. Only signals end this process.
-                logger.error("the main task was canceled, as by a handler that cancels all tasks: the worker goes on")
-                if (main := asyncio.current_task()) is not None:
+                # A handler has canceled all tasks. Only a signal may stop this process.
+                logger.error("The main task was canceled, probably by a handler that cancels all tasks; continuing")
+                main = asyncio.current_task()
+                if main is not None:
                     main.uncancel()
 
-    def _count_what_was_done(self) -> None:
+    def _log_totals(self) -> None:
         pools = self._runtime.statistics().values()
-        performed, failed = sum(pool.performed for pool in pools), sum(pool.failed for pool in pools)
-        logger.info("performed %d runs, %d of them failed", performed, failed)
+        processed = sum(pool.performed for pool in pools)
+        failed = sum(pool.failed for pool in pools)
+        logger.info("Processed %s (%d failed)", plural(processed, "run"), failed)
 
-    async def _name_what_is_left(self) -> None:
-        backlog, health = await self._runtime.store.queues.backlog(), self._runtime.health
+    async def _log_backlog(self) -> None:
+        backlog = await self._runtime.store.queues.backlog()
+        health = self._runtime.health
         for queue in self._runtime.statistics():
             if queue in backlog.queues and (count := backlog.queues[queue].ready):
-                why = health.get(f"queue {queue}", "`actorjobs doctor` says why")
-                logger.warning("%d due runs are left in queue %s: %s", count, queue, why)
+                reason = health.get(f"queue {queue}", "run `actorjobs doctor` to find out why")
+                logger.warning("%s left in queue %s: %s", plural(count, "due run"), queue, reason)
 
     async def _drain(self) -> int:
         self._is_draining = True
-        self._notifier.stopping(f"stopping: running work has {self._grace:g} s to end")
+        self._notifier.stopping(f"Shutting down: grace period is {self._grace:g} s")
         try:
             await self._runtime.close()
         except PoolsFailing as error:
             logger.error("%s", error)
             return EXIT_FAILING
-        return EXIT_HURRIED if self._signals > 1 else 0
+        return EXIT_FORCED if self._signals > 1 else 0

@@ -1,7 +1,7 @@
-"""`actorjobs worker --reload`: a parent process that restarts its worker process when the source code changes.
+"""`actorjobs worker --reload`: restart the worker when the source code changes.
 
-Each worker process imports the application anew; the parent never does. If a worker ends by itself, as after an error
-in the source, the next one starts after the next change.
+Only the child process imports the application. If it exits on its own, for example on a
+syntax error, the next change starts a new one.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-# The type of its stop_event, which is not given here, names a library that is not installed.
+# The annotation of awatch's unused stop_event parameter refers to a library that is not installed.
 from watchfiles import Change, DefaultFilter, awatch  # pyright: ignore[reportUnknownVariableType]
 
 from actorjobs._cli.worker.process import CHILD_VARIABLE, exit_status
@@ -25,31 +25,31 @@ from actorjobs.errors import InvalidOption
 
 logger = logging.getLogger("actorjobs.worker")
 
-WATCHED = (".py", ".toml")
-IGNORED_FOLDERS = (*DefaultFilter.ignore_dirs, ".nox", ".ruff_cache", "site-packages")
-LONGEST_GROUP_MILLISECONDS = 400
-"""Changes that follow each other closely, as in a checkout, count as one; but it waits no longer than this."""
+WATCHED_SUFFIXES = (".py", ".toml")
+IGNORED_DIRECTORIES = (*DefaultFilter.ignore_dirs, ".nox", ".ruff_cache", "site-packages")
+DEBOUNCE_MILLISECONDS = 400
+"""The maximum time for which rapid changes are grouped into a single restart."""
 
 
 def run_reloading(command: Sequence[str]) -> int:
-    """Keep a worker process for `command`, the arguments of `actorjobs`, and return the exit status of the last one."""
+    """Run `actorjobs` with `command` under the reloader and return its last status."""
     return asyncio.run(_Reloader(command, Path.cwd()).run())
 
 
-def source_filter(folder: Path) -> Callable[[Change, str], bool]:
-    """A filter for changes of source files in `folder`. The names of the folders above it do not matter."""
-    is_kept = DefaultFilter(ignore_dirs=IGNORED_FOLDERS)
-    above = str(folder)
-    return lambda change, path: path.endswith(WATCHED) and is_kept(change, path.removeprefix(above))
+def source_filter(directory: Path) -> Callable[[Change, str], bool]:
+    """Build a filter for source files in `directory`, ignoring its parents' names."""
+    default_filter = DefaultFilter(ignore_dirs=IGNORED_DIRECTORIES)
+    prefix = str(directory)
+    return lambda change, path: path.endswith(WATCHED_SUFFIXES) and default_filter(change, path.removeprefix(prefix))
 
 
 class _Reloader:
-    def __init__(self, command: Sequence[str], folder: Path) -> None:
+    def __init__(self, command: Sequence[str], directory: Path) -> None:
         self._command = command
-        self._folder = folder
+        self._directory = directory
         self._child: asyncio.subprocess.Process | None = None
-        self._must_end = asyncio.Event()
-        """Whether the child must end: the source has changed, or a signal has arrived."""
+        self._stop_requested = asyncio.Event()
+        """Set when the child must stop because the source changed or a signal arrived."""
         self._changed_paths: set[str] = set()
         self._is_stopping = False
         self._is_child_stopping = False
@@ -57,61 +57,61 @@ class _Reloader:
     async def run(self) -> int:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._signaled)
-        watching = start_task(self._watch())
-        keeping = start_task(self._keep())
-        await asyncio.wait((watching, keeping), return_when=asyncio.FIRST_COMPLETED)
-        if not keeping.done():  # watching failed: do not go on with old code
-            self._signaled()
-        status = await keeping
-        watching.cancel()
+            loop.add_signal_handler(number, self._on_signal)
+        watch_task = start_task(self._watch())
+        supervise_task = start_task(self._supervise())
+        await asyncio.wait((watch_task, supervise_task), return_when=asyncio.FIRST_COMPLETED)
+        if not supervise_task.done():  # Watching failed. Do not keep running stale code.
+            self._on_signal()
+        status = await supervise_task
+        watch_task.cancel()
         with suppress(asyncio.CancelledError):
-            await watching
+            await watch_task
         return status
 
     async def _watch(self) -> None:
-        """Stop the child at every change; `InvalidOption` if the folder cannot be watched."""
+        """Stop the child on every change, raising `InvalidOption` if watching fails."""
         changes = awatch(
-            self._folder,
-            watch_filter=source_filter(self._folder),
-            debounce=LONGEST_GROUP_MILLISECONDS,
+            self._directory,
+            watch_filter=source_filter(self._directory),
+            debounce=DEBOUNCE_MILLISECONDS,
             ignore_permission_denied=True,
         )
         try:
-            async for group in changes:
-                paths = sorted(path for _, path in group)
+            async for batch in changes:
+                paths = sorted(path for _, path in batch)
                 more = f" and {len(paths) - 1} more" if paths[1:] else ""
-                logger.info("%r%s changed", paths[0].removeprefix(f"{self._folder}{os.sep}"), more)
+                logger.info("%r%s changed", paths[0].removeprefix(f"{self._directory}{os.sep}"), more)
                 self._changed_paths.update(paths)
                 self._stop_child()
         except (OSError, RuntimeError) as error:
-            raise InvalidOption(f"{self._folder} cannot be watched for changes: {error}") from None
+            raise InvalidOption(f"Cannot watch {self._directory} for changes: {error}") from None
 
-    async def _keep(self) -> int:
-        """Run one child after the other until a signal arrives."""
+    async def _supervise(self) -> int:
+        """Restart the child repeatedly until a signal arrives."""
         while True:
             while self._changed_paths:
-                _remove_compiled(self._changed_paths.pop())
+                _remove_bytecode(self._changed_paths.pop())
             status = await self._run_child()
-            if not self._must_end.is_set():
-                logger.warning("the worker ended (status %d); the next change of the source starts another", status)
-                await self._must_end.wait()
+            if not self._stop_requested.is_set():
+                logger.warning("Worker exited with status %d; waiting for a source change to restart it", status)
+                await self._stop_requested.wait()
             if self._is_stopping:
                 return status
-            # Before the next child reads any file: a change from here on needs yet another child.
-            self._must_end.clear()
+            # Clear this before the next child reads any file, so that no later change is missed.
+            self._stop_requested.clear()
 
     async def _run_child(self) -> int:
         self._is_child_stopping = False
         self._child = await _start_child(self._command)
-        if self._must_end.is_set():
+        if self._stop_requested.is_set():
             self._stop_child()
         status = exit_status(await self._child.wait())
         self._child = None
         return status
 
-    def _signaled(self) -> None:
-        """Stop the child; a second signal from the user is passed on and makes the child exit at once."""
+    def _on_signal(self) -> None:
+        """Stop the child gracefully, or force it to exit on a second signal."""
         if self._is_stopping:
             self._send_sigterm()
         else:
@@ -119,8 +119,8 @@ class _Reloader:
             self._stop_child()
 
     def _stop_child(self) -> None:
-        """Let the child drain. It gets only one SIGTERM: a second one would cancel its running work."""
-        self._must_end.set()
+        """Send the child at most one SIGTERM, because a second would cancel its runs."""
+        self._stop_requested.set()
         if not self._is_child_stopping:
             self._send_sigterm()
 
@@ -131,8 +131,11 @@ class _Reloader:
 
 
 async def _start_child(arguments: Sequence[str]) -> asyncio.subprocess.Process:
-    """Start `actorjobs` with these arguments as a worker process. It drains when this process dies, because then its
-    standard input closes."""
+    """Start `actorjobs` with these arguments as a worker process.
+
+    If this process dies, the child's standard input closes and it shuts down
+    gracefully.
+    """
     return await asyncio.create_subprocess_exec(
         sys.executable,
         "-m",
@@ -140,13 +143,16 @@ async def _start_child(arguments: Sequence[str]) -> asyncio.subprocess.Process:
         *arguments,
         stdin=asyncio.subprocess.PIPE,
         env=os.environ | {CHILD_VARIABLE: "1"},
-        # Ctrl-C in a terminal signals the whole process group. Only the parent must get it, and passes it on.
+        # Ctrl+C in a terminal signals the whole process group. Only the parent should get it and forward it.
         start_new_session=True,
     )
 
 
-def _remove_compiled(path: str) -> None:
-    """Python uses old compiled code if the source has the same size and the same second, as after a quick edit."""
+def _remove_bytecode(path: str) -> None:
+    """Delete the cached bytecode of a changed file.
+
+    Python would reuse it after an edit in the same second that keeps the file's size.
+    """
     if path.endswith(".py"):
         with suppress(OSError, NotImplementedError):
             Path(importlib.util.cache_from_source(path)).unlink()

@@ -1,6 +1,7 @@
-"""`actorjobs worker --processes N`: a parent process that keeps N worker processes running.
+"""`actorjobs worker --processes N`: supervise N worker processes.
 
-It imports the application once and forks, so that its children share the memory of all that was imported.
+The supervisor imports the application once and then forks, so that its children share
+the memory of the imported modules.
 """
 
 from __future__ import annotations
@@ -21,99 +22,106 @@ from actorjobs.errors import InvalidOption
 
 logger = logging.getLogger("actorjobs.worker")
 
-FIRST_RESTART_SECONDS = 0.5
-LAST_RESTART_SECONDS = 30.0
+INITIAL_BACKOFF = 0.5
+MAX_BACKOFF = 30.0
 HEALTHY_AFTER_SECONDS = 30.0
-SETTLED_SECONDS = 5.0
-TICK_SECONDS = 0.5
+STARTUP_SECONDS = 5.0
+POLL_INTERVAL = 0.5
 MEGABYTE = 1_000_000
-EXIT_REFUSED = 2
+EXIT_USAGE = 2
 _KILLED_BY_SIGTERM = 128 + signal.SIGTERM
 
 
 def run_supervisor(
     settings: Settings,
     processes: int,
-    perform: Callable[[int], int],
+    target: Callable[[int], int],
     command: Callable[[int], list[str]],
     *,
     burst: bool = False,
     max_memory: int | None = None,
 ) -> int:
-    """Keep so many worker processes until a signal arrives, and return the worst exit status. With `burst`, one that
-    has nothing left to do is not replaced.
+    """Supervise worker processes until a signal arrives, and return the worst status.
 
-    `perform` does the work of the process with that index and returns its exit status. `command` has the arguments of
-    `actorjobs` for the same, for where this process cannot be forked. A process with more than `max_memory` megabytes
-    is replaced. `InvalidOption` if this one has as many already.
+    Args:
+        settings: The application's settings, which decide the drivers to preload.
+        processes: The number of worker processes.
+        target: Runs the worker with a given index and returns its exit status.
+        command: Builds the `actorjobs` arguments for the worker with a given index.
+            Used instead of `target` if forking is unsafe.
+        burst: Do not replace a process that exits because it has no work left.
+        max_memory: Replace a process that uses more than this many megabytes.
+
+    Raises:
+        InvalidOption: The supervisor's own memory use already reaches `max_memory`.
     """
     import_drivers(settings)
     megabytes = resident_memory(os.getpid()) // MEGABYTE
     if max_memory is not None and megabytes >= max_memory:
         raise InvalidOption(
-            f"--max-memory {max_memory} is too little: the application takes {megabytes} MB when imported"
+            f"--max-memory {max_memory} is too low. Importing the application already uses {megabytes} MB."
         )
-    obstacle = find_fork_hazard()
+    hazard = find_fork_hazard()
     parent = Parent()
-    if obstacle is None:
-        flush_open_files()  # else each child would write its copy
+    if hazard is None:
+        flush_open_files()  # Otherwise each child would flush its own copy of the buffers.
         freeze_gc()
     else:
         logger.warning(
-            "%s: each worker process imports the application for itself and shares no memory with the others. What "
-            "Runtime(context=...) opens or starts does not hinder this",
-            obstacle,
+            "Not forking because %s. Each worker process will import the application separately and share no memory. "
+            "Resources that are opened in Runtime(context=...) do not prevent forking.",
+            hazard,
         )
 
     def start(index: int) -> int:
-        return parent.fork(lambda: perform(index)) if obstacle is None else parent.spawn(command(index))
+        return parent.fork(lambda: target(index)) if hazard is None else parent.spawn(command(index))
 
-    places = [_Place(index) for index in range(processes)]
-    return _Fleet(places, parent, start, burst=burst, max_memory=max_memory).run()
+    slots = [_Slot(index) for index in range(processes)]
+    return _Supervisor(slots, parent, start, burst=burst, max_memory=max_memory).run()
 
 
 @dataclass(slots=True)
-class _Place:
-    """One of the worker processes, and those that were there before it."""
+class _Slot:
+    """The state of one worker process, kept across restarts."""
 
     index: int
     pid: int | None = None
     signals: int = 0
-    """How often the process was asked to stop."""
+    """The number of stop signals sent to the process."""
     status: int = 0
-    is_wanted: bool = True
-    began_at: float = 0.0
-    due_at: float = 0.0
-    pause: float = FIRST_RESTART_SECONDS
+    should_run: bool = True
+    started_at: float = 0.0
+    restart_at: float = 0.0
+    backoff: float = INITIAL_BACKOFF
 
     @property
-    def is_refused(self) -> bool:
-        """Whether it ended because of its command line (a port is taken, say)."""
-        return self.pid is None and self.status == EXIT_REFUSED
+    def has_usage_error(self) -> bool:
+        """Whether the process exited with a usage error, such as a port being in use."""
+        return self.pid is None and self.status == EXIT_USAGE
 
     @property
-    def is_settled(self) -> bool:
-        """Whether it has had the time to start, and was not asked to stop."""
-        return self.pid is not None and not self.signals and time.monotonic() - self.began_at > SETTLED_SECONDS
+    def is_stable(self) -> bool:
+        """Whether the process has had time to start and is not being stopped."""
+        return self.pid is not None and not self.signals and time.monotonic() - self.started_at > STARTUP_SECONDS
 
     def stop(self, signals: int) -> None:
-        """Ask the process so many times, those included that it was asked already."""
+        """Send SIGTERM until the process has received `signals` signals in total."""
         while self.pid is not None and self.signals < signals:
             os.kill(self.pid, signal.SIGTERM)
             self.signals += 1
 
 
-class _Fleet:
+class _Supervisor:
     def __init__(
         self,
-        places: Sequence[_Place],
+        slots: Sequence[_Slot],
         parent: Parent,
         start: Callable[[int], int],
         *,
         burst: bool,
         max_memory: int | None,
     ) -> None:
-        self._places = places
+        self._slots = slots
         self._parent = parent
         self._start = start
         self._is_burst = burst
@@ -121,56 +129,59 @@ class _Fleet:
         self._notifier = SystemdNotifier()
 
     def run(self) -> int:
-        # Children leave this function by an exception. So there must be nothing here that cleans up behind itself.
-        self._notifier.ready(f"keeping {len(self._places)} worker processes")
-        while not self._is_over():
-            for place in self._places:
-                self._look_after(place)
-            self._replace_grown()
+        # Forked children unwind through this method with SystemExit, so it must not have cleanup code.
+        self._notifier.ready(f"Supervisor started: processes={len(self._slots)}")
+        while not self._is_finished():
+            for slot in self._slots:
+                self._supervise(slot)
+            self._recycle_oversized()
             self._notifier.heartbeat()
-            self._parent.wait(min(TICK_SECONDS, self._notifier.heartbeat_interval or TICK_SECONDS))
-        return max(place.status for place in self._places)
+            self._parent.wait(min(POLL_INTERVAL, self._notifier.heartbeat_interval or POLL_INTERVAL))
+        return max(slot.status for slot in self._slots)
 
-    def _is_over(self) -> bool:
-        return all(place.is_refused for place in self._places) or all(
-            place.pid is None and (self._parent.stops or not place.is_wanted) for place in self._places
+    def _is_finished(self) -> bool:
+        return all(slot.has_usage_error for slot in self._slots) or all(
+            slot.pid is None and (self._parent.stop_requests or not slot.should_run) for slot in self._slots
         )
 
-    def _look_after(self, place: _Place) -> None:
-        """Start the process if it is due, pass signals on, and note its end."""
-        if place.pid is None:
-            if place.is_wanted and not self._parent.stops and time.monotonic() >= place.due_at:
-                place.pid, place.signals, place.began_at = self._start(place.index), 0, time.monotonic()
+    def _supervise(self, slot: _Slot) -> None:
+        """Start the process if it is due, forward signals to it, and reap it on exit."""
+        if slot.pid is None:
+            if slot.should_run and not self._parent.stop_requests and time.monotonic() >= slot.restart_at:
+                slot.pid = self._start(slot.index)
+                slot.signals = 0
+                slot.started_at = time.monotonic()
             return
-        if self._parent.stops and not place.signals:
-            self._notifier.stopping("stopping its worker processes")
-        place.stop(self._parent.stops)
-        pid, status = os.waitpid(place.pid, os.WNOHANG)
+        if self._parent.stop_requests and not slot.signals:
+            self._notifier.stopping("Stopping worker processes")
+        slot.stop(self._parent.stop_requests)
+        pid, status = os.waitpid(slot.pid, os.WNOHANG)
         if pid:
-            self._ended(place, exit_status(os.waitstatus_to_exitcode(status)))
+            self._on_exit(slot, exit_status(os.waitstatus_to_exitcode(status)))
 
-    def _ended(self, place: _Place, status: int) -> None:
-        if place.signals and status == _KILLED_BY_SIGTERM:
-            status = 0  # the signal came before the process could handle it: it had not begun any work
-        place.pid, place.status = None, status
-        place.is_wanted = status != 0 or place.signals > 0 or not self._is_burst
-        if self._parent.stops or not place.is_wanted or place.signals:
+    def _on_exit(self, slot: _Slot, status: int) -> None:
+        if slot.signals and status == _KILLED_BY_SIGTERM:
+            status = 0  # The signal arrived before the handlers were installed, so no run had started.
+        slot.pid = None
+        slot.status = status
+        slot.should_run = status != 0 or slot.signals > 0 or not self._is_burst
+        if self._parent.stop_requests or not slot.should_run or slot.signals:
             return
-        if time.monotonic() - place.began_at > HEALTHY_AFTER_SECONDS:
-            place.pause = FIRST_RESTART_SECONDS
-        words = "worker process %d died (status %d), starting another in %.1f s"
-        logger.error(words, place.index + 1, status, place.pause)
-        place.due_at = time.monotonic() + place.pause
-        place.pause = min(place.pause * 2, LAST_RESTART_SECONDS)
+        if time.monotonic() - slot.started_at > HEALTHY_AFTER_SECONDS:
+            slot.backoff = INITIAL_BACKOFF
+        message = "Worker process %d died (status %d); restarting in %.1f s"
+        logger.error(message, slot.index + 1, status, slot.backoff)
+        slot.restart_at = time.monotonic() + slot.backoff
+        slot.backoff = min(slot.backoff * 2, MAX_BACKOFF)
 
-    def _replace_grown(self) -> None:
-        """Let a process that has grown too large end its runs, one process at a time."""
-        if self._max_memory is None or not all(place.is_settled for place in self._places if place.is_wanted):
+    def _recycle_oversized(self) -> None:
+        """Gracefully restart processes that exceed the memory limit, one at a time."""
+        if self._max_memory is None or not all(slot.is_stable for slot in self._slots if slot.should_run):
             return
-        for place in self._places:
-            megabytes = resident_memory(place.pid) // MEGABYTE if place.pid else 0
+        for slot in self._slots:
+            megabytes = resident_memory(slot.pid) // MEGABYTE if slot.pid else 0
             if megabytes > self._max_memory:
-                words = "worker process %d takes %d MB: it ends its runs, then another takes its place"
-                logger.warning(words, place.index + 1, megabytes)
-                place.stop(1)
+                message = "Worker process %d is using %d MB; restarting it after its runs finish"
+                logger.warning(message, slot.index + 1, megabytes)
+                slot.stop(1)
                 return

@@ -1,4 +1,4 @@
-"""Tells systemd how the service is doing, with the protocol of sd_notify(3)."""
+"""Report the service's status to systemd with the sd_notify(3) protocol."""
 
 from __future__ import annotations
 
@@ -13,54 +13,62 @@ logger = logging.getLogger("actorjobs.worker")
 
 
 class SystemdNotifier:
-    """Sends states to the socket in NOTIFY_SOCKET, and heartbeats at twice the rate that the watchdog needs.
+    """A client for `NOTIFY_SOCKET` that sends status updates and watchdog heartbeats.
 
-    It does nothing if systemd has not started this process. The variables of systemd are removed from the environment:
-    child processes are not the service. The event loop itself sends the heartbeats, so they stop if it is blocked.
+    It does nothing unless systemd started this process. It removes systemd's variables
+    from the environment so that child processes do not report as the service.
+
+    Heartbeats are sent at twice the required rate. They come from the event loop, so
+    they stop if the loop is blocked.
     """
 
     def __init__(self) -> None:
         self._address = os.environ.pop("NOTIFY_SOCKET", "")
-        microseconds, process = os.environ.pop("WATCHDOG_USEC", ""), os.environ.pop("WATCHDOG_PID", "")
-        is_watched = microseconds.isdigit() and process in ("", str(os.getpid()))
+        microseconds = os.environ.pop("WATCHDOG_USEC", "")
+        pid = os.environ.pop("WATCHDOG_PID", "")
+        is_watched = microseconds.isdigit() and pid in ("", str(os.getpid()))
         self.heartbeat_interval = int(microseconds) / 2_000_000 if self._address and is_watched else 0.0
-        self._next_beat: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
 
     async def __aenter__(self) -> Self:
         if self.heartbeat_interval > 0:
-            self._beat()
+            self._heartbeat_and_reschedule()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._next_beat is not None:
-            self._next_beat.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
 
     def ready(self, status: str) -> None:
-        """The service has started. `systemctl status` shows the text."""
+        """Report that the service has started. `systemctl status` displays `status`."""
         self._send("READY=1", f"STATUS={status}")
 
     def stopping(self, status: str) -> None:
-        """The service is about to end."""
+        """Report that the service is shutting down."""
         self._send("STOPPING=1", f"STATUS={status}")
 
     def heartbeat(self) -> None:
-        """One heartbeat, if any are wanted. A process without an event loop has to call this every `heartbeat_interval`."""
+        """Send a heartbeat if the watchdog is enabled.
+
+        A process without an event loop must call this every `heartbeat_interval`
+        seconds.
+        """
         if self.heartbeat_interval > 0:
             self._send("WATCHDOG=1")
 
-    def _beat(self) -> None:
+    def _heartbeat_and_reschedule(self) -> None:
         self.heartbeat()
-        self._next_beat = asyncio.get_running_loop().call_later(self.heartbeat_interval, self._beat)
+        self._timer = asyncio.get_running_loop().call_later(self.heartbeat_interval, self._heartbeat_and_reschedule)
 
     def _send(self, *lines: str) -> None:
         if not self._address:
             return
-        # The name of an abstract socket is written with @ for the zero byte that it begins with.
+        # A leading @ stands for the null byte that starts an abstract socket's name.
         address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as client:
                 client.sendto("\n".join(lines).encode(), address)
         except OSError as error:
-            logger.warning("could not tell systemd %s: %s", lines[0], error)
+            logger.warning("Failed to send %s to systemd: %s", lines[0], error)
