@@ -1,12 +1,15 @@
-"""The dashboard and the admin API: pages and JSON on the record of all runs. Needs `actorjobs[dashboard]`."""
+"""The dashboard and the admin API.
+
+Requires the `actorjobs[dashboard]` extra.
+"""
 
 try:
     from actorjobs.web._app import Dashboard
     from actorjobs.web._auth.permissions import Authorize, Permission, Role, Tokens, User
     from actorjobs.web._auth.scope import Scope
-except ModuleNotFoundError as missing:
-    if missing.name not in ("starlette", "jinja2"):
+except ModuleNotFoundError as error:
+    if error.name not in ("starlette", "jinja2"):
         raise
-    raise ImportError("the dashboard needs Starlette and Jinja2: install actorjobs[dashboard]") from missing
+    raise ImportError("The dashboard requires Starlette and Jinja2. Install actorjobs[dashboard].") from error
 
 __all__ = ["Authorize", "Dashboard", "Permission", "Role", "Scope", "Tokens", "User"]

@@ -1,4 +1,4 @@
-"""The dashboard as an ASGI application: its routes, who gets in, and what every answer has."""
+"""The dashboard's ASGI application, with its routes, authentication and security headers."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from actorjobs._model.principal import Via, acting_as
 from actorjobs._runtime import Runtime
 from actorjobs._runtime.redaction import RedactorRegistry
 from actorjobs._support.clock import Duration, seconds
-from actorjobs.errors import ActorJobsError, InvalidOption
+from actorjobs.errors import ActorJobsError, InvalidOption, RunNotFound
 from actorjobs.web._api import endpoints as api
 from actorjobs.web._api import openapi
 from actorjobs.web._auth.permissions import (
-    SAME_SITE,
+    SAME_SITE_COOKIE,
     Authorize,
     Tokens,
     is_same_origin,
@@ -40,67 +40,85 @@ from actorjobs.web._auth.permissions import (
     require_path,
     resolve_user,
 )
-from actorjobs.web._auth.sessions import COOKIE, LoginThrottle, Sessions, is_https
+from actorjobs.web._auth.sessions import SESSION_COOKIE, LoginThrottle, Sessions, is_https
 from actorjobs.web._bulk_operations import Operations
 from actorjobs.web._cache import QueryCache
-from actorjobs.web._http import TooLarge, first, http_status, read_form, safe_redirect_path
+from actorjobs.web._http import TooLarge, form_value, http_status, read_form, safe_redirect_path
 from actorjobs.web._live_updates import ChangeFeed
-from actorjobs.web._pages import batches, fleet, limits, overview, runs
-from actorjobs.web._pages import errors as causes
-from actorjobs.web._render import formatting as text
+from actorjobs.web._pages import audit, batches, errors, jobs, limits, overview, queues, runs, schedules, workers
+from actorjobs.web._render import formatting
 from actorjobs.web._request import RequestContext
-from actorjobs.web._search import term
+from actorjobs.web._search import format_term
 from actorjobs.web._state import AppState
 
 logger = logging.getLogger("actorjobs.dashboard")
 
 DIRECTORY: Final = Path(__file__).parent
-HEADERS: Final = {
+SECURITY_HEADERS: Final = {
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
     "x-content-type-options": "nosniff",
     "referrer-policy": "same-origin",
     "cache-control": "no-store",
 }
-LONGEST_SESSION_SECONDS: Final = 400 * 86400
-"""Browsers keep no cookie for longer."""
-SAFE: Final = frozenset({"GET", "HEAD"})
+MAX_SESSION_SECONDS: Final = 400 * 86400
+"""The longest cookie lifetime that browsers accept."""
+SAFE_METHODS: Final = frozenset({"GET", "HEAD"})
+CROSS_ORIGIN_MESSAGE: Final = "Cross-origin request rejected."
+ERROR_TITLES: Final = {
+    403: "Permission denied",
+    404: "Not found",
+    409: "Conflict",
+    413: "Request too large",
+    503: "Service unavailable",
+}
 
 Handler: TypeAlias = Callable[[RequestContext], Coroutine[Any, Any, Response]]
 
 PAGES: Final[Mapping[str, tuple[Handler, Sequence[str]]]] = {
-    "/": (overview.overview, ["GET"]),
-    "/runs": (runs.listed, ["GET"]),
-    "/runs/bulk": (runs.asked, ["GET", "POST"]),
-    "/operations/{id}": (runs.operation, ["GET"]),
-    "/operations/{id}/stop": (runs.stopped, ["POST"]),
-    "/runs/{id}": (runs.shown, ["GET"]),
-    "/runs/{id}/edit": (runs.replayed, ["GET", "POST"]),
-    "/runs/{id}/messages": (runs.answered, ["POST"]),
-    "/runs/{id}/reveal": (runs.revealed, ["POST"]),
-    "/runs/{id}/{verb}": (runs.changed, ["POST"]),
-    "/errors": (causes.causes, ["GET"]),
-    "/errors/{id}": (causes.cause, ["GET"]),
-    "/queues": (fleet.queues, ["GET"]),
-    "/queues/{name}/{verb}": (fleet.queue_changed, ["POST"]),
-    "/limits": (limits.limits, ["GET"]),
-    "/limits/set": (limits.changed, ["POST"]),
-    "/workers": (fleet.workers, ["GET"]),
-    "/jobs": (fleet.jobs, ["GET"]),
-    "/jobs/{name:path}": (fleet.job, ["GET", "POST"]),
-    "/schedules": (fleet.schedules, ["GET"]),
-    "/schedules/{name}/{verb}": (fleet.schedule_changed, ["POST"]),
-    "/batches": (batches.batches, ["GET"]),
-    "/batches/{id}": (batches.batch, ["GET"]),
-    "/batches/{id}/{verb}": (batches.batch_changed, ["POST"]),
-    "/audit": (fleet.acts, ["GET"]),
+    "/": (overview.show_overview, ["GET"]),
+    "/runs": (runs.list_runs, ["GET"]),
+    "/runs/bulk": (runs.confirm_or_start_operation, ["GET", "POST"]),
+    "/operations/{id}": (runs.show_operation, ["GET"]),
+    "/operations/{id}/stop": (runs.stop_operation, ["POST"]),
+    "/runs/{id}": (runs.show_run, ["GET"]),
+    "/runs/{id}/edit": (runs.edit_and_replay, ["GET", "POST"]),
+    "/runs/{id}/messages": (runs.send_message, ["POST"]),
+    "/runs/{id}/reveal": (runs.reveal_secrets, ["POST"]),
+    "/runs/{id}/{action}": (runs.update_run, ["POST"]),
+    "/errors": (errors.list_error_groups, ["GET"]),
+    "/errors/{id}": (errors.show_error_group, ["GET"]),
+    "/queues": (queues.list_queues, ["GET"]),
+    "/queues/{name}/{action}": (queues.update_queue, ["POST"]),
+    "/limits": (limits.list_limits, ["GET"]),
+    "/limits/set": (limits.update_limit, ["POST"]),
+    "/workers": (workers.list_workers, ["GET"]),
+    "/jobs": (jobs.list_jobs, ["GET"]),
+    "/jobs/{name:path}": (jobs.show_job, ["GET", "POST"]),
+    "/schedules": (schedules.list_schedules, ["GET"]),
+    "/schedules/{name}/{action}": (schedules.update_schedule, ["POST"]),
+    "/batches": (batches.list_batches, ["GET"]),
+    "/batches/{id}": (batches.show_batch, ["GET"]),
+    "/batches/{id}/{action}": (batches.update_batch, ["POST"]),
+    "/audit": (audit.list_audit_entries, ["GET"]),
 }
 
 
 class Dashboard:
-    """An ASGI application to be mounted: `app.mount("/ops/jobs", Dashboard(runtime, authorize=...))`.
+    """An ASGI application that serves the dashboard and the admin API.
 
-    The runtime has to be open: as a client is enough. The admin API is below `/api/v1`.
+    Mount it at any path. The admin API is served under `/api/v1`, and its OpenAPI
+    document at `/api/v1/openapi.json`.
+
+    Example:
+        ```python
+        def authorize(request: Request) -> User | None:
+            name = request.session.get("admin")
+            return User(name=name, role="operator") if name else None
+
+
+        app.mount("/ops/jobs", Dashboard(runtime, authorize=authorize))
+        ```
     """
 
     def __init__(
@@ -114,130 +132,182 @@ class Dashboard:
         login_url: str | None = None,
         session_lifetime: Duration = 12 * 3600,
     ) -> None:
-        """`authorize` gets each request and returns its `User`, or None to refuse it; `Tokens` is such a function. Of
-        several, the first that knows the user decides. `login_url` is where people log in to your application, with
-        `{next}` for the way back. A sign-in with a token lasts for `session_lifetime`, in seconds or as a timedelta.
-        `name` and `environment` stand above each page, as in "shop" and "production". `trace_url` leads to a trace in
-        your tracing system, with `{trace_id}` in it."""
-        ways: list[Authorize] = [*authorize] if isinstance(authorize, Sequence) else [authorize]
-        if not ways or not all(map(callable, ways)):
-            raise InvalidOption("authorize is a function that takes a request and returns a User, or None to refuse it")
+        """Create a dashboard.
+
+        Args:
+            runtime: The runtime to manage. It must be open while requests are served.
+                Opening it as a client is enough.
+            authorize: A function that returns the `User` of a request, or `None` to
+                reject the request. A `Tokens` instance is such a function. Several
+                functions are tried in order until one returns a user.
+            name: The application name shown on every page, such as `"shop"`.
+            environment: The label shown next to the name, such as `"production"`.
+            trace_url: The URL of a trace in your tracing system, with a `{trace_id}`
+                placeholder.
+            login_url: The URL of your application's login page. A `{next}` placeholder
+                is replaced with the path to return to.
+            session_lifetime: How long a sign-in with a token lasts, in seconds or as a
+                `timedelta`, from 1 second to 400 days. The default is 12 hours.
+
+        Raises:
+            InvalidOption: `authorize` is empty, is not callable or contains more than
+                one `Tokens`; `trace_url` has no placeholder; or `session_lifetime` is
+                out of range.
+        """
+        authorizers: list[Authorize] = [*authorize] if isinstance(authorize, Sequence) else [authorize]
+        if not authorizers or not all(map(callable, authorizers)):
+            raise InvalidOption(
+                "authorize must be a function that takes a request and returns a User, or None to reject the request."
+            )
         if trace_url is not None and "{trace_id}" not in trace_url:
-            raise InvalidOption("trace_url has {trace_id} in it, as in https://traces.example.com/trace/{trace_id}")
+            raise InvalidOption("trace_url must contain {trace_id}, as in https://traces.example.com/trace/{trace_id}.")
         self._runtime = runtime
-        self._ways = ways
-        tokens = [way for way in ways if isinstance(way, Tokens)]
+        self._authorizers = authorizers
+        tokens = [authorizer for authorizer in authorizers if isinstance(authorizer, Tokens)]
         if len(tokens) > 1:
-            raise InvalidOption("authorize has several Tokens: put all users into one")
-        self._lifetime = seconds(session_lifetime, "session_lifetime", low=1, high=LONGEST_SESSION_SECONDS)
+            raise InvalidOption(f"authorize accepts one Tokens instance, got {len(tokens)}. Put all users in one.")
+        self._lifetime = seconds(session_lifetime, "session_lifetime", low=1, high=MAX_SESSION_SECONDS)
         self._sessions = Sessions(runtime, tokens[0], timedelta(seconds=self._lifetime)) if tokens else None
-        self._wrong_tokens = LoginThrottle(runtime)
+        self._login_throttle = LoginThrottle(runtime)
         self._login_url = login_url
-        self._name, self._environment, self._trace_url = name, environment, trace_url
-        self._site: AppState | None = None
+        self._name = name
+        self._environment = environment
+        self._trace_url = trace_url
+        self._state: AppState | None = None
         routes: list[BaseRoute] = [
             Mount("/static", StaticFiles(directory=DIRECTORY / "static")),
             Route("/signin", self._sign_in, methods=["GET", "POST"]),
             Route("/signout", self._sign_out, methods=["POST"]),
-            Route("/live", self._page("/live", self._live)),
-            *(Route(path, self._page(path, handler), methods=[*methods]) for path, (handler, methods) in PAGES.items()),
+            Route("/live", self._wrap_page("/live", self._stream_changes)),
             *(
-                Route(api.PREFIX + one.path, self._call(one.path, one.handler), methods=[one.method])
-                for one in api.ENDPOINTS
+                Route(path, self._wrap_page(path, handler), methods=list(methods))
+                for path, (handler, methods) in PAGES.items()
+            ),
+            *(
+                Route(
+                    api.PREFIX + endpoint.path,
+                    self._wrap_endpoint(endpoint.path, endpoint.handler),
+                    methods=[endpoint.method],
+                )
+                for endpoint in api.ENDPOINTS
             ),
         ]
         self._app: ASGIApp = Starlette(
             routes=routes,
-            exception_handlers={HTTPException: _unknown, ClientDisconnect: _aborted, ActorJobsError: _failed},
+            exception_handlers={
+                HTTPException: _handle_routing_error,
+                ClientDisconnect: _handle_disconnect,
+                ActorJobsError: _handle_authentication_error,
+            },
         )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async def with_headers(message: Message) -> None:
+        """Handle an ASGI connection and add security headers to the response.
+
+        Args:
+            scope: The ASGI connection scope.
+            receive: The ASGI receive channel.
+            send: The ASGI send channel.
+        """
+
+        async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
                 headers = MutableHeaders(scope=message)
-                for name, value in HEADERS.items():
+                for name, value in SECURITY_HEADERS.items():
                     if name != "cache-control" or "/static/" not in scope["path"]:
                         headers[name] = value
             await send(message)
 
         if scope["type"] == "http" and "litestar_app" in scope:
-            scope = _from_litestar(scope)
-        await self._app(scope, receive, with_headers if scope["type"] == "http" else send)
+            scope = _fix_litestar_scope(scope)
+        await self._app(scope, receive, send_with_headers if scope["type"] == "http" else send)
 
     def close_streams(self) -> None:
-        """End the connections of open pages, because the server stops. The pages connect again."""
-        if self._site is not None:
-            self._site.change_feed.is_closed = True
+        """End the live-update streams of open pages within a second.
 
-    def _open_site(self) -> AppState:
-        """What needs the event loop, made at the first request."""
-        if self._site is None:
-            shared = QueryCache()
-            self._site = AppState(
-                cache=shared,
+        Call this when the server starts to shut down, so that it does not wait for the
+        streams. The pages reconnect automatically.
+        """
+        if self._state is not None:
+            self._state.change_feed.is_closed = True
+
+    def _get_state(self) -> AppState:
+        """Return the shared state, created on first use because it needs the event loop."""
+        if self._state is None:
+            query_cache = QueryCache()
+            self._state = AppState(
+                cache=query_cache,
                 runtime=self._runtime,
-                templates=_templates(),
+                templates=_load_templates(),
                 redactors=RedactorRegistry(self._runtime),
                 operations=Operations(self._runtime),
-                change_feed=ChangeFeed(self._runtime, shared.invalidate_fresh),
+                change_feed=ChangeFeed(self._runtime, query_cache.invalidate_fresh),
                 name=self._name,
                 environment=self._environment,
                 trace_url=self._trace_url,
             )
-        return self._site
+        return self._state
 
-    async def _visit(self, request: Request, via: Via) -> RequestContext | None:
-        """The request with its user. None if it is refused."""
-        site, has_token = self._open_site(), parse_bearer_token(request) is not None
-        # Who has signed in with a token means that user, also while logged in to the application.
-        if self._sessions is not None and not has_token and (user := await self._sessions.user(request)):
-            return RequestContext(state=site, request=request, user=user, has_session=True)
-        for way in self._ways:
-            if (user := await resolve_user(way, request)) is not None:
-                return RequestContext(state=site, request=request, user=user)
+    async def _authenticate(self, request: Request, via: Via) -> RequestContext | None:
+        """Return the context of a request, or `None` if it is not authenticated."""
+        state = self._get_state()
+        has_token = parse_bearer_token(request) is not None
+        # A dashboard session takes precedence over a login to the host application.
+        if self._sessions is not None and not has_token:
+            user = await self._sessions.get_user(request)
+            if user:
+                return RequestContext(state=state, request=request, user=user, has_session=True)
+        for authorizer in self._authorizers:
+            user = await resolve_user(authorizer, request)
+            if user is not None:
+                return RequestContext(state=state, request=request, user=user)
         if has_token:
-            await self._wrong_tokens.slow_down(request, via)
+            await self._login_throttle.throttle(request, via)
         return None
 
-    def _page(self, path: str, handler: Handler) -> Callable[[Request], Awaitable[Response]]:
-        """Answers with pages, also to errors."""
+    def _wrap_page(self, path: str, handler: Handler) -> Callable[[Request], Awaitable[Response]]:
+        """Wrap a page handler with access checks and an HTML error page."""
 
-        async def answer(request: Request) -> Response:
-            if request.method not in SAFE and not is_same_origin(request):
-                return PlainTextResponse("a page of another site has sent this: nothing was done", 403)
-            ctx = await self._visit(request, "dashboard")
+        async def respond(request: Request) -> Response:
+            is_write = request.method not in SAFE_METHODS
+            if is_write and not is_same_origin(request):
+                return PlainTextResponse(CROSS_ORIGIN_MESSAGE, 403)
+            ctx = await self._authenticate(request, "dashboard")
             if ctx is None:
-                return self._refused(request)
-            shared, is_change = ctx.state.cache, request.method not in SAFE
+                return self._prompt_sign_in(request)
             try:
                 require(ctx.user, "view")
                 require_path(ctx.user, path)
-                if "hx-request" in request.headers and not is_change:
-                    # An open page follows what happens. Others may be at the same place.
+                if "hx-request" in request.headers and not is_write:
+                    # Live updates are cached, because several tabs may be refreshing the same page.
                     theme = request.cookies.get("actorjobs_theme")
-                    name = f"{ctx.user} {ctx.has_session} {request.url} {theme} {ctx.render.zone}"
-                    return await shared.fresh(name, partial(handler, ctx))
+                    key = f"{ctx.user} {ctx.has_session} {request.url} {theme} {ctx.render.zone}"
+                    return await ctx.state.cache.fresh(key, partial(handler, ctx))
                 with acting_as(ctx.user.name, via="dashboard"):
-                    found = await handler(ctx)
-                if is_change:
-                    shared.invalidate_all()
-                return found
+                    response = await handler(ctx)
+                if is_write:
+                    ctx.state.cache.invalidate_all()
+                return response
             except ActorJobsError as error:
-                return await ctx.render.page("problem.html", status=http_status(error), last_error=str(error))
+                return await ctx.render.page(
+                    "error.html", status=http_status(error), title=_error_title(path, error), error_message=str(error)
+                )
 
-        return answer
+        return respond
 
-    def _call(self, path: str, handler: openapi.Handler) -> Callable[[Request], Awaitable[Response]]:
-        """Answers with JSON, and with RFC 9457 problems to errors."""
+    def _wrap_endpoint(self, path: str, handler: openapi.Handler) -> Callable[[Request], Awaitable[Response]]:
+        """Wrap an API handler with access checks, JSON encoding and RFC 9457 errors."""
 
-        async def answer(request: Request) -> Response:
-            if request.method not in SAFE and not is_same_origin(request):
-                return api.problem_response(403, "a page of another site has sent this: nothing was done")
-            ctx = await self._visit(request, "api")
+        async def respond(request: Request) -> Response:
+            if request.method not in SAFE_METHODS and not is_same_origin(request):
+                return api.problem_response(403, CROSS_ORIGIN_MESSAGE)
+            ctx = await self._authenticate(request, "api")
             if ctx is None:
-                return api.problem_response(401, "who are you? Send the header Authorization: Bearer TOKEN")
+                return api.problem_response(
+                    401, "Authentication required. Send a valid token in the header 'Authorization: Bearer TOKEN'."
+                )
             try:
-                if request.method in SAFE:
+                if request.method in SAFE_METHODS:
                     require(ctx.user, "view")
                 require_path(ctx.user, path)
                 with acting_as(ctx.user.name, via="api"):
@@ -245,124 +315,158 @@ class Dashboard:
             except ActorJobsError as error:
                 return api.problem_response(http_status(error), str(error))
 
-        return answer
+        return respond
 
-    def _refused(self, request: Request, *, to: str | None = None, is_wrong: bool = False) -> Response:
+    def _prompt_sign_in(
+        self, request: Request, *, next_path: str | None = None, invalid_token: bool = False
+    ) -> Response:
+        """Return the sign-in page, or a 403 response if there is no way to sign in."""
         if self._sessions is None and self._login_url is None:
-            return PlainTextResponse("you may not see this dashboard", 403)
+            return PlainTextResponse("You do not have access to this dashboard.", 403)
         root = request.scope.get("root_path", "")
-        is_lost = request.method not in SAFE and to is None  # a change, which has to be made again
-        if to is None:
-            asked = str(request.url) if request.method in SAFE else request.headers.get("referer", "")
-            to = safe_redirect_path(request, urlunsplit(("", "", *urlsplit(asked)[2:]))) or f"{root}/"
-        site = self._open_site()
-        page = site.templates.get_template("signin.html")
-        login = self._login_url and self._login_url.replace("{next}", quote(to, safe=""))
-        ways = {"login": login, "has_tokens": self._sessions is not None}
-        text = page.render(site=site, url=partial(_joined, root), to=to, is_wrong=is_wrong, is_lost=is_lost, **ways)
-        answer = HTMLResponse(text, 401)
-        answer.set_cookie(SAME_SITE, "1", path=root or "/", httponly=True, samesite="strict")
-        return answer
+        # The user has to repeat a rejected write after signing in.
+        write_rejected = request.method not in SAFE_METHODS and next_path is None
+        if next_path is None:
+            page_url = str(request.url) if request.method in SAFE_METHODS else request.headers.get("referer", "")
+            next_path = safe_redirect_path(request, urlunsplit(("", "", *urlsplit(page_url)[2:]))) or f"{root}/"
+        state = self._get_state()
+        html = state.templates.get_template("signin.html").render(
+            dashboard=state,
+            url=partial(_join_path, root),
+            next_path=next_path,
+            invalid_token=invalid_token,
+            write_rejected=write_rejected,
+            login_url=self._login_url and self._login_url.replace("{next}", quote(next_path, safe="")),
+            has_tokens=self._sessions is not None,
+        )
+        response = HTMLResponse(html, 401)
+        response.set_cookie(SAME_SITE_COOKIE, "1", path=root or "/", httponly=True, samesite="strict")
+        return response
 
     async def _sign_in(self, request: Request) -> Response:
-        """Begin a session, with a cookie that scripts and other sites cannot use. The token comes from the form, or
-        from the address that the command line has printed."""
+        """Start a session and set its `HttpOnly`, `SameSite=Strict` cookie."""
+        # The token comes from the sign-in form, or from the URL that the CLI prints.
         root = request.scope.get("root_path", "")
         try:
-            form = parse_qs(request.url.query) if request.method in SAFE else await read_form(request)
+            form = parse_qs(request.url.query) if request.method in SAFE_METHODS else await read_form(request)
         except TooLarge as error:
             return PlainTextResponse(str(error), 413)
-        token, to = first(form, "token") or "", safe_redirect_path(request, first(form, "to")) or f"{root}/"
+        token = form_value(form, "token") or ""
+        next_path = safe_redirect_path(request, form_value(form, "to")) or f"{root}/"
         if self._sessions is None or not token or not is_same_origin(request):
-            return self._refused(request, to=to)
+            return self._prompt_sign_in(request, next_path=next_path)
         session_id = await self._sessions.begin(request, token)
         if session_id is None:
-            await self._wrong_tokens.slow_down(request, "dashboard")
-            return self._refused(request, to=to, is_wrong=True)
-        await self._sessions.end(request)  # the one that this browser had before
-        answer, lifetime, is_safe = RedirectResponse(to, 303), int(self._lifetime), is_https(request)
-        answer.set_cookie(
-            COOKIE, session_id, lifetime, path=root or "/", httponly=True, samesite="strict", secure=is_safe
+            await self._login_throttle.throttle(request, "dashboard")
+            return self._prompt_sign_in(request, next_path=next_path, invalid_token=True)
+        await self._sessions.end(request)  # The request still carries the cookie of the previous session, if any.
+        response = RedirectResponse(next_path, 303)
+        response.set_cookie(
+            SESSION_COOKIE,
+            session_id,
+            int(self._lifetime),
+            path=root or "/",
+            httponly=True,
+            samesite="strict",
+            secure=is_https(request),
         )
-        return answer
+        return response
 
     async def _sign_out(self, request: Request) -> Response:
         if not is_same_origin(request):
-            return PlainTextResponse("a page of another site has sent this: nothing was done", 403)
+            return PlainTextResponse(CROSS_ORIGIN_MESSAGE, 403)
         if self._sessions is not None:
             await self._sessions.end(request)
         root = request.scope.get("root_path", "")
-        answer = RedirectResponse(f"{root}/", 303)
-        answer.delete_cookie(COOKIE, path=root or "/")
-        return answer
+        response = RedirectResponse(f"{root}/", 303)
+        response.delete_cookie(SESSION_COOKIE, path=root or "/")
+        return response
 
-    async def _live(self, ctx: RequestContext) -> Response:
-        # nginx would collect the events, and send them when the stream ends.
+    async def _stream_changes(self, ctx: RequestContext) -> Response:
+        # Without this header, nginx buffers the events until the stream ends.
         headers = {"x-accel-buffering": "no"}
         events = ctx.state.change_feed.stream(restricted=not ctx.user.scope.is_unrestricted)
         return StreamingResponse(events, media_type="text/event-stream", headers=headers)
 
 
-def _from_litestar(scope: Scope) -> Scope:
-    """Litestar cuts the prefix off the path without adding it to `root_path`, and appends a slash. Undo that."""
-    root, whole = scope.get("root_path", ""), unquote(scope["raw_path"].decode("latin-1").partition("?")[0])
-    whole = (whole if whole.startswith(root) else root + whole).rstrip("/")
-    rest = scope["path"].rstrip("/")
-    prefix = re.sub("/+", "/", whole).removesuffix(rest)
-    return {**scope, "root_path": prefix, "path": prefix + (rest or "/")}
+def _fix_litestar_scope(scope: Scope) -> Scope:
+    """Restore the standard `root_path` and `path` of an application mounted in Litestar."""
+    # Litestar strips the mount prefix from the path without adding it to `root_path`,
+    # and appends a slash.
+    root = scope.get("root_path", "")
+    raw_path = unquote(scope["raw_path"].decode("latin-1").partition("?")[0])
+    full_path = (raw_path if raw_path.startswith(root) else root + raw_path).rstrip("/")
+    subpath = scope["path"].rstrip("/")
+    prefix = re.sub("/+", "/", full_path).removesuffix(subpath)
+    return {**scope, "root_path": prefix, "path": prefix + (subpath or "/")}
 
 
-def _unknown(request: Request, error: Exception) -> Response:
-    """There is no such page, or it does not take this method."""
+def _error_title(path: str, error: ActorJobsError) -> str:
+    # Other routes raise RunNotFound for batches, error groups and operations.
+    if isinstance(error, RunNotFound) and path.startswith("/runs/"):
+        return "Run not found"
+    return ERROR_TITLES.get(http_status(error), "Invalid request")
+
+
+def _handle_routing_error(request: Request, error: Exception) -> Response:
+    """Respond to an unknown path or an unsupported method."""
     assert isinstance(error, HTTPException)
     if api.PREFIX in request.url.path:
         return api.problem_response(error.status_code, error.detail)
     return PlainTextResponse(error.detail, error.status_code, error.headers)
 
 
-def _failed(request: Request, error: Exception) -> Response:
-    """Nobody can say who makes the request, usually because the store does not answer. Strangers are not told why."""
+def _handle_authentication_error(request: Request, error: Exception) -> Response:
+    """Respond to an error during authentication, usually an unavailable store."""
+    # The cause goes only to the log, because the client is not authenticated.
     assert isinstance(error, ActorJobsError)
-    logger.error("cannot tell who makes a request: %s", error)
-    words = "cannot tell who you are at the moment: try again later. The log of the server says why"
-    return api.problem_response(503, words) if api.PREFIX in request.url.path else PlainTextResponse(words, 503)
+    logger.error("Cannot authenticate a request: %s", error)
+    message = "Authentication is temporarily unavailable. Try again later, or see the server log for the cause."
+    return api.problem_response(503, message) if api.PREFIX in request.url.path else PlainTextResponse(message, 503)
 
 
-def _aborted(request: Request, _error: Exception) -> Response:
-    """The client has hung up before its body was whole. Without this, the server logs a traceback."""
-    logger.warning("a request to %a was aborted before its end: nothing was done", request.url.path[:200])
-    return PlainTextResponse("the request was aborted", 400)
+def _handle_disconnect(request: Request, _error: Exception) -> Response:
+    """Log a warning instead of a traceback when a client disconnects mid-request."""
+    logger.warning("Request to %a was aborted before its body was complete. Nothing changed.", request.url.path[:200])
+    return PlainTextResponse("The request was aborted.", 400)
 
 
-def _joined(root: str, path: str) -> str:
+def _join_path(root: str, path: str) -> str:
     return root + path
 
 
 @cache
-def _templates() -> Environment:
-    """Everything that pages show is text, never markup."""
+def _load_templates() -> Environment:
+    """Create the Jinja environment. Autoescaping keeps run data from becoming markup."""
     loader = FileSystemLoader(DIRECTORY / "templates")
     environment = Environment(loader=loader, autoescape=True, undefined=StrictUndefined, trim_blocks=True)
     filters: dict[str, Any] = environment.filters
-    for shown in (format_duration, text.count, text.plural, text.spelled, text.marked):
-        filters[shown.__name__] = shown
-    filters["json"], filters["json_line"] = text.json_text, text.json_line
-    filters["ago"], filters["clock"], filters["moment"] = _ago, _clock, _moment
-    names: dict[str, Any] = environment.globals
-    names["term"] = term
+    filters.update(
+        ago=_ago_filter,
+        clock=_clock_filter,
+        count=formatting.format_count,
+        duration=format_duration,
+        highlight=formatting.highlight,
+        json=formatting.format_json,
+        json_line=formatting.format_json_line,
+        plural=formatting.plural,
+        timestamp=_timestamp_filter,
+    )
+    template_globals: dict[str, Any] = environment.globals
+    template_globals["term"] = format_term
     return environment
 
 
 @pass_context
-def _ago(page: Context, at: datetime | None) -> str:
-    return text.ago(at, page["now"])
+def _ago_filter(context: Context, at: datetime | None) -> str:
+    return formatting.format_relative_time(at, context["now"])
 
 
 @pass_context
-def _clock(page: Context, at: datetime, short: bool = False) -> str:
-    return text.clock(at, page["now"], page["zone"], short=short)
+def _clock_filter(context: Context, at: datetime, short: bool = False) -> str:
+    return formatting.format_clock(at, context["now"], context["zone"], short=short)
 
 
 @pass_context
-def _moment(page: Context, at: datetime) -> str:
-    return text.moment(at, page["zone"])
+def _timestamp_filter(context: Context, at: datetime) -> str:
+    return formatting.format_timestamp(at, context["zone"])

@@ -1,4 +1,4 @@
-"""Changes of many runs, which go on in the background while pages show their progress."""
+"""Run bulk operations in the background and record their progress."""
 
 from __future__ import annotations
 
@@ -8,59 +8,68 @@ from contextlib import suppress
 from typing import Final, TypeAlias
 
 from actorjobs._runtime import BulkResult, Runtime
-from actorjobs._tasks import start_task, uncanceled
+from actorjobs._support.text import plural
+from actorjobs._tasks import guard_cancellation, start_task
 from actorjobs.errors import ActorJobsError
 from actorjobs.web._auth.scope import Scope
 
-TELL_SECONDS: Final = 1.0
+PROGRESS_INTERVAL: Final = 1.0
 
 Work: TypeAlias = Callable[[Callable[[int, int], object]], Awaitable[BulkResult]]
-"""Changes the runs, and calls the function it is given with how many so far, and of how many."""
+"""A function that changes runs and reports `(processed, total)` to a callback."""
 
 
 class Operations:
-    """Those that this process works on. The store has the record of them all, so that every process can show and stop
-    them."""
+    """The bulk operations that are running in this process.
+
+    Every operation is recorded in the store, so any process can show or stop it.
+    """
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._tasks = set[asyncio.Task[None]]()
+        self._tasks: set[asyncio.Task[None]] = set()
 
-    async def start(self, act: str, target: str, scope: Scope, work: Work) -> int:
-        """Begin. Returns its id for `store.operations`."""
-        operation_id = await self._runtime.store.operations.begin(act, target, scope=repr(scope))
+    async def start(self, action: str, target: str, scope: Scope, work: Work) -> int:
+        """Start an operation and return its ID in `store.operations`."""
+        operation_id = await self._runtime.store.operations.begin(action, target, scope=repr(scope))
         task = start_task(self._run(operation_id, work))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return operation_id
 
     async def _run(self, operation_id: int, work: Work) -> None:
-        record, processed, total, stopped_by = self._runtime.store.operations, 0, 0, None
+        operations = self._runtime.store.operations
+        processed = 0
+        total = 0
+        stopped_by = None
 
-        def progress(done: int, of: int) -> None:
+        def on_progress(new_processed: int, new_total: int) -> None:
             nonlocal processed, total
-            processed, total = done, of
+            processed = new_processed
+            total = new_total
 
         async def perform() -> BulkResult:
-            return await uncanceled(work(progress))
+            return await guard_cancellation(work(on_progress))
 
-        working = start_task(perform())
+        task = start_task(perform())
         try:
-            while not (await asyncio.wait({working}, timeout=TELL_SECONDS))[0]:
-                with suppress(ActorJobsError):  # the store may answer the next time
-                    stopped_by = await record.report_progress(operation_id, processed, total)
-                if stopped_by is not None and not working.cancelling():
-                    working.cancel()
-        finally:  # if this process ends, the record shows it by its silence
-            working.cancel()
-        result, problem = BulkResult(matched=processed, done=processed), None
-        if working.cancelled():
-            problem = f"stopped by {stopped_by} after {processed:,} of {total:,} runs"
-        elif (error := working.exception()) is not None:
-            problem = f"{type(error).__name__}: {error}"
+            while not (await asyncio.wait({task}, timeout=PROGRESS_INTERVAL))[0]:
+                with suppress(ActorJobsError):  # The store may be available again for the next report.
+                    stopped_by = await operations.report_progress(operation_id, processed, total)
+                if stopped_by is not None and not task.cancelling():
+                    task.cancel()
+        finally:
+            # Nothing is recorded on shutdown. Readers detect that the progress reports have stopped.
+            task.cancel()
+        result = BulkResult(matched=processed, done=processed)
+        message = None
+        if task.cancelled():
+            message = f"stopped by {stopped_by} after {processed:,} of {plural(total, 'run', '{:,}'.format)}"
+        elif (error := task.exception()) is not None:
+            message = f"{type(error).__name__}: {error}"
         else:
-            result = working.result()
+            result = task.result()
             total = result.matched
-        told = {"runs": result.done, "processed": result.matched, "total": total, "skipped": result.skipped}
-        with suppress(ActorJobsError):  # the runtime may be closed by now
-            await record.finish(operation_id, **told, failed=result.failed, error=problem)
+        counts = {"runs": result.done, "processed": result.matched, "total": total, "skipped": result.skipped}
+        with suppress(ActorJobsError):  # The runtime may be closed by now.
+            await operations.finish(operation_id, **counts, failed=result.failed, error=message)

@@ -1,4 +1,4 @@
-"""Answers that all pages share for a while, so that many open pages ask the store as often as one."""
+"""Cache query results so that many open pages cost the store no more than one page."""
 
 from __future__ import annotations
 
@@ -12,72 +12,81 @@ from actorjobs._tasks import start_task
 
 T = TypeVar("T")
 
-FRESH_SECONDS, RECENT_SECONDS = 2.0, 15.0
-REST_FACTOR: Final = 10.0
-"""An answer that took a second is good for ten: where very many runs wait, counting them takes a second."""
+FRESH_SECONDS: Final = 2.0
+RECENT_SECONDS: Final = 15.0
+MIN_TTL_FACTOR: Final = 10.0
+"""The minimum lifetime of a result, as a multiple of the query's duration.
+
+This bounds the load from slow queries, such as counting a very large backlog.
+"""
 SLOW_SECONDS: Final = 0.1
-"""Nobody waits for an answer that takes longer, except for the first one: the last one is shown meanwhile."""
-MOST_SHARED: Final = 1000
+"""If a query takes this long, its previous result is served during a refresh."""
+MAX_ENTRIES: Final = 1000
 
 
 @dataclass(slots=True)
-class _Answer:
+class _Entry:
     task: asyncio.Task[Any]
-    asked_at: float
-    before: _Answer | None
-    took: float = 0.0
-    is_outdated: bool = False
+    started_at: float
+    previous: _Entry | None
+    duration: float = 0.0
+    is_invalidated: bool = False
 
-    def is_old(self, seconds: float) -> bool:
-        age = time.monotonic() - self.asked_at
-        return age >= REST_FACTOR * self.took and (self.is_outdated or age >= seconds)
+    def is_expired(self, ttl: float) -> bool:
+        age = time.monotonic() - self.started_at
+        return age >= MIN_TTL_FACTOR * self.duration and (self.is_invalidated or age >= ttl)
 
 
 class QueryCache:
-    """The answers by name."""
+    """A cache of query results. Concurrent requests for a key share one query."""
 
     def __init__(self) -> None:
-        self._fresh: dict[str, _Answer] = {}
-        self._recent: dict[str, _Answer] = {}
+        self._fresh: dict[str, _Entry] = {}
+        self._recent: dict[str, _Entry] = {}
 
     def invalidate_all(self) -> None:
-        """Ask anew for what has to be up to date: somebody has changed something here, and wants to see it."""
+        """Drop all `fresh` results, so that users see their own changes immediately."""
         self._fresh.clear()
 
     def invalidate_fresh(self) -> None:
-        """Ask anew for what is quick to answer: something has happened in the store."""
-        for answer in self._fresh.values():
-            answer.is_outdated = True
+        """Expire the `fresh` results after a change in the store.
 
-    async def fresh(self, name: str, ask: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """An answer that is up to date when a page is told of a change."""
-        return await _shared(self._fresh, name, FRESH_SECONDS, ask)
+        Slow results still live for the minimum time set by `MIN_TTL_FACTOR`.
+        """
+        for entry in self._fresh.values():
+            entry.is_invalidated = True
 
-    async def recent(self, name: str, ask: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """An answer that takes longer, and may be a quarter of a minute old."""
-        return await _shared(self._recent, name, RECENT_SECONDS, ask)
+    async def fresh(self, key: str, load: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Return a result that is cached for 2 seconds or until the store changes."""
+        return await _get_or_load(self._fresh, key, FRESH_SECONDS, load)
+
+    async def recent(self, key: str, load: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Return the result of an expensive query, cached for 15 seconds."""
+        return await _get_or_load(self._recent, key, RECENT_SECONDS, load)
 
 
-async def _shared(
-    answers: dict[str, _Answer], name: str, seconds: float, ask: Callable[[], Coroutine[Any, Any, T]]
+async def _get_or_load(
+    entries: dict[str, _Entry], key: str, ttl: float, load: Callable[[], Coroutine[Any, Any, T]]
 ) -> T:
-    known = answers.get(name)
-    if known is None or (known.task.done() and (known.task.exception() is not None or known.is_old(seconds))):
-        if len(answers) >= MOST_SHARED:
-            answers.clear()
-        is_good = known is not None and known.task.exception() is None
-        known = answers[name] = _ask(ask, known if is_good else None)
-    if not known.task.done() and known.before is not None and known.before.took >= SLOW_SECONDS:
-        known = known.before
-    answer: T = await asyncio.shield(known.task)
-    return answer
+    entry = entries.get(key)
+    if entry is None or (entry.task.done() and (entry.task.exception() is not None or entry.is_expired(ttl))):
+        if len(entries) >= MAX_ENTRIES:
+            entries.clear()
+        has_result = entry is not None and entry.task.exception() is None
+        entry = _start_load(load, entry if has_result else None)
+        entries[key] = entry
+    if not entry.task.done() and entry.previous is not None and entry.previous.duration >= SLOW_SECONDS:
+        entry = entry.previous
+    result: T = await asyncio.shield(entry.task)
+    return result
 
 
-def _ask(ask: Callable[[], Coroutine[Any, Any, T]], before: _Answer | None) -> _Answer:
-    async def timed() -> T:
-        answer = await ask()
-        new.took, new.before = time.monotonic() - new.asked_at, None
-        return answer
+def _start_load(load: Callable[[], Coroutine[Any, Any, T]], previous: _Entry | None) -> _Entry:
+    async def load_and_time() -> T:
+        result = await load()
+        entry.duration = time.monotonic() - entry.started_at
+        entry.previous = None
+        return result
 
-    new = _Answer(start_task(timed()), time.monotonic(), before)
-    return new
+    entry = _Entry(start_task(load_and_time()), time.monotonic(), previous)
+    return entry

@@ -30,13 +30,13 @@ from actorjobs.errors import (
 from actorjobs.web._auth.scope import Scope
 from actorjobs.web._cache import QueryCache
 
-MOST_BATCHES: Final = 100
+MAX_BATCHES: Final = 100
 
 
 class Queries:
     """Store queries on behalf of one user. Most results are cached across requests.
 
-    Runs are returned unredacted: pass them through a `Redactor` before showing them.
+    Runs are returned unredacted: pass them through a `UserRedactor` before showing them.
     """
 
     def __init__(self, runtime: Runtime, cache: QueryCache, scope: Scope) -> None:
@@ -47,13 +47,13 @@ class Queries:
     async def now(self) -> datetime:
         """Return the store's time, or the host's time if the store is unavailable."""
 
-        async def ahead() -> timedelta:
+        async def measure_offset() -> timedelta:
             return await self._runtime.store.now() - datetime.now(UTC)
 
-        apart = timedelta()
+        offset = timedelta()
         with suppress(ActorJobsError):
-            apart = await self._cache.recent("clock", ahead)
-        return datetime.now(UTC) + apart
+            offset = await self._cache.recent("clock", measure_offset)
+        return datetime.now(UTC) + offset
 
     async def backlog(self) -> Backlog:
         """Return the backlog of each queue."""
@@ -65,40 +65,43 @@ class Queries:
 
     async def schedules(self) -> Sequence[ScheduleInfo]:
         """Return the schedules in the user's scope."""
-        return [*filter(self._scope.contains, await self._cache.fresh("schedules", self._runtime.schedules.list))]
+        return list(filter(self._scope.contains, await self._cache.fresh("schedules", self._runtime.schedules.list)))
 
     async def batches(self) -> Sequence[BatchInfo]:
         """Return the newest batches."""
-        return await self._cache.fresh("batches", partial(self._runtime.batches.list, limit=MOST_BATCHES))
+        return await self._cache.fresh("batches", partial(self._runtime.batches.list, limit=MAX_BATCHES))
 
     async def errors(self) -> Sequence[ErrorGroup]:
         """Return the error groups in the user's scope, with unredacted messages."""
         scope = self._scope
         return await self._cache.fresh(f"errors {scope}", partial(self._runtime.errors.list, **scope.restrict()))
 
-    async def last_day(self) -> Sequence[AttemptStats]:
+    async def last_day_stats(self) -> Sequence[AttemptStats]:
         """Return the last day's attempt counts by hour, queue and job."""
 
-        async def ask() -> Sequence[AttemptStats]:
+        async def load() -> Sequence[AttemptStats]:
             store = self._runtime.store
             return await store.statistics.since(await store.now() - timedelta(days=1), HOUR)
 
-        return await self._cache.recent("day", ask)
+        return await self._cache.recent("day", load)
 
     async def workers(self) -> Sequence[WorkerInfo]:
         """Return all workers. The result may be up to 15 seconds old."""
 
-        async def ask() -> Sequence[WorkerInfo]:
+        async def load() -> Sequence[WorkerInfo]:
             return await load_workers(self._runtime.store, await self._runtime.store.now())
 
-        return await self._cache.recent("workers", ask)
+        return await self._cache.recent("workers", load)
 
-    async def names(self) -> JobLabels:
+    async def job_labels(self) -> JobLabels:
         """Return the titles and display fields of the jobs."""
         return JobLabels(self._runtime, await self.workers())
 
     async def run(self, run_id: str) -> Run:
         """Fetch a run by its ID, or by the last twelve characters of its ID.
+
+        Returns:
+            The run.
 
         Raises:
             RunNotFound: The run does not exist or is outside the user's scope. The
@@ -109,12 +112,12 @@ class Queries:
             run = await runs.get(await runs.find(run_id) if len(run_id) >= UNIQUE_SUFFIX_LENGTH else run_id)
             if self._scope.contains(run):
                 return run
-        raise RunNotFound(f"there is no run {run_id[:64]!r}")
+        raise RunNotFound(f"Run {run_id[:64]!r} does not exist.")
 
     async def operation(self, operation_id: int) -> Operation:
-        """Fetch a bulk operation. A scoped user finds only operations of the same scope."""
+        """Fetch a bulk operation. Scoped users see only operations with their exact scope."""
         scope = self._scope
-        found = await self._runtime.store.operations.get(operation_id)
-        if found is None or not (scope.is_unrestricted or found.scope == repr(scope)):
-            raise RunNotFound(f"there is no operation {operation_id}")
-        return found
+        operation = await self._runtime.store.operations.get(operation_id)
+        if operation is None or not (scope.is_unrestricted or operation.scope == repr(scope)):
+            raise RunNotFound(f"Operation {operation_id} does not exist.")
+        return operation

@@ -23,10 +23,10 @@ from actorjobs.errors import (
     UnknownSchedule,
 )
 
-LARGEST_BODY: Final = 2_000_000
-MOST_FIELDS: Final = 2000
-LONGEST_NUMBER: Final = 16
-STATUS: Final[Mapping[type[ActorJobsError], int]] = {
+MAX_BODY_BYTES: Final = 2_000_000
+MAX_FORM_FIELDS: Final = 2000
+MAX_DIGITS: Final = 15
+ERROR_STATUSES: Final[Mapping[type[ActorJobsError], int]] = {
     RunNotFound: 404,
     UnknownJob: 404,
     UnknownQueue: 404,
@@ -38,7 +38,7 @@ STATUS: Final[Mapping[type[ActorJobsError], int]] = {
     StoreUnavailable: 503,
     NoRuntime: 503,
 }
-"""The answers to errors. All others are of the request's making."""
+"""The HTTP status per error class. Any other error is a client error (422)."""
 
 
 class TooLarge(InvalidOption):
@@ -49,60 +49,69 @@ def http_status(error: ActorJobsError) -> int:
     """Return the HTTP status for an error."""
     if isinstance(error, TooLarge):
         return 413
-    return next((status for kind, status in STATUS.items() if isinstance(error, kind)), 422)
+    return next((status for error_class, status in ERROR_STATUSES.items() if isinstance(error, error_class)), 422)
 
 
-def safe_redirect_path(request: Request, given: str | None) -> str | None:
-    """Return `given` if it is a path within this dashboard, otherwise `None`."""
+def safe_redirect_path(request: Request, path: str | None) -> str | None:
+    """Return `path` if it is within this dashboard, otherwise `None`."""
     root = request.scope.get("root_path", "")
-    is_own = given is not None and given.startswith(f"{root}/") and not given.startswith("//") and "\\" not in given
-    return given if is_own else None
+    is_local = path is not None and path.startswith(f"{root}/") and not path.startswith("//") and "\\" not in path
+    return path if is_local else None
 
 
 async def read_body(request: Request) -> bytes:
     """Read the request body.
 
+    Returns:
+        The complete body.
+
     Raises:
-        TooLarge: The declared or actual size exceeds `LARGEST_BODY`.
+        TooLarge: The declared or actual size exceeds `MAX_BODY_BYTES`.
     """
-    too_large = TooLarge(f"a request has at most {LARGEST_BODY:,} bytes")
-    announced = request.headers.get("content-length", "").lstrip("0")
-    if announced.isdecimal() and (len(announced) >= LONGEST_NUMBER or int(announced) > LARGEST_BODY):
+    too_large = TooLarge(f"The request body must not exceed {MAX_BODY_BYTES:,} bytes.")
+    declared = request.headers.get("content-length", "").lstrip("0")
+    if declared.isdecimal() and (len(declared) > MAX_DIGITS or int(declared) > MAX_BODY_BYTES):
         raise too_large
-    parts: list[bytes] = []
+    chunks: list[bytes] = []
     size = 0
-    async for part in request.stream():
-        parts.append(part)
-        size += len(part)
-        if size > LARGEST_BODY:
+    async for chunk in request.stream():
+        chunks.append(chunk)
+        size += len(chunk)
+        if size > MAX_BODY_BYTES:
             raise too_large
-    return b"".join(parts)
+    return b"".join(chunks)
 
 
 async def read_form(request: Request) -> Mapping[str, Sequence[str]]:
     """Parse a URL-encoded form.
+
+    Returns:
+        The values of each field, by name.
 
     Raises:
         TooLarge: The form is too large or has too many fields.
     """
     text = (await read_body(request)).decode(errors="replace")
     try:
-        return parse_qs(text, keep_blank_values=True, max_num_fields=MOST_FIELDS)
+        return parse_qs(text, keep_blank_values=True, max_num_fields=MAX_FORM_FIELDS)
     except ValueError:
-        raise TooLarge(f"a form has at most {MOST_FIELDS:,} fields") from None
+        raise TooLarge(f"A form must not have more than {MAX_FORM_FIELDS:,} fields.") from None
 
 
 def parse_int(text: str) -> int:
     """Parse a non-negative integer from a form or a URL.
 
+    Returns:
+        The integer.
+
     Raises:
         InvalidOption: The text is not such an integer, or is too long.
     """
-    if not (text.isascii() and text.isdigit() and len(text) < LONGEST_NUMBER):
-        raise InvalidOption(f"{text[:20]!r} is not a whole number that can be meant here")
+    if not (text.isascii() and text.isdigit() and len(text) <= MAX_DIGITS):
+        raise InvalidOption(f"Expected a non-negative integer of at most {MAX_DIGITS} digits, got {text[:20]!r}.")
     return int(text)
 
 
-def first(form: Mapping[str, Sequence[str]], name: str) -> str | None:
+def form_value(form: Mapping[str, Sequence[str]], name: str) -> str | None:
     """Return the first non-blank value of a field, or `None`."""
     return next((value for value in form.get(name, ()) if value.strip()), None)

@@ -1,4 +1,4 @@
-"""Tells open pages that something has changed. They then ask for themselves again, as any request does."""
+"""Notify open pages of changes, so that they reload through ordinary requests."""
 
 from __future__ import annotations
 
@@ -12,48 +12,58 @@ from actorjobs._runtime import Runtime
 from actorjobs.errors import ActorJobsError
 
 POLL_INTERVAL: Final = 1.0
-BLIND_SECONDS: Final = 3.0
-LONGEST_STREAM_SECONDS: Final = 10.0
-"""Then the browser connects again. A server that stops may wait for this."""
+RESTRICTED_EVENT_INTERVAL: Final = 3.0
+"""The fixed interval between events for a user with a restricted scope."""
+MAX_STREAM_SECONDS: Final = 10.0
+"""The lifetime of a stream, after which the browser reconnects.
+
+A server may wait this long for open streams during a graceful shutdown.
+"""
 
 
-async def _by_the_clock() -> str:
-    return str(time.monotonic() // BLIND_SECONDS)
+async def _clock_token() -> str:
+    return str(time.monotonic() // RESTRICTED_EVENT_INTERVAL)
 
 
 class ChangeFeed:
-    """One look a second for all open pages together. Without pages it looks at nothing."""
+    """A change poller that all open pages share.
+
+    It polls the store at most once per second, and only while a page is connected.
+    """
 
     def __init__(self, runtime: Runtime, on_change: Callable[[], object]) -> None:
-        """`on_change()` is called before any page is told."""
+        """Create a feed that calls `on_change` before it notifies any page."""
         self._runtime = runtime
         self._on_change = on_change
-        self._latest = ""
-        self._looked_at = 0.0
-        self._looking = asyncio.Lock()
+        self._latest_token = ""
+        self._polled_at = 0.0
+        self._lock = asyncio.Lock()
         self.is_closed = False
-        """Set it to end all streams within a second."""
+        """Whether the feed is closed. Setting this ends all streams within a second."""
 
     async def stream(self, *, restricted: bool = False) -> AsyncGenerator[bytes]:
-        """Server-sent events: `changed`, and comments that keep the connection open. One that `restricted` says
-        `changed` every few seconds, whatever happens: it must not tell when the runs of others change."""
-        look = _by_the_clock if restricted else self._look
-        until = time.monotonic() + LONGEST_STREAM_SECONDS
-        seen = await look()
-        yield b"retry: 500\n: connected\n\n"
-        while time.monotonic() < until and not self.is_closed:
-            await asyncio.sleep(POLL_INTERVAL)
-            now = await look()
-            yield b": nothing new\n\n" if now == seen else b"event: changed\ndata: \n\n"
-            seen = now
+        """Yield server-sent `changed` events and keep-alive comments.
 
-    async def _look(self) -> str:
-        async with self._looking:
-            if time.monotonic() - self._looked_at >= POLL_INTERVAL:
-                with suppress(ActorJobsError):  # the pages say what is wrong
-                    found = await self._runtime.store.runs.change_token()
-                    if found != self._latest:
+        A restricted stream sends `changed` at a fixed interval, so that it does not
+        reveal when runs outside the user's scope change.
+        """
+        poll = _clock_token if restricted else self._poll
+        deadline = time.monotonic() + MAX_STREAM_SECONDS
+        previous = await poll()
+        yield b"retry: 500\n: connected\n\n"
+        while time.monotonic() < deadline and not self.is_closed:
+            await asyncio.sleep(POLL_INTERVAL)
+            current = await poll()
+            yield b": nothing new\n\n" if current == previous else b"event: changed\ndata: \n\n"
+            previous = current
+
+    async def _poll(self) -> str:
+        async with self._lock:
+            if time.monotonic() - self._polled_at >= POLL_INTERVAL:
+                with suppress(ActorJobsError):  # The pages report store errors themselves.
+                    token = await self._runtime.store.runs.change_token()
+                    if token != self._latest_token:
                         self._on_change()
-                    self._latest = found
-                self._looked_at = time.monotonic()
-            return self._latest
+                    self._latest_token = token
+                self._polled_at = time.monotonic()
+            return self._latest_token

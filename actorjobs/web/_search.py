@@ -1,4 +1,4 @@
-"""The language of the filters: `state:dead_lettered queue:mail payload.order.id:1042 since:2h "some text"`."""
+"""Parse run searches, such as `state:dead_lettered payload.order.id:1042 "some text"`."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Any, Final
 from actorjobs._admin.filters import has_criteria, parse_time, resolve_filter
 from actorjobs._model.run import is_run_id
 from actorjobs._store.records import ErrorGroup, RunCounts
-from actorjobs._store.search.error_groups import MOST_GROUPS
-from actorjobs._store.search.terms import Term, check_length, parse_terms, parse_words
+from actorjobs._store.search.error_groups import MAX_GROUPS
+from actorjobs._store.search.terms import Term, check_length, parse_search_terms, parse_terms
 from actorjobs._support.text import closest_match
 from actorjobs.errors import InvalidOption
 from actorjobs.web._auth.permissions import User, require
@@ -21,7 +21,7 @@ from actorjobs.web._state import AppState
 
 FIRST_SEARCH_SECONDS: Final = 0.1
 """The time limit for the first page of a search. Later pages may take longer."""
-WORDS: Final = {
+FILTERS: Final = {
     "state": "state",
     "job": "job",
     "queue": "queue",
@@ -32,27 +32,27 @@ WORDS: Final = {
     "key": "idempotency_key",
     "since": "since",
     "until": "until",
-    "ended": "ended_since",
+    "finished": "finished_since",
     "parent": "parent",
     "batch": "batch",
     "replayed": "replayed",
 }
-AS_PEOPLE_SAY: Final = {"failed": "dead_lettered", "dead": "dead_lettered", "waiting": "queued"}
-"""States by other names."""
-_TIMES: Final = ("since", "until", "ended")
-_PAYLOAD: Final = "payload."
-_QUOTES: Final = str.maketrans(dict.fromkeys("\u201c\u201d\u201e", '"'))
-"""Phones write these instead of the plain ones."""
+"""The `runs.list` criterion for each filter name."""
+STATE_ALIASES: Final = {"failed": "dead_lettered", "dead": "dead_lettered", "waiting": "queued"}
+_TIME_FILTERS: Final = ("since", "until", "finished")
+_PAYLOAD_PREFIX: Final = "payload."
+_SMART_QUOTES: Final = str.maketrans(dict.fromkeys("\u201c\u201d\u201e", '"'))
+"""The typographic quotes that phone keyboards substitute for straight quotes."""
 _NUMBER_SIGN = re.compile(r"^#(?=\d)")
-_GROUP = re.compile(r"[0-9a-f]{16}")
+_ERROR_GROUP_ID = re.compile(r"[0-9a-f]{16}")
 
 
 class RunSearch:
-    """The searches of one user, restricted so that their results cannot leak secrets."""
+    """A search helper for one user, restricted so that results cannot leak secrets."""
 
-    def __init__(self, site: AppState, data: Queries, redactor: UserRedactor, user: User) -> None:
-        self._runtime = site.runtime
-        self._masks = site.redactors
+    def __init__(self, state: AppState, data: Queries, redactor: UserRedactor, user: User) -> None:
+        self._runtime = state.runtime
+        self._redactors = state.redactors
         self._data = data
         self._redactor = redactor
         self._user = user
@@ -60,28 +60,32 @@ class RunSearch:
     async def criteria(self, text: str) -> dict[str, Any]:
         """Parse a search into criteria within the user's scope.
 
+        Returns:
+            Keyword arguments for `runs.list`.
+
         Raises:
             InvalidOption: The search is invalid.
             PolicyDenied: The search reads payloads, which the user may not see.
         """
-        criteria = await criteria_of(text, self._data.errors)
+        criteria = await _resolve_criteria(text, self._data.errors)
         if "payload" in criteria or "search" in criteria:
             require(self._user, "payloads")
         await self._check_searchable(criteria.get("payload", ()))
         return self._user.scope.restrict(**criteria)
 
     async def counts(self, text: str) -> RunCounts:
-        """Count the newest matching runs by state, queue, job and tenant.
-
-        Text and payload terms are ignored, since the counts would reveal whether a
-        secret matches.
-        """
+        """Count the newest matching runs by state, queue, job and tenant."""
+        # Text and payload terms are ignored, since the counts would reveal whether a
+        # secret matches.
         criteria = await self.criteria(text)
-        told = {name: value for name, value in criteria.items() if name not in ("search", "payload")}
-        return await self._runtime.runs.counts(**told, search_seconds=FIRST_SEARCH_SECONDS)
+        public_criteria = {name: value for name, value in criteria.items() if name not in ("search", "payload")}
+        return await self._runtime.runs.counts(**public_criteria, search_seconds=FIRST_SEARCH_SECONDS)
 
-    async def criteria_for_change(self, text: str, *, everything: bool) -> dict[str, Any]:
+    async def bulk_criteria(self, text: str, *, everything: bool) -> dict[str, Any]:
         """Parse a search into the criteria of a bulk operation.
+
+        Returns:
+            The criteria that select the runs.
 
         Raises:
             InvalidOption: The search is empty and `everything` is false, or it has
@@ -89,42 +93,52 @@ class RunSearch:
         """
         criteria = await self.criteria(text)
         if "search" in criteria:
-            criteria = await self._placed(criteria)
-        if any(value[:1] in ("{", "[") for value in criteria.get("payload", {}).values()):  # a secret may be in there
-            raise InvalidOption("single values choose the runs to change, not objects and lists: payload.order.id:1042")
+            criteria = await self._resolve_field_terms(criteria)
+        # An object or a list can contain a secret.
+        if any(value[:1] in ("{", "[") for value in criteria.get("payload", {}).values()):
+            raise InvalidOption(
+                "A bulk action cannot match objects or lists. Match a single value, such as payload.order.id:1042."
+            )
         if "payload" in criteria:
-            criteria["jobs"] = self._masks.visible_jobs  # as in the list of what the search finds
+            criteria["jobs"] = self._redactors.visible_jobs  # The search results are limited to the same jobs.
             criteria = self._user.scope.restrict(**criteria)
         # The scope does not count as a criterion: an empty search selects every run in it.
         if not everything and not has_criteria(resolve_filter(None, parse_search(text))):
             raise InvalidOption(
-                "the search is empty, so this would be done to every run: search for some, like job:mail, or say that "
-                "you mean all of them with everything=true"
+                "An empty search would apply this action to every run. Enter a search, such as job:mail, or set "
+                "everything=true to confirm."
             )
         return criteria
 
-    async def _placed(self, criteria: dict[str, Any]) -> dict[str, Any]:
+    async def _resolve_field_terms(self, criteria: dict[str, Any]) -> dict[str, Any]:
         """Replace each field term with the field's exact payload path.
 
         The path is taken from the newest redacted runs, since a field of the same
         name elsewhere may be secret.
+
+        Returns:
+            The criteria with exact paths.
+
+        Raises:
+            InvalidOption: A term is free text, matches no payload field, or is
+                ambiguous.
         """
-        fields = parse_words(criteria["search"])
+        fields = parse_search_terms(criteria["search"])
         if any(not field.is_field for field in fields):
-            raise InvalidOption("words alone cannot choose the runs to change: name a field, like order_id:1042")
-        runs = await self._redactor.redact(await self._runtime.runs.list(**criteria), found_by=criteria)
+            raise InvalidOption("A bulk action cannot use a free-text search. Name a field, such as order_id:1042.")
+        runs = await self._redactor.redact(await self._runtime.runs.list(**criteria), matched_by=criteria)
         payload = dict(criteria.get("payload", {}))
         for field in fields:
-            places = {place for run in runs for place in find_paths(field, run.payload)}
-            if runs and not places:
+            paths = {path for run in runs for path in find_paths(field, run.payload)}
+            if runs and not paths:
                 raise InvalidOption(
-                    f"words alone cannot choose the runs to change, and {field.text} is no field of their payloads. If "
-                    f"it is a job, write job:{field.text}"
+                    f"A bulk action cannot use a free-text search, and {field.text} does not match a payload field. "
+                    f"If it is a job name, write job:{field.text}."
                 )
-            if len(places) > 1:
-                some = " or ".join(f"payload.{place}:{field.value}" for place in sorted(places)[:3])
-                raise InvalidOption(f"{field.name} is at several places in payloads: say which one, like {some}")
-            payload[places.pop() if places else field.name] = field.value
+            if len(paths) > 1:
+                examples = " or ".join(f"payload.{path}:{field.value}" for path in sorted(paths)[:3])
+                raise InvalidOption(f"The field {field.name} is ambiguous. Use its full path, such as {examples}.")
+            payload[paths.pop() if paths else field.name] = field.value
         await self._check_searchable(payload)
         return {name: value for name, value in criteria.items() if name != "search"} | {"payload": payload}
 
@@ -134,101 +148,114 @@ class RunSearch:
 
 
 def parse_search(text: str) -> dict[str, Any]:
-    """The criteria of `runs.list`. What is no filter is a word for its `search`. `InvalidOption` for what cannot be
-    meant."""
+    """Parse a search into criteria.
+
+    Terms that are not filters go into the free-text `search` criterion.
+
+    Returns:
+        Keyword arguments for `runs.list`.
+
+    Raises:
+        InvalidOption: The search is invalid.
+    """
     check_length(text)
     if "\0" in text:
-        raise InvalidOption("a search has no NUL characters")
+        raise InvalidOption("A search must not contain NUL characters.")
     criteria: dict[str, Any] = {}
     payload: dict[str, str] = {}
-    words: list[str] = []
-    terms = parse_terms(text.translate(_QUOTES))
-    named = Counter(term.name for term in terms if _is_filter(term))
-    if twice := next((name for name, number in named.items() if number > 1), None):
-        hint = ": for several states, write state:dead_lettered,canceled" if twice == "state" else ""
-        raise InvalidOption(f"{twice} is there twice{hint}")
+    free_text: list[str] = []
+    terms = parse_terms(text.translate(_SMART_QUOTES))
+    filter_counts = Counter(term.name for term in terms if _is_filter(term))
+    repeated = next((name for name, count in filter_counts.items() if count > 1), None)
+    if repeated:
+        hint = " To match several states, write state:dead_lettered,canceled." if repeated == "state" else ""
+        raise InvalidOption(f"The filter {repeated} appears more than once.{hint}")
     for term in terms:
-        if term.name in WORDS:
-            criteria[WORDS[term.name]] = _value(term)
+        if term.name in FILTERS:
+            criteria[FILTERS[term.name]] = _parse_filter_value(term)
         elif _is_filter(term):
-            payload[term.name.removeprefix(_PAYLOAD)] = term.value
+            payload[term.name.removeprefix(_PAYLOAD_PREFIX)] = term.value
         elif term.text:
-            words.append(_NUMBER_SIGN.sub("", term.written))
+            free_text.append(_NUMBER_SIGN.sub("", term.written))
     if payload:
         criteria["payload"] = payload
-    if words:
-        criteria["search"] = " ".join(words)
+    if free_text:
+        criteria["search"] = " ".join(free_text)
     return criteria
 
 
 def _is_filter(term: Term) -> bool:
-    return term.name in WORDS or (term.name.startswith(_PAYLOAD) and term.name != _PAYLOAD)
+    return term.name in FILTERS or (term.name.startswith(_PAYLOAD_PREFIX) and term.name != _PAYLOAD_PREFIX)
 
 
-def notes(text: str) -> list[str]:
-    """What to say of a search that has found nothing: for each name that is no filter, how it was understood."""
-    return [_note(term) for term in parse_terms(text) if term.name and not _is_filter(term)]
+def explain_unknown_filters(text: str) -> list[str]:
+    """Explain how each `name:value` term that is not a filter was interpreted."""
+    return [_explain_term(term) for term in parse_terms(text) if term.name and not _is_filter(term)]
 
 
-def _note(term: Term) -> str:
+def _explain_term(term: Term) -> str:
     if not term.is_field:
         return (
-            f"no filter is called {term.name}, so {term.text} was looked for as text. A field within others is written "
-            f"payload.{term.text}"
+            f"There is no filter named {term.name}, so {term.text} was treated as text. "
+            f"To match a nested field, write payload.{term.text}."
         )
-    similar = closest_match(term.name, WORDS)
-    hint = f". Did you mean {similar}:{term.value}?" if similar else ""
-    return f"no filter is called {term.name}, so it was looked for as a field of payloads{hint}"
+    suggestion = closest_match(term.name, FILTERS)
+    hint = f" Did you mean {suggestion}:{term.value}?" if suggestion else ""
+    return f"There is no filter named {term.name}, so it was treated as a payload field.{hint}"
 
 
-def _value(term: Term) -> Any:
-    name, value = term.name, term.value
-    if name in _TIMES:
+def _parse_filter_value(term: Term) -> Any:
+    name = term.name
+    value = term.value
+    if name in _TIME_FILTERS:
         return parse_time(name, value)
     if name == "replayed":
         if value not in ("yes", "no"):
-            raise InvalidOption("replayed is yes or no")
+            raise InvalidOption("Expected replayed:yes or replayed:no.")
         return value == "yes"
     if name == "job" and not term.is_quoted:
         return f"{value.rstrip('*')}*"
     if name == "state":
-        return [AS_PEOPLE_SAY.get(part, part) for part in value.split(",") if part]
+        return [STATE_ALIASES.get(state, state) for state in value.split(",") if state]
     return value
 
 
-async def criteria_of(text: str, errors: Callable[[], Awaitable[Sequence[ErrorGroup]]]) -> dict[str, Any]:
-    """The same, with the class of an error replaced by the groups that have it. `errors()` has all groups."""
+async def _resolve_criteria(text: str, load_groups: Callable[[], Awaitable[Sequence[ErrorGroup]]]) -> dict[str, Any]:
+    """Parse a search, and replace an exception class name with the IDs of its groups."""
     criteria = parse_search(text)
-    wanted = criteria.get("error")
-    if wanted is not None and not _GROUP.fullmatch(wanted):
-        groups = await errors()
-        if len(groups) >= MOST_GROUPS:
-            raise InvalidOption("there are too many kinds of errors to find one by its class: see the page Errors")
-        criteria["error"] = [group.id for group in groups if group.error.name == wanted]
+    error = criteria.get("error")
+    if error is not None and not _ERROR_GROUP_ID.fullmatch(error):
+        groups = await load_groups()
+        if len(groups) >= MAX_GROUPS:
+            raise InvalidOption("There are too many error groups to search by exception class. Use the Errors page.")
+        criteria["error"] = [group.id for group in groups if group.error.name == error]
     return criteria
 
 
 def parse_run_id(text: str) -> str | None:
-    """The id, if the text is nothing else."""
-    word = text.strip().removeprefix("id:")
-    return word if is_run_id(word) else None
+    """Return the run ID if the search consists of nothing else."""
+    candidate = text.strip().removeprefix("id:")
+    return candidate if is_run_id(candidate) else None
 
 
 def get_term(text: str, name: str) -> str | None:
-    """What the search has for this name."""
+    """Return the value of the named term in a search."""
     return next((term.value for term in parse_terms(text) if term.name == name), None)
 
 
 def with_term(text: str, name: str, value: str | None) -> str:
-    """The search with another value for this name; None removes it."""
+    """Return the search with the named term set to `value`, or removed if it is `None`."""
     terms = [term.written for term in parse_terms(text) if term.name != name]
-    return " ".join([*terms, *([] if value is None else [term(name, value)])])
+    if value is not None:
+        terms.append(format_term(name, value))
+    return " ".join(terms)
 
 
-def term(name: str, value: str) -> str:
-    """One term, with quotes if it needs them. Without quotes, a job stands for all that begin like it."""
-    return f"{name}:{value}" if name != "job" and re.fullmatch(r'[^\s"\\]+', value) else f'{name}:"{_escaped(value)}"'
+def format_term(name: str, value: str) -> str:
+    """Format a search term, with quotes if needed."""
+    # Job names are always quoted, because an unquoted job name matches as a prefix.
+    return f"{name}:{value}" if name != "job" and re.fullmatch(r'[^\s"\\]+', value) else f'{name}:"{_escape(value)}"'
 
 
-def _escaped(value: str) -> str:
+def _escape(value: str) -> str:
     return value.replace("\\", "\\\\").replace('"', '\\"')

@@ -1,4 +1,7 @@
-"""The admin API: the same questions and changes as JSON. Its OpenAPI document is made from this file."""
+"""The endpoints of the admin API.
+
+The docstrings of the handlers and models appear in the OpenAPI document.
+"""
 
 from __future__ import annotations
 
@@ -10,369 +13,415 @@ import orjson
 from pydantic import BaseModel, Field, ValidationError
 from starlette.responses import Response
 
+from actorjobs._admin.bulk import MAX_REPORTED_FAILURES
 from actorjobs._admin.filters import MIN_RATE
 from actorjobs._admin.runs import MAX_PAGE_SIZE
 from actorjobs._model.run import HistoryEntry, Run
 from actorjobs._runtime.audited_dispatch import dispatch_with_audit
 from actorjobs._store.records import ErrorGroup, LimitUsage, QueueInfo, RunCounts
 from actorjobs.errors import InvalidOption
-from actorjobs.web import _actions as changes
+from actorjobs.web import _actions as actions
 from actorjobs.web._actions import parse_due_time
-from actorjobs.web._api.openapi import Body, Endpoint, openapi
+from actorjobs.web._api.openapi import Body, Endpoint, build_document
 from actorjobs.web._auth.permissions import require
 from actorjobs.web._http import parse_int, read_body
 from actorjobs.web._pages.errors import load_error_groups
-from actorjobs.web._pages.fleet import require_queue
-from actorjobs.web._pages.forms import typed
-from actorjobs.web._pages.limits import change_limit
-from actorjobs.web._pages.runs import found
+from actorjobs.web._pages.forms import decode_payload
+from actorjobs.web._pages.limits import set_limit
+from actorjobs.web._pages.queues import require_queue
+from actorjobs.web._pages.runs import search_runs
 from actorjobs.web._render.redaction import restore_secrets
 from actorjobs.web._request import RequestContext
-from actorjobs.web._search import notes
+from actorjobs.web._search import explain_unknown_filters
 
 PREFIX: Final = "/api/v1"
 
-Verb: TypeAlias = Literal["cancel", "retry", "replay", "reschedule", "delete"]
+Action: TypeAlias = Literal["cancel", "retry", "replay", "reschedule", "delete"]
+
+_SEARCH_DESCRIPTION: Final = "A search in the dashboard's syntax, such as `state:dead_lettered job:mail`."
+_DUE_TIME_DESCRIPTION: Final = "The new due time for `reschedule`, as an ISO 8601 timestamp or a delay such as `5m`."
 
 
-class Dispatch(Body):
-    """A run to be created. The header `Idempotency-Key` makes repeating the request harmless."""
+class DispatchBody(Body):
+    """A run to dispatch."""
 
-    job: str = Field(description="The name of the job. This process must know it.")
+    job: str = Field(description="The name of a job that is registered in the process that serves the API.")
     payload: Any = None
     queue: str | None = None
-    delay: float | None = Field(None, ge=0, description="Seconds until the run may start.")
+    delay: float | None = Field(None, ge=0, description="The number of seconds until the run is due.")
     priority: int | None = Field(None, ge=0, le=9)
     tags: list[str] | None = None
     tenant: str | None = None
 
 
-class RunChange(Body):
-    """Why, and for `reschedule` when: a time, or how long from now, like 5m."""
+class RunActionBody(Body):
+    """The options of an action on one run."""
 
     reason: str | None = None
-    at: str | None = None
+    at: str | None = Field(None, description=_DUE_TIME_DESCRIPTION)
 
 
-class Replay(Body):
-    """A payload in the place of the old one, if it is given."""
-
-    reason: str | None = None
-    payload: Any = None
-
-
-class Reveal(Body):
-    """Why the secrets are needed."""
+class ReplayBody(Body):
+    """The options of a replay."""
 
     reason: str | None = None
+    payload: Any = Field(None, description="A replacement payload. By default, the original payload is used.")
 
 
-class NewMessage(Body):
-    """What a run waits for. Of several messages with one key it gets the first."""
+class RevealBody(Body):
+    """The reason for revealing secrets, which is recorded in the audit log."""
+
+    reason: str | None = None
+
+
+class MessageBody(Body):
+    """A message for a run that calls `ctx.wait_for`."""
 
     name: str
     value: Any = None
-    key: str | None = None
+    key: str | None = Field(None, description="An idempotency key. Only the first message with this key is delivered.")
 
 
-class BulkChange(Body):
-    """Changes all runs that match a search. Without a search, `everything` has to be true."""
+class BulkActionBody(Body):
+    """An action to apply to all runs that match a search."""
 
-    action: Verb
-    q: str = Field("", description="A search, as in the dashboard: state:dead_lettered job:mail")
-    everything: bool = Field(False, description="Change every run that this can be done to.")
+    action: Action
+    q: str = Field("", description=_SEARCH_DESCRIPTION)
+    everything: bool = Field(False, description="Must be true if `q` is empty, which selects every eligible run.")
     reason: str | None = None
-    at: str | None = None
-    rate: float | None = Field(None, ge=MIN_RATE, description="Runs per second at most.")
-    dry_run: bool = False
+    at: str | None = Field(None, description=_DUE_TIME_DESCRIPTION)
+    rate: float | None = Field(None, ge=MIN_RATE, description="The maximum number of runs to change per second.")
+    dry_run: bool = Field(False, description="Count the matching runs without changing them.")
 
 
 class QueueSettings(Body):
-    """What is left out stays as it is. A concurrency of 0 is what the application declares."""
+    """The queue settings to change. Omitted settings keep their values."""
 
     is_paused: bool | None = None
     reason: str | None = None
-    concurrency: int | None = Field(None, ge=0, le=10_000)
+    concurrency: int | None = Field(
+        None, ge=0, le=10_000, description="The concurrency per worker. 0 restores the application's default."
+    )
 
 
 class LimitSettings(Body):
-    """The limit of a key. A concurrency of 0 pauses its runs."""
+    """An override for the limit of a key."""
 
-    key: str = Field(description="Such as crm-api, customer_id=42, customer_id or tenant=acme.")
-    concurrency: int | None = Field(None, ge=0, description="So many runs work at once.")
-    rate: int | None = Field(None, ge=1, description="So many runs start in `per` seconds.")
-    per: float | None = Field(None, gt=0, description="Seconds; 1 by default.")
+    key: str = Field(description="A limit key, such as `crm-api`, `customer_id=42`, `customer_id` or `tenant=acme`.")
+    concurrency: int | None = Field(None, ge=0, description="The maximum number of concurrent runs. 0 pauses the key.")
+    rate: int | None = Field(None, ge=1, description="The maximum number of runs that start in `per` seconds.")
+    per: float | None = Field(None, gt=0, description="The period of `rate`, in seconds. The default is 1.")
     reason: str | None = None
 
 
-class Created(BaseModel):
-    """A run. `existing` if it was there before."""
+class DispatchResponse(BaseModel):
+    """The result of a dispatch or a replay."""
 
-    id: str
-    existing: bool
+    id: str = Field(description="The ID of the run.")
+    existing: bool = Field(description="Whether an existing run was returned instead of creating a duplicate.")
 
 
 class RunList(BaseModel):
-    """A page of runs. Without a cursor it is the last one. The verdicts say by id why runs do not start. If a search
-    has found nothing, the notes say how its words were understood."""
+    """A page of runs."""
 
     runs: list[Run]
-    statuses: dict[str, str]
-    cursor: str | None
-    notes: list[str]
+    statuses: dict[str, str] = Field(description="The status of each run by ID, such as `paused` or `blocked`.")
+    cursor: str | None = Field(description="The cursor of the next page, or null on the last page.")
+    notes: list[str] = Field(description="Hints about unrecognized filters. Empty unless no runs match.")
 
 
 class ExplanationResponse(BaseModel):
-    """Why a run is not running."""
+    """The status of a run and the reasons for it."""
 
     status: str
     reasons: list[str]
 
 
-class Started(BaseModel):
-    """The operation that changes the runs, or with `dry_run` how many match."""
+class BulkResponse(BaseModel):
+    """The result of a bulk request."""
 
-    operation: int | None = None
-    matched: int | None = None
+    operation: int | None = Field(default=None, description="The ID of the new operation. Absent in a dry run.")
+    matched: int | None = Field(default=None, description="The number of matching runs. Present only in a dry run.")
 
 
-class Progress(BaseModel):
-    """How far an operation is. `total` is 0 until it is known. At the end it has changed so many `runs`, `skipped`
-    those that had changed meanwhile, and could not change the others: `failed` has the first few, with the reason. A
-    `problem` says why it ended early."""
+class OperationProgress(BaseModel):
+    """The progress of a bulk operation."""
 
     id: int
     action: str
     target: str
     processed: int
-    total: int
+    total: int = Field(description="The number of matching runs, or 0 until they have been counted.")
     is_finished: bool
-    runs: int | None
-    skipped: int
-    failed: dict[str, str]
-    error: str | None
+    runs: int | None = Field(description="The number of runs that were changed, once the operation has finished.")
+    skipped: int = Field(description="The number of runs that were skipped because they changed in the meantime.")
+    failed: dict[str, str] = Field(
+        description=f"Error messages by run ID, for up to {MAX_REPORTED_FAILURES} runs that could not be changed."
+    )
+    error: str | None = Field(description="The reason that the operation did not complete, if any.")
 
 
-async def _body(ctx: RequestContext, kind: type[Any]) -> Any:
+async def _parse_body(ctx: RequestContext, model: type[Any]) -> Any:
     raw = await read_body(ctx.request)
     try:
-        return kind.model_validate_json(raw or b"{}")
+        return model.model_validate_json(raw or b"{}")
     except ValidationError as error:
-        first = error.errors(include_input=False, include_url=False)[0]
-        where = ".".join(map(str, first["loc"])) or "the body"
-        raise InvalidOption(f"{where}: {first['msg']}") from None
+        detail = error.errors(include_input=False, include_url=False)[0]
+        location = ".".join(map(str, detail["loc"])) or "request body"
+        raise InvalidOption(f"Invalid {location}: {detail['msg']}") from None
 
 
-async def runs(ctx: RequestContext) -> Any:
-    """A page of runs, newest first. Go on with its cursor until that is null."""
+async def list_runs(ctx: RequestContext) -> Any:
+    """List runs, newest first.
+
+    Pass the returned `cursor` to get the next page, until the cursor is null.
+    """
     limit = parse_int(ctx.query("limit", "50"))
     if not 1 <= limit <= MAX_PAGE_SIZE:
-        raise InvalidOption(f"limit is a number from 1 to {MAX_PAGE_SIZE}")
-    shown, cursor = await found(ctx, ctx.query("q"), limit, ctx.query("cursor") or None)
-    statuses = await ctx.runtime.runs.statuses(shown)
-    return {"runs": shown, "statuses": statuses, "cursor": cursor, "notes": [] if shown else notes(ctx.query("q"))}
+        raise InvalidOption(f"limit must be between 1 and {MAX_PAGE_SIZE}, got {limit}.")
+    runs, cursor = await search_runs(ctx, ctx.query("q"), limit, ctx.query("cursor") or None)
+    statuses = await ctx.runtime.runs.statuses(runs)
+    hints = [] if runs else explain_unknown_filters(ctx.query("q"))
+    return {"runs": runs, "statuses": statuses, "cursor": cursor, "notes": hints}
 
 
-async def counts(ctx: RequestContext) -> Any:
-    """How many of the newest runs that match have each state, queue, job and tenant. Words and fields of payloads are
-    left out of the search."""
+async def count_runs(ctx: RequestContext) -> Any:
+    """Count the newest matching runs by state, queue, job and tenant.
+
+    Free-text and payload terms in the search are ignored.
+    """
     return await ctx.search.counts(ctx.query("q"))
 
 
-async def run(ctx: RequestContext) -> Any:
-    """One run."""
-    [shown] = await ctx.redactor.redact([await ctx.data.run(ctx.request.path_params["id"])])
-    return shown
+async def get_run(ctx: RequestContext) -> Any:
+    """Get a run."""
+    [redacted] = await ctx.redactor.redact([await ctx.data.run(ctx.request.path_params["id"])])
+    return redacted
 
 
-async def history(ctx: RequestContext) -> Any:
-    """Everything that happened to a run."""
+async def get_history(ctx: RequestContext) -> Any:
+    """Get the history of a run."""
     require(ctx.user, "payloads")
     run = await ctx.data.run(ctx.request.path_params["id"])
-    mask = await ctx.redactor.for_run(run)
+    redactor = await ctx.redactor.for_run(run)
     return [
-        replace(entry, detail={key: mask.text(str(value)) for key, value in entry.detail.items()})
+        replace(entry, detail={key: redactor.text(str(value)) for key, value in entry.detail.items()})
         for entry in await ctx.runtime.runs.history(run.id)
     ]
 
 
-async def explain(ctx: RequestContext) -> Any:
-    """Why a run is not running. The reasons are only for those who may read payloads."""
+async def explain_run(ctx: RequestContext) -> Any:
+    """Explain why a run is not running.
+
+    `reasons` is empty unless the user has the `payloads` permission.
+    """
     run = await ctx.data.run(ctx.request.path_params["id"])
-    mask, scope = await ctx.redactor.for_run(run), ctx.user.scope
-    explained = await ctx.runtime.runs.explain(run.id, only=None if scope.is_unrestricted else scope.contains)
-    reasons = explained.reasons if "payloads" in ctx.user.permissions else ()
-    return {"status": explained.status, "reasons": [mask.text(reason) for reason in reasons]}
+    redactor = await ctx.redactor.for_run(run)
+    scope = ctx.user.scope
+    explanation = await ctx.runtime.runs.explain(run.id, only=None if scope.is_unrestricted else scope.contains)
+    reasons = explanation.reasons if "payloads" in ctx.user.permissions else ()
+    return {"status": explanation.status, "reasons": [redactor.text(reason) for reason in reasons]}
 
 
-async def dispatch(ctx: RequestContext) -> Any:
-    """Dispatch a run."""
+async def dispatch_run(ctx: RequestContext) -> Any:
+    """Dispatch a run.
+
+    Send an `Idempotency-Key` header to make the request safe to retry.
+    """
     require(ctx.user, "dispatch")
-    asked, scope = await _body(ctx, Dispatch), ctx.user.scope
-    asked.tenant = asked.tenant or scope.tenant
-    if scope.jobs is not None and asked.job not in scope.jobs:  # before errors tell which jobs there are
+    body = await _parse_body(ctx, DispatchBody)
+    scope = ctx.user.scope
+    body.tenant = body.tenant or scope.tenant
+    # Check the scope first, because the error for an unknown job would reveal which jobs exist.
+    if scope.jobs is not None and body.job not in scope.jobs:
         raise scope.denied_error()
-    options = {name: getattr(asked, name) for name in ("queue", "delay", "priority", "tags", "tenant")}
+    options = {name: getattr(body, name) for name in ("queue", "delay", "priority", "tags", "tenant")}
     options["idempotency_key"] = ctx.request.headers.get("idempotency-key")
-    given: Any = {name: value for name, value in options.items() if value is not None}
-    envelope = ctx.runtime.envelope(asked.job, asked.payload, **given)
-    scope.check_dispatch(envelope, ctx.runtime.definition(asked.job).queue)
+    overrides: Any = {name: value for name, value in options.items() if value is not None}
+    envelope = ctx.runtime.envelope(body.job, body.payload, **overrides)
+    scope.check_dispatch(envelope, ctx.runtime.definition(body.job).queue)
     [handle] = await dispatch_with_audit(ctx.runtime, [envelope])
     return {"id": handle.id, "existing": handle.existing}
 
 
-async def change(ctx: RequestContext) -> Any:
+async def update_run(ctx: RequestContext) -> Any:
     """Cancel, retry, reschedule or delete a run."""
-    verb = ctx.request.path_params["verb"]
-    changes.require_action(ctx, verb)
-    run, asked = await ctx.data.run(ctx.request.path_params["id"]), await _body(ctx, RunChange)
-    await changes.change_one(ctx, verb, run, reason=asked.reason, at=asked.at)
-    return None if verb == "delete" else (await ctx.redactor.redact([await ctx.data.run(run.id)]))[0]
+    action = ctx.request.path_params["action"]
+    actions.require_action(ctx, action)
+    run = await ctx.data.run(ctx.request.path_params["id"])
+    body = await _parse_body(ctx, RunActionBody)
+    await actions.apply_action(ctx, action, run, reason=body.reason, at=body.at)
+    return None if action == "delete" else (await ctx.redactor.redact([await ctx.data.run(run.id)]))[0]
 
 
-async def replay(ctx: RequestContext) -> Any:
-    """Do the same again as a new run."""
+async def replay_run(ctx: RequestContext) -> Any:
+    """Replay a finished run as a new run."""
     require(ctx.user, "retry")
-    run, asked = await ctx.data.run(ctx.request.path_params["id"]), await _body(ctx, Replay)
-    if asked.payload is None:
-        new = await ctx.runtime.runs.replay_run(run.id, reason=asked.reason)
+    run = await ctx.data.run(ctx.request.path_params["id"])
+    body = await _parse_body(ctx, ReplayBody)
+    if body.payload is None:
+        new_id = await ctx.runtime.runs.replay_run(run.id, reason=body.reason)
     else:
-        changes.require_edit_permission(ctx)
-        [shown] = await ctx.redactor.redact([run])
+        actions.require_edit_permission(ctx)
+        [redacted] = await ctx.redactor.redact([run])
         definition = ctx.runtime.definition(run.job)
-        payload = restore_secrets(asked.payload, shown.payload, run.payload)
-        new = await changes.replay_edited(ctx, run, lambda: typed(definition, payload), asked.reason)
-    return {"id": new, "existing": False}
+        payload = restore_secrets(body.payload, redacted.payload, run.payload)
+        new_id = await actions.replay_edited(ctx, run, lambda: decode_payload(definition, payload), body.reason)
+    return {"id": new_id, "existing": False}
 
 
-async def reveal(ctx: RequestContext) -> Any:
-    """The run with its secrets. This is put on record."""
-    return await ctx.redactor.reveal(ctx.request.path_params["id"], (await _body(ctx, Reveal)).reason)
+async def reveal_secrets(ctx: RequestContext) -> Any:
+    """Get a run without redaction.
+
+    The request is recorded in the audit log.
+    """
+    body = await _parse_body(ctx, RevealBody)
+    return await ctx.redactor.reveal(ctx.request.path_params["id"], body.reason)
 
 
-async def send(ctx: RequestContext) -> Any:
+async def send_message(ctx: RequestContext) -> Any:
     """Send a message to a run."""
-    asked = await _body(ctx, NewMessage)
-    await changes.send(ctx, asked.name, asked.value, key=asked.key)
+    body = await _parse_body(ctx, MessageBody)
+    await actions.send_message(ctx, body.name, body.value, key=body.key)
     return None
 
 
-async def bulk(ctx: RequestContext) -> Any:
-    """Change all runs that match."""
-    asked = await _body(ctx, BulkChange)
-    changes.require_action(ctx, asked.verb)
-    criteria = await ctx.search.criteria_for_change(asked.q, everything=asked.everything)
-    if asked.dry_run:
-        return {"matched": await changes.count(ctx, asked.verb, criteria)}
-    operation_id = await changes.start(
+async def start_operation(ctx: RequestContext) -> Any:
+    """Apply an action to all runs that match a search.
+
+    The operation runs in the background. Poll `/operations/{id}` for its progress.
+    """
+    body = await _parse_body(ctx, BulkActionBody)
+    actions.require_action(ctx, body.action)
+    criteria = await ctx.search.bulk_criteria(body.q, everything=body.everything)
+    if body.dry_run:
+        return {"matched": await actions.count_eligible(ctx, body.action, criteria)}
+    operation_id = await actions.start_operation(
         ctx,
-        asked.verb,
+        body.action,
         criteria=criteria,
-        reason=asked.reason,
-        run_at=parse_due_time(asked.at),
-        rate=asked.rate,
+        reason=body.reason,
+        run_at=parse_due_time(body.at),
+        rate=body.rate,
     )
     return {"operation": operation_id}
 
 
-async def operation(ctx: RequestContext) -> Any:
-    """The progress of a change of many runs."""
-    known = await ctx.data.operation(parse_int(ctx.request.path_params["id"]))
-    return {name: getattr(known, name) for name in Progress.model_fields}
+async def get_operation(ctx: RequestContext) -> Any:
+    """Get the progress of a bulk operation."""
+    operation = await ctx.data.operation(parse_int(ctx.request.path_params["id"]))
+    return {name: getattr(operation, name) for name in OperationProgress.model_fields}
 
 
-async def queues(ctx: RequestContext) -> Any:
-    """All queues."""
-    return [one for one in await ctx.runtime.queues.list() if ctx.user.scope.has_queue(one.name)]
+async def list_queues(ctx: RequestContext) -> Any:
+    """List queues."""
+    return [queue for queue in await ctx.runtime.queues.list() if ctx.user.scope.has_queue(queue.name)]
 
 
-async def queue(ctx: RequestContext) -> Any:
+async def update_queue(ctx: RequestContext) -> Any:
     """Pause, resume or scale a queue."""
-    name, asked = require_queue(ctx), await _body(ctx, QueueSettings)
-    found = None
-    if asked.is_paused is not None:
-        change = ctx.runtime.queues.pause(name, reason=asked.reason) if asked.is_paused else None
-        found = await (change or ctx.runtime.queues.resume(name))
-    if asked.concurrency is not None:
-        found = await ctx.runtime.queues.scale(name, asked.concurrency or None)
-    if found is None:
-        raise InvalidOption("say what to change: is_paused or concurrency")
-    return found
+    name = require_queue(ctx)
+    body = await _parse_body(ctx, QueueSettings)
+    queue = None
+    if body.is_paused:
+        queue = await ctx.runtime.queues.pause(name, reason=body.reason)
+    elif body.is_paused is not None:
+        queue = await ctx.runtime.queues.resume(name)
+    if body.concurrency is not None:
+        queue = await ctx.runtime.queues.scale(name, body.concurrency or None)
+    if queue is None:
+        raise InvalidOption("Nothing to change. Set is_paused, concurrency or both.")
+    return queue
 
 
-async def limits(ctx: RequestContext) -> Any:
-    """Limits, and how much of them is used."""
+async def list_limits(ctx: RequestContext) -> Any:
+    """List limits and their usage."""
     return await ctx.runtime.limits.list()
 
 
-async def limit(ctx: RequestContext) -> Any:
-    """Change a limit. With nothing but the key, what the application declares holds again."""
-    return await change_limit(ctx, **(await _body(ctx, LimitSettings)).model_dump())
+async def update_limit(ctx: RequestContext) -> Any:
+    """Override a limit.
+
+    Send only `key` to restore the limit that the application declares.
+    """
+    body = await _parse_body(ctx, LimitSettings)
+    return await set_limit(ctx, **body.model_dump())
 
 
-async def errors(ctx: RequestContext) -> Any:
-    """Failing runs, grouped by cause."""
+async def list_error_groups(ctx: RequestContext) -> Any:
+    """List dead-lettered and retrying runs, grouped by cause."""
     return await load_error_groups(ctx)
 
 
-async def document(ctx: RequestContext) -> Any:
-    """This document."""
-    return openapi(ctx.render.url(PREFIX), ENDPOINTS)
+async def get_openapi(ctx: RequestContext) -> Any:
+    """Get this OpenAPI document."""
+    return build_document(ctx.render.url(PREFIX), ENDPOINTS)
 
 
-_ID: Final = "/runs/{id}"
+_RUN_PATH: Final = "/runs/{id}"
 ENDPOINTS: Final[Sequence[Endpoint]] = (
     Endpoint(
         method="GET",
         path="/runs",
-        handler=runs,
+        handler=list_runs,
         response_type=RunList,
         query={
-            "q": ("string", "A search, as in the dashboard: state:dead_lettered job:mail"),
-            "limit": ("integer", "From 1 to 1000."),
-            "cursor": ("string", "Of the page before."),
+            "q": ("string", _SEARCH_DESCRIPTION),
+            "limit": ("integer", "The page size, from 1 to 1,000. The default is 50."),
+            "cursor": ("string", "The cursor that the previous page returned."),
         },
     ),
-    Endpoint(method="POST", path="/runs", handler=dispatch, response_type=Created, body=Dispatch, is_idempotent=True),
+    Endpoint(
+        method="POST",
+        path="/runs",
+        handler=dispatch_run,
+        response_type=DispatchResponse,
+        body=DispatchBody,
+        is_idempotent=True,
+    ),
     Endpoint(
         method="GET",
         path="/counts",
-        handler=counts,
+        handler=count_runs,
         response_type=RunCounts,
-        query={"q": ("string", "A search, as in the dashboard: state:dead_lettered job:mail")},
+        query={"q": ("string", _SEARCH_DESCRIPTION)},
     ),
-    Endpoint(method="POST", path="/bulk", handler=bulk, response_type=Started, body=BulkChange),
-    Endpoint(method="GET", path="/operations/{id}", handler=operation, response_type=Progress),
-    Endpoint(method="GET", path=_ID, handler=run, response_type=Run),
-    Endpoint(method="GET", path=_ID + "/history", handler=history, response_type=list[HistoryEntry]),
-    Endpoint(method="GET", path=_ID + "/explain", handler=explain, response_type=ExplanationResponse),
-    Endpoint(method="POST", path=_ID + "/replay", handler=replay, response_type=Created, body=Replay),
-    Endpoint(method="POST", path=_ID + "/messages", handler=send, response_type=None, body=NewMessage),
-    Endpoint(method="POST", path=_ID + "/reveal", handler=reveal, response_type=Run, body=Reveal),
-    Endpoint(method="POST", path=_ID + "/{verb}", handler=change, response_type=Run | None, body=RunChange),
-    Endpoint(method="GET", path="/queues", handler=queues, response_type=list[QueueInfo]),
-    Endpoint(method="PATCH", path="/queues/{name}", handler=queue, response_type=QueueInfo, body=QueueSettings),
-    Endpoint(method="GET", path="/limits", handler=limits, response_type=list[LimitUsage]),
-    Endpoint(method="PUT", path="/limits", handler=limit, response_type=LimitUsage, body=LimitSettings),
-    Endpoint(method="GET", path="/errors", handler=errors, response_type=list[ErrorGroup]),
-    Endpoint(method="GET", path="/openapi.json", handler=document, response_type=dict[str, Any]),
+    Endpoint(method="POST", path="/bulk", handler=start_operation, response_type=BulkResponse, body=BulkActionBody),
+    Endpoint(method="GET", path="/operations/{id}", handler=get_operation, response_type=OperationProgress),
+    Endpoint(method="GET", path=_RUN_PATH, handler=get_run, response_type=Run),
+    Endpoint(method="GET", path=_RUN_PATH + "/history", handler=get_history, response_type=list[HistoryEntry]),
+    Endpoint(method="GET", path=_RUN_PATH + "/explain", handler=explain_run, response_type=ExplanationResponse),
+    Endpoint(
+        method="POST", path=_RUN_PATH + "/replay", handler=replay_run, response_type=DispatchResponse, body=ReplayBody
+    ),
+    Endpoint(method="POST", path=_RUN_PATH + "/messages", handler=send_message, response_type=None, body=MessageBody),
+    Endpoint(method="POST", path=_RUN_PATH + "/reveal", handler=reveal_secrets, response_type=Run, body=RevealBody),
+    Endpoint(
+        method="POST", path=_RUN_PATH + "/{action}", handler=update_run, response_type=Run | None, body=RunActionBody
+    ),
+    Endpoint(method="GET", path="/queues", handler=list_queues, response_type=list[QueueInfo]),
+    Endpoint(method="PATCH", path="/queues/{name}", handler=update_queue, response_type=QueueInfo, body=QueueSettings),
+    Endpoint(method="GET", path="/limits", handler=list_limits, response_type=list[LimitUsage]),
+    Endpoint(method="PUT", path="/limits", handler=update_limit, response_type=LimitUsage, body=LimitSettings),
+    Endpoint(method="GET", path="/errors", handler=list_error_groups, response_type=list[ErrorGroup]),
+    Endpoint(method="GET", path="/openapi.json", handler=get_openapi, response_type=dict[str, Any]),
 )
 
 
 def json_response(value: Any) -> Response:
-    """The answer as JSON."""
-    return Response(orjson.dumps(value, default=_plain), media_type="application/json")
+    """Encode a value as a JSON response."""
+    return Response(orjson.dumps(value, default=_encode_fallback), media_type="application/json")
 
 
-def _plain(value: Any) -> Any:
-    return [*cast("Iterable[Any]", value)] if isinstance(value, tuple | set | frozenset) else str(value)
+def _encode_fallback(value: Any) -> Any:
+    return list(cast("Iterable[Any]", value)) if isinstance(value, tuple | set | frozenset) else str(value)
 
 
 def problem_response(status: int, detail: str) -> Response:
-    """RFC 9457: what is wrong, for people and programs."""
-    title = {401: "Unauthorized", 403: "Forbidden", 404: "Not Found", 409: "Conflict", 413: "Content Too Large"}
+    """Build an error response with RFC 9457 problem details."""
+    titles = {401: "Unauthorized", 403: "Forbidden", 404: "Not Found", 409: "Conflict", 413: "Content Too Large"}
     body = {
-        "title": title.get(status, "Unavailable" if status >= 500 else "Bad request"),
+        "title": titles.get(status, "Unavailable" if status >= 500 else "Bad request"),
         "status": status,
         "detail": detail,
     }

@@ -1,4 +1,4 @@
-"""Who may do what in the dashboard."""
+"""Users, roles, permissions and token authentication."""
 
 from __future__ import annotations
 
@@ -17,15 +17,16 @@ from urllib.parse import urlsplit
 from starlette.requests import Request
 
 from actorjobs.errors import InvalidOption, PolicyDenied
-from actorjobs.web._auth.scope import KINDS, Scope
+from actorjobs.web._auth.scope import DIMENSIONS, Scope
 
 logger = logging.getLogger("actorjobs.dashboard")
 
 Permission: TypeAlias = Literal[
     "view", "payloads", "retry", "cancel", "queues", "delete", "dispatch", "audit", "secrets"
 ]
-"""See `User`."""
+"""The name of a permission. See `User` for what each one allows."""
 Role: TypeAlias = Literal["viewer", "support", "operator", "admin"]
+"""The name of a predefined set of permissions. See `User`."""
 
 ALL_PERMISSIONS: Final = frozenset[Permission](get_args(Permission))
 ROLES: Final[Mapping[Role, frozenset[Permission]]] = {
@@ -34,16 +35,42 @@ ROLES: Final[Mapping[Role, frozenset[Permission]]] = {
     "operator": ALL_PERMISSIONS - {"secrets"},
     "admin": ALL_PERMISSIONS,
 }
-SAME_SITE: Final = "actorjobs_same_site"
-"""A cookie that browsers send only with requests that our own pages make."""
-SHORTEST_TOKEN: Final = 16
-_FORWARDED: Final = ("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip")
-_LOCAL: Final = frozenset({"localhost", "127.0.0.1", "::1"})
+SAME_SITE_COOKIE: Final = "actorjobs_same_site"
+"""A `SameSite=Strict` cookie, which browsers omit from cross-site requests."""
+MIN_TOKEN_LENGTH: Final = 16
+_PROXY_HEADERS: Final = ("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip")
+_LOOPBACK_HOSTS: Final = frozenset({"localhost", "127.0.0.1", "::1"})
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class User:
-    """A person or a program, with its rights and the runs that they apply to."""
+    """A person or API client, with a set of permissions and a scope.
+
+    | Permission | Allows                                                | Minimum role |
+    |------------|-------------------------------------------------------|--------------|
+    | `view`     | Viewing states, times and names                       | `viewer`     |
+    | `payloads` | Viewing redacted payloads, results and error messages | `support`    |
+    | `retry`    | Retrying, replaying and rescheduling runs             | `support`    |
+    | `cancel`   | Canceling runs                                        | `support`    |
+    | `queues`   | Changing queues, limits and schedules                 | `operator`   |
+    | `delete`   | Deleting runs                                         | `operator`   |
+    | `dispatch` | Dispatching runs and sending messages                 | `operator`   |
+    | `audit`    | Reading the audit log                                 | `operator`   |
+    | `secrets`  | Revealing redacted values                             | `admin`      |
+
+    Each role includes the permissions of the roles above it in the table.
+
+    Attributes:
+        name: The principal that is recorded in the audit log.
+        permissions: All permissions of the user, including those from the role.
+        scope: The runs that the permissions apply to.
+
+    Example:
+        ```python
+        User(name="ann", role="support", tenants=["acme"])
+        User(name="billing-service", permissions=["dispatch"], queues=["billing"])
+        ```
+    """
 
     name: str
     permissions: frozenset[Permission]
@@ -59,148 +86,234 @@ class User:
         jobs: Collection[str] | None = None,
         tenants: Collection[str] | None = None,
     ) -> None:
-        """The user has the rights of the `role` and those in `may`. Without both it is an operator. `role=None`,
-        as from a failed look-up, is refused.
+        """Create a user.
 
-        Rights: `look` (states, times, names), `payloads` (payloads, results and errors, with secrets masked), `retry`
-        (retry, replay, reschedule), `cancel`, `queues` (change queues, limits and schedules), `delete`, `dispatch`
-        (also send messages), `audit` (read the audit trail), `secrets` (reveal what is masked). A "viewer" may look.
-        "support" also has `payloads`, `retry` and `cancel`, an "operator" all but `secrets`, an "admin" all.
+        If several of `queues`, `jobs` and `tenants` are set, a run must match all of them.
 
-        With `queues`, `jobs` or `tenants` the user sees only runs that are in each of these lists. `InvalidOption` for
-        an unknown role or right."""
-        given: dict[str, Any] = {"name": name, "role": role, "permissions": permissions}  # they may come from a file
-        if not name or not isinstance(given["name"], str):
-            raise InvalidOption("a user has a name: the audit trail says who did what")
-        if role is not ... and role not in [*ROLES]:
-            raise InvalidOption(f"there is no role {role!r}: {', '.join(ROLES)}")
-        if not isinstance(given["permissions"], list | tuple | set | frozenset | None):
-            raise InvalidOption('may is a list of rights, like ["view", "retry"]')
-        if wrong := [right for right in permissions or () if right not in get_args(Permission)]:
-            raise InvalidOption(f"there is no right {wrong[0]!r}: {', '.join(get_args(Permission))}")
-        preset = (
-            ROLES[role] if role is not ... else ROLES["operator"] if permissions is None else frozenset[Permission]()
-        )
+        Args:
+            name: The principal to record in the audit log. Must not be empty.
+            role: `"viewer"`, `"support"`, `"operator"` or `"admin"`. If both `role` and
+                `permissions` are omitted, the role is `"operator"`. `None` is rejected,
+                so that a failed role lookup cannot grant that default.
+            permissions: The permissions to grant in addition to those of the role.
+            queues: Limit the user to runs in these queues.
+            jobs: Limit the user to runs of these jobs.
+            tenants: Limit the user to runs of these tenants.
+
+        Raises:
+            InvalidOption: The name is empty, the role or a permission is unknown, or a
+                scope argument is not a collection of exact names.
+        """
+        # The arguments may come from a file, so their annotations cannot be trusted.
+        untyped: dict[str, Any] = {"name": name, "role": role, "permissions": permissions}
+        if not name or not isinstance(untyped["name"], str):
+            raise InvalidOption("name must be a non-empty string. It identifies the user in the audit log.")
+        if role is not ... and role not in list(ROLES):
+            raise InvalidOption(f"Unknown role {role!r}. Expected one of: {', '.join(ROLES)}.")
+        if not isinstance(untyped["permissions"], list | tuple | set | frozenset | None):
+            raise InvalidOption('permissions must be a list, such as ["view", "retry"].')
+        unknown = [permission for permission in permissions or () if permission not in get_args(Permission)]
+        if unknown:
+            raise InvalidOption(
+                f"Unknown permission {unknown[0]!r}. Expected one of: {', '.join(get_args(Permission))}."
+            )
+        role_permissions: frozenset[Permission] = frozenset()
+        if role is not ...:
+            role_permissions = ROLES[role]
+        elif permissions is None:
+            role_permissions = ROLES["operator"]
         object.__setattr__(self, "name", name)
-        object.__setattr__(self, "permissions", preset.union(permissions or ()))
+        object.__setattr__(self, "permissions", role_permissions.union(permissions or ()))
         object.__setattr__(self, "scope", Scope.of(queues=queues, jobs=jobs, tenants=tenants))
 
 
 Authorize: TypeAlias = Callable[[Request], User | Awaitable[User | None] | None]
-"""Says who makes a request. None refuses it."""
+"""A sync or async function that returns the user of a request, or `None` to reject it."""
 
 
 class Tokens:
-    """Knows users by their secret tokens. Programs send `Authorization: Bearer TOKEN`, people sign in on a page."""
+    """An `authorize` function that authenticates users by secret token.
+
+    API clients send the header `Authorization: Bearer TOKEN`. People enter their token
+    on the sign-in page.
+
+    Example:
+        ```python
+        tokens = Tokens({os.environ["ANN_TOKEN"]: User(name="ann", role="admin")})
+        dashboard = Dashboard(runtime, authorize=tokens)
+        ```
+    """
 
     def __init__(self, users: Mapping[str, User]) -> None:
-        """`users` maps each token to its user."""
-        if any(len(token) < SHORTEST_TOKEN for token in users):
-            raise InvalidOption(f"a token has at least {SHORTEST_TOKEN} characters: openssl rand -hex 16")
-        # By their digests: then the time that a look-up takes tells nothing about the tokens.
+        """Create a fixed set of tokens.
+
+        Args:
+            users: A mapping from token to user.
+
+        Raises:
+            InvalidOption: A token is shorter than 16 characters.
+        """
+        if any(len(token) < MIN_TOKEN_LENGTH for token in users):
+            raise InvalidOption(
+                f"A token must have at least {MIN_TOKEN_LENGTH} characters. Generate one with `openssl rand -hex 16`."
+            )
+        # Keying by digest keeps the lookup time from leaking information about the tokens.
         self._users = {_digest(token): user for token, user in users.items()}
         self._path: Path | None = None
         self._version: object = None
 
     @classmethod
     def read(cls, path: Path) -> Tokens:
-        """The tokens of a TOML file with a table for each user: `token`, and the arguments of `User`. The file is read
-        again when it has changed. While it cannot be read then, no token is valid."""
-        version = _version_of(path)
+        """Load tokens from a TOML file, and reload them whenever the file changes.
+
+        If a reload fails, all tokens are rejected until the file is fixed.
+
+        Args:
+            path: A file with one table per user. The table's name is the user's name.
+                Its keys are `token` and, optionally, the other arguments of `User`.
+
+        Returns:
+            The tokens in the file.
+
+        Raises:
+            InvalidOption: The file is unreadable or invalid, or two users share a token.
+        """
+        version = _file_version(path)
         try:
             tables = tomllib.loads(path.read_text(encoding="utf-8"))
-            users = {str(table["token"]): _user(name, table) for name, table in tables.items()}
+            users = {str(table["token"]): _parse_user(name, table) for name, table in tables.items()}
         except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError, TypeError, KeyError, AttributeError) as error:
-            how = 'write [ann], and below it token = "..."'
-            raise InvalidOption(f"{path} has no tokens that can be read ({type(error).__name__}): {how}") from None
+            raise InvalidOption(
+                f"Cannot read tokens from {path} ({type(error).__name__}). "
+                'Expected one TOML table per user, such as [ann] followed by token = "...".'
+            ) from None
         if len(users) < len(tables):
-            raise InvalidOption(f"two users in {path} have the same token: give each its own")
+            raise InvalidOption(f"Two users in {path} have the same token. Give each user a different token.")
         tokens = cls(users)
-        tokens._path, tokens._version = path, version
+        tokens._path = path
+        tokens._version = version
         return tokens
 
     def __call__(self, request: Request) -> User | None:
+        """Authenticate a request by its bearer token.
+
+        Args:
+            request: The request to authenticate.
+
+        Returns:
+            The user, or `None` if the token is missing or unknown.
+        """
         token = parse_bearer_token(request)
         return None if token is None else self.user(token)
 
     def user(self, token: str) -> User | None:
-        """The user with this token."""
-        return self._known().get(_digest(token.strip()))
+        """Look up the user of a token.
+
+        Args:
+            token: The token. Surrounding whitespace is ignored.
+
+        Returns:
+            The user, or `None` if the token is unknown.
+        """
+        return self._current_users().get(_digest(token.strip()))
 
     def token_mac(self, token: str, session_id: str) -> str:
-        """What shows that a session was begun with this token, and tells nothing about either."""
-        return _proof(_digest(token.strip()), session_id)
+        """Compute the MAC that binds a session to a token without revealing either.
 
-    def verify_mac(self, session_id: str, proof: str) -> User | None:
-        """The user whose token has this proof. None once the token is removed or changed."""
-        wanted, known = proof.encode(errors="replace"), self._known().items()
-        return next(
-            (user for key, user in known if hmac.compare_digest(_proof(key, session_id).encode(), wanted)), None
-        )
+        Args:
+            token: The token that the user signed in with.
+            session_id: The ID of the new session.
 
-    def _known(self) -> Mapping[bytes, User]:
-        if self._path is not None and (version := _version_of(self._path)) != self._version:
+        Returns:
+            The HMAC-SHA256 of the session ID, keyed by the token's digest, in hex.
+        """
+        return _compute_mac(_digest(token.strip()), session_id)
+
+    def verify_mac(self, session_id: str, mac: str) -> User | None:
+        """Find the user whose token produced a session's MAC.
+
+        Args:
+            session_id: The ID of the session.
+            mac: The result of `token_mac` for that session.
+
+        Returns:
+            The user, or `None` if the token has since been removed or changed.
+        """
+        expected = mac.encode(errors="replace")
+        for key, user in self._current_users().items():
+            if hmac.compare_digest(_compute_mac(key, session_id).encode(), expected):
+                return user
+        return None
+
+    def _current_users(self) -> Mapping[bytes, User]:
+        """Return the users by token digest, reloading the file if it has changed."""
+        if self._path is not None and (version := _file_version(self._path)) != self._version:
             self._version = version
             try:
                 self._users = self.read(self._path)._users
             except InvalidOption as error:
                 self._users = {}
-                logger.error("no token is valid until this is mended: %s", error)
+                logger.error("All tokens are rejected until the token file is fixed: %s", error)
         return self._users
 
 
 def parse_bearer_token(request: Request) -> str | None:
-    """The token in the header `Authorization`."""
+    """Return the bearer token from the `Authorization` header, if there is one."""
     scheme, _, token = request.headers.get("authorization", "").partition(" ")
     return token if scheme.lower() == "bearer" else None
 
 
 def local_user(request: Request) -> User | None:
-    """Anybody on this machine, but nobody behind a proxy. The host name is checked, because another site may have its
-    name lead here."""
+    """Authorize requests to a loopback host name that did not pass through a proxy."""
+    # Checking the `Host` header prevents DNS rebinding attacks.
     try:
         host = urlsplit(f"//{request.headers.get('host', '')}").hostname
     except ValueError:
         return None
-    is_forwarded = any(name in request.headers for name in _FORWARDED)
-    return User(name="local") if host in _LOCAL and not is_forwarded else None
+    is_forwarded = any(name in request.headers for name in _PROXY_HEADERS)
+    return User(name="local") if host in _LOOPBACK_HOSTS and not is_forwarded else None
 
 
 async def resolve_user(authorize: Authorize, request: Request) -> User | None:
-    """The answer of `authorize`, which may be a coroutine function."""
-    answer = authorize(request)
-    return await answer if inspect.isawaitable(answer) else answer
+    """Call `authorize`, and await the result if necessary."""
+    result = authorize(request)
+    return await result if inspect.isawaitable(result) else result
 
 
 def is_same_origin(request: Request) -> bool:
-    """False if a page of another site made the browser send this request."""
-    site = request.headers.get("sec-fetch-site")
-    if site is not None:
-        return site in ("same-origin", "none")
-    # Over plain http, browsers say only where the page came from, and a proxy may tell another name of this host.
+    """Return `False` if a browser sent the request on behalf of another site (CSRF)."""
+    fetch_site = request.headers.get("sec-fetch-site")
+    if fetch_site is not None:
+        return fetch_site in ("same-origin", "none")
+    # Over plain HTTP, browsers send only Origin. A proxy may rewrite Host, so the same-site cookie is accepted too.
     origin = request.headers.get("origin")
-    return origin is None or urlsplit(origin).netloc == request.headers.get("host") or SAME_SITE in request.cookies
+    return (
+        origin is None or urlsplit(origin).netloc == request.headers.get("host") or SAME_SITE_COOKIE in request.cookies
+    )
 
 
-def _user(name: str, table: Mapping[str, Any]) -> User:
-    if unknown := sorted(table.keys() - {"token", "role", "permissions", *KINDS}):
-        raise InvalidOption(f"[{name}] has token, role, may, queues, jobs and tenants, not {unknown[0]!r}")
+def _parse_user(name: str, table: Mapping[str, Any]) -> User:
+    unknown = sorted(table.keys() - {"token", "role", "permissions", *DIMENSIONS})
+    if unknown:
+        raise InvalidOption(
+            f"Unknown key {unknown[0]!r} in [{name}]. Expected token, role, permissions, queues, jobs or tenants."
+        )
     try:
         return User(name=name, **{key: value for key, value in table.items() if key != "token"})
     except InvalidOption as error:
-        raise InvalidOption(f"[{name}]: {error}") from None
+        raise InvalidOption(f"Invalid user [{name}]: {error}") from None
 
 
-def _version_of(path: Path) -> object:
-    """What changes when the file does."""
+def _file_version(path: Path) -> object:
+    """Return a value that changes whenever the file does."""
     try:
-        found = path.stat()
+        stat = path.stat()
     except OSError:
         return None
-    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+    return stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
 
 
-def _proof(key: bytes, session_id: str) -> str:
+def _compute_mac(key: bytes, session_id: str) -> str:
     return hmac.digest(key, session_id.encode(errors="replace"), "sha256").hex()
 
 
@@ -208,13 +321,13 @@ def _digest(token: str) -> bytes:
     return sha256(token.encode(errors="replace")).digest()
 
 
-def require(user: User, right: Permission) -> None:
-    """Raise `PolicyDenied` unless the user has this permission."""
-    if right not in user.permissions:
-        raise PolicyDenied(f"{user.name} may not do this: it needs the right {right!r}")
+def require(user: User, permission: Permission) -> None:
+    """Raise `PolicyDenied` unless the user has the permission."""
+    if permission not in user.permissions:
+        raise PolicyDenied(f"User {user.name!r} is missing the permission {permission!r}.")
 
 
 def require_path(user: User, path: str) -> None:
-    """Raise `PolicyDenied` unless the route at `path` is limited to the user's scope."""
+    """Raise `PolicyDenied` unless the route at `path` can enforce the user's scope."""
     if not user.scope.allows_path(path):
         raise user.scope.denied_error()

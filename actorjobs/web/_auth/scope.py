@@ -1,4 +1,4 @@
-"""Which runs a user sees and changes. Every page and every call of the API asks here."""
+"""Limit users to the runs of certain queues, jobs and tenants."""
 
 from __future__ import annotations
 
@@ -11,85 +11,165 @@ from actorjobs._jobs.policy import Target
 from actorjobs._model.run import Envelope
 from actorjobs.errors import InvalidOption, PolicyDenied
 
-KINDS: Final = ("queues", "jobs", "tenants")
+DIMENSIONS: Final = ("queues", "jobs", "tenants")
 
-NARROWED: Final[Mapping[str, Collection[str]]] = {
-    **dict.fromkeys(("", "runs", "counts", "bulk", "operations", "errors", "schedules", "live"), KINDS),
-    "openapi.json": KINDS,
+ENFORCED_DIMENSIONS: Final[Mapping[str, Collection[str]]] = {
+    **dict.fromkeys(("", "runs", "counts", "bulk", "operations", "errors", "schedules", "live"), DIMENSIONS),
+    "openapi.json": DIMENSIONS,
     "queues": ("queues",),
 }
-"""By the first part of an address, the kinds of scope that it keeps to. Whatever is not listed is refused to users with
-a scope, so a new page shows them nothing by mistake."""
+"""The restrictions (queues, jobs, tenants) that a route enforces, by path prefix.
+
+Scoped users are denied any route that is not listed, so a new page cannot leak data by
+accident.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scope:
-    """The runs of one of these queues, one of these jobs and one of these tenants. None allows any."""
+    """The runs that a user can view and change.
+
+    A run is in scope if its queue, its job and its tenant are all allowed. Every page
+    and API endpoint checks the scope.
+
+    Attributes:
+        queues: The allowed queue names, or `None` for any queue.
+        jobs: The allowed job names, or `None` for any job.
+        tenants: The allowed tenants, or `None` for any tenant.
+    """
 
     queues: tuple[str, ...] | None = None
     jobs: tuple[str, ...] | None = None
     tenants: tuple[str, ...] | None = None
 
     @classmethod
-    def of(cls, **given: Any) -> Scope:
-        """`InvalidOption` unless each is None or a list of whole names."""
-        for kind, names in given.items():
-            is_list = isinstance(names, list | tuple | set | frozenset)
-            if names is not None and not (is_list and all(_is_name(name) for name in given[kind])):
-                raise InvalidOption(f'{kind} is a list of whole names, like ["a", "b"]')
-        return cls(**{kind: tuple(sorted(names)) for kind, names in given.items() if names is not None})
+    def of(cls, **dimensions: Any) -> Scope:
+        """Create a scope from unvalidated values.
+
+        Args:
+            **dimensions: Any of `queues`, `jobs` and `tenants`. Each is `None` or a
+                list, tuple or set of exact names.
+
+        Returns:
+            The scope, with its names sorted.
+
+        Raises:
+            InvalidOption: A value has the wrong type, or a name is empty or ends in `*`.
+        """
+        for dimension, names in dimensions.items():
+            is_collection = isinstance(names, list | tuple | set | frozenset)
+            if names is not None and not (
+                is_collection and all(_is_exact_name(name) for name in dimensions[dimension])
+            ):
+                raise InvalidOption(f'{dimension} must be a list of exact names without wildcards, such as ["a", "b"].')
+        return cls(**{dimension: tuple(sorted(names)) for dimension, names in dimensions.items() if names is not None})
 
     @property
-    def _limits(self) -> dict[str, tuple[str, ...]]:
-        return {kind: names for kind in KINDS if (names := getattr(self, kind)) is not None}
+    def _restrictions(self) -> dict[str, tuple[str, ...]]:
+        return {dimension: names for dimension in DIMENSIONS if (names := getattr(self, dimension)) is not None}
 
     @property
     def is_unrestricted(self) -> bool:
-        """Whether it has all runs."""
-        return not self._limits
+        """Whether the scope includes all runs."""
+        return not self._restrictions
 
     @property
     def tenant(self) -> str | None:
-        """Its tenant, if it has exactly one."""
+        """The tenant if the scope allows exactly one, otherwise `None`."""
         return self.tenants[0] if self.tenants is not None and len(self.tenants) == 1 else None
 
-    def contains(self, what: Target) -> bool:
-        """Whether this run, envelope or schedule is inside."""
-        own = {"queues": what.queue, "jobs": what.job, "tenants": what.tenant}
-        return all(own[kind] in names for kind, names in self._limits.items())
+    def contains(self, target: Target) -> bool:
+        """Check whether a run, envelope or schedule is in scope.
 
-    def check_dispatch(self, envelope: Envelope, usual_queue: str) -> None:
-        """`PolicyDenied` unless the run is inside, and its job belongs there: else `queue` would start any job."""
-        if not self.contains(envelope) or usual_queue not in (self.queues or [usual_queue]):
+        Args:
+            target: An object with `queue`, `job` and `tenant` attributes.
+
+        Returns:
+            `True` if all three are allowed.
+        """
+        values = {"queues": target.queue, "jobs": target.job, "tenants": target.tenant}
+        return all(values[dimension] in names for dimension, names in self._restrictions.items())
+
+    def check_dispatch(self, envelope: Envelope, default_queue: str) -> None:
+        """Check that a dispatch stays within the scope.
+
+        Args:
+            envelope: The run to dispatch.
+            default_queue: The queue that the job declares. It must be in scope too, or
+                a user could start any job by overriding its queue.
+
+        Raises:
+            PolicyDenied: The run or the job's default queue is out of scope, or the
+                scope restricts queues and the dispatch could replace a duplicate run in
+                any queue.
+        """
+        if not self.contains(envelope) or default_queue not in (self.queues or [default_queue]):
             raise self.denied_error()
         if self.queues is not None and may_replace(envelope):
-            raise PolicyDenied(f"{envelope.job} may replace a run in any queue: that needs a user without `queues`")
+            raise PolicyDenied(
+                f"Dispatching {envelope.job} can replace a run in any queue, so it requires a user without a "
+                "`queues` restriction."
+            )
 
     def has_queue(self, name: str) -> bool:
-        """Whether all runs of this queue are inside."""
+        """Check whether all runs of a queue are in scope.
+
+        Args:
+            name: The name of the queue.
+
+        Returns:
+            `True` if the queue is allowed and the scope restricts neither jobs nor
+            tenants.
+        """
         return self.allows_path("/queues") and (self.queues is None or name in self.queues)
 
     def allows_path(self, path: str) -> bool:
-        """Whether the page or call at this address can be narrowed to it."""
-        return all(kind in NARROWED.get(path.split("/")[1], ()) for kind in self._limits)
+        """Check whether a page or API endpoint can enforce this scope.
+
+        Args:
+            path: The path relative to the dashboard or to `/api/v1`, such as `"/runs"`.
+
+        Returns:
+            `True` if the route filters by everything (queues, jobs, tenants) that the
+            scope restricts.
+        """
+        return all(dimension in ENFORCED_DIMENSIONS.get(path.split("/")[1], ()) for dimension in self._restrictions)
 
     def restrict(self, **criteria: Any) -> dict[str, Any]:
-        """The criteria of `runs.list` for those runs that match and are inside. `PolicyDenied` if they name another
-        queue or tenant."""
-        for kind, names in self._limits.items():
-            one = criteria.get(kind.removesuffix("s"))
-            if kind != "jobs" and one is not None and one not in names:  # a job may be the beginning of names
+        """Narrow search criteria to the scope.
+
+        Args:
+            **criteria: Criteria for `runs.list`.
+
+        Returns:
+            Criteria that select only the matching runs that are in scope.
+
+        Raises:
+            PolicyDenied: The criteria name a queue or tenant that is out of scope.
+        """
+        for dimension, names in self._restrictions.items():
+            requested = criteria.get(dimension.removesuffix("s"))
+            # The job criterion can be a prefix, so it cannot be compared with the allowed names.
+            if dimension != "jobs" and requested is not None and requested not in names:
                 raise self.denied_error()
-            criteria[kind] = [name for name in names if name in criteria.get(kind, names)]
-        if self.tenant is not None:  # the application's policy and the audit trail go by this one
+            criteria[dimension] = [name for name in names if name in criteria.get(dimension, names)]
+        # The application's policy and the audit log read `tenant`, not `tenants`.
+        if self.tenant is not None:
             criteria["tenant"] = self.tenant
         return criteria
 
     def denied_error(self) -> PolicyDenied:
-        """The error for what is outside."""
-        inside = " and ".join(f"{kind} {', '.join(names) or '(none)'}" for kind, names in self._limits.items())
-        return PolicyDenied(f"you see the runs of the {inside}, and nothing else")
+        """Create the error for a request that is out of scope.
+
+        Returns:
+            An error that lists the allowed queues, jobs and tenants.
+        """
+        allowed = " and ".join(
+            f"{dimension.removesuffix('s') if len(names) == 1 else dimension} {', '.join(names) or '(none)'}"
+            for dimension, names in self._restrictions.items()
+        )
+        return PolicyDenied(f"Your access is limited to {allowed}.")
 
 
-def _is_name(name: object) -> bool:
+def _is_exact_name(name: object) -> bool:
     return isinstance(name, str) and name != "" and not name.endswith("*")

@@ -1,1 +1,1 @@
-"""One module for each section of the dashboard."""
+"""The page handlers, with one module per section of the dashboard."""

@@ -1,4 +1,4 @@
-"""The pages about batches: all of them, and one as a flow."""
+"""The Batches page and the flow diagram of a single batch."""
 
 from __future__ import annotations
 
@@ -13,154 +13,172 @@ from starlette.responses import Response
 from actorjobs._admin.diagnostics.explain import format_duration
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BatchInfo, BatchState, Run, RunState
-from actorjobs._store.workflows.batches import callback_batch_id
+from actorjobs._store.workflows.batches import callback_batch_ids
 from actorjobs.errors import InvalidOption, RunNotFound
 from actorjobs.web._actions import require_action
-from actorjobs.web._http import first
+from actorjobs.web._http import form_value
 from actorjobs.web._pages.run_table import build_rows
 from actorjobs.web._render import charts
-from actorjobs.web._render.formatting import count
+from actorjobs.web._render.formatting import format_count
 from actorjobs.web._request import RequestContext
 
-MOST_CELLS: Final = 600
-MOST_JOBS: Final = 4
-MOST_BEFORE: Final = 2
-MOST_INNER: Final = 100
-MOST_ILL: Final = 20
-ILL: Final = (RunState.DEAD_LETTERED, RunState.CANCELED, RunState.EXPIRED)
-SHOWN_AS: Final[Mapping[str, str]] = {BatchState.OPEN: "queued", BatchState.FAILED: "dead_lettered"}
-WHEN: Final = {"then": "when all have succeeded", "catch": "at the first failure", "finally": "when all are over"}
+MAX_CELLS: Final = 600
+MAX_NODES_PER_STAGE: Final = 4
+MAX_ANCESTORS: Final = 2
+MAX_CHILD_BATCHES: Final = 100
+MAX_FAILED_RUNS: Final = 20
+FAILED_STATES: Final = (RunState.DEAD_LETTERED, RunState.CANCELED, RunState.EXPIRED)
+STATE_ICONS: Final[Mapping[str, str]] = {BatchState.OPEN: "queued", BatchState.FAILED: "dead_lettered"}
+CALLBACK_TRIGGERS: Final = {"then": "when all succeed", "catch": "on the first failure", "finally": "when all finish"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Node:
-    """A box of the flow: one run, one that is still to come (without an id), the members that share a job, or a batch
-    inside this one."""
+    """A box in the flow diagram.
+
+    It shows a single run, a child batch, all runs of one job (with `cells`), or a
+    callback that has not been dispatched yet (without an ID).
+    """
 
     job: str
     state: str = "queued"
     run_id: str | None = None
     batch_id: str | None = None
     note: str = ""
-    number: int = 1
+    count: int = 1
     cells: Any = None
 
 
-async def batches(ctx: RequestContext) -> Response:
-    """`/batches`"""
+async def list_batches(ctx: RequestContext) -> Response:
+    """Render the newest batches."""
     return await ctx.render.page("batches.html", batches=await ctx.data.batches())
 
 
-async def batch(ctx: RequestContext) -> Response:
-    """`/batches/{id}`"""
-    found = await ctx.runtime.batches.get(ctx.request.path_params["id"])
-    flow = await ctx.runtime.store.batches.flow(found.id, MOST_CELLS)
-    runs, now = ctx.runtime.runs, await ctx.data.now()
-    counts = Counter({str(state): number for state, number in (await runs.count_by_state(batch=found.id)).items()})
-    ill = [
-        run for state in ILL if counts[state] for run in await runs.list(batch=found.id, state=state, limit=MOST_ILL)
-    ]
-    inner = await ctx.runtime.store.batches.list_children(found.id, MOST_INNER)
-    members = _members(flow.runs, sum(counts.values()) if inner else found.total) + _inner(inner)
-    stages = [[node] for node in await _before(ctx, found, flow.runs)]
-    stages += [members] if members else []
-    after = await _after(ctx, found.id, flow.callbacks)
-    stages += [after] if after else []
-    lately = now - (found.sealed_at or found.created_at)
-    done = found.done + found.failed
-    rest = lately.total_seconds() / done * (found.total - done) if done and found.ended_at is None else None
+async def show_batch(ctx: RequestContext) -> Response:
+    """Render a batch with its flow diagram and its failed runs."""
+    batch = await ctx.runtime.batches.get(ctx.request.path_params["id"])
+    flow = await ctx.runtime.store.batches.flow(batch.id, MAX_CELLS)
+    runs = ctx.runtime.runs
+    now = await ctx.data.now()
+    counts = Counter({str(state): count for state, count in (await runs.count_by_state(batch=batch.id)).items()})
+    failed_runs: list[Run] = []
+    for state in FAILED_STATES:
+        if counts[state]:
+            failed_runs.extend(await runs.list(batch=batch.id, state=state, limit=MAX_FAILED_RUNS))
+    children = await ctx.runtime.store.batches.list_children(batch.id, MAX_CHILD_BATCHES)
+    members = _build_member_nodes(flow.runs, sum(counts.values()) if children else batch.total)
+    members += _build_child_nodes(children)
+    stages = [[node] for node in await _load_ancestor_nodes(ctx, batch, flow.runs)]
+    if members:
+        stages.append(members)
+    callbacks = await _load_callback_nodes(ctx, batch.id, flow.callbacks)
+    if callbacks:
+        stages.append(callbacks)
+    elapsed = now - (batch.sealed_at or batch.created_at)
+    finished = batch.done + batch.failed
+    seconds_left = None
+    if finished and batch.ended_at is None:
+        seconds_left = elapsed.total_seconds() / finished * (batch.total - finished)
     return await ctx.render.page(
         "batch.html",
-        batch=found,
-        around=await _around(ctx, found),
-        stages=[(stage, charts.fan(len(stage)) if len(stage) > 1 else "") for stage in stages],
+        batch=batch,
+        parent=await _load_parent(ctx, batch),
+        stages=[(stage, charts.fan_out(len(stage)) if len(stage) > 1 else "") for stage in stages],
         counts=counts,
-        waiting=found.total - done - counts[RunState.RUNNING],
-        rest=rest,
-        ill=await build_rows(ctx, ill),
+        waiting=batch.total - finished - counts[RunState.RUNNING],
+        seconds_left=seconds_left,
+        failed_rows=await build_rows(ctx, failed_runs),
     )
 
 
-async def _before(ctx: RequestContext, found: BatchInfo, members: Sequence[tuple[str, str]]) -> list[Node]:
-    """The run that has filled the batch, and the one that dispatched that."""
+async def _load_ancestor_nodes(ctx: RequestContext, batch: BatchInfo, members: Sequence[tuple[str, str]]) -> list[Node]:
+    """Return the nodes for the run that filled the batch and for that run's parent."""
     nodes: list[Node] = []
-    page = await ctx.runtime.runs.list(batch=found.id, limit=1) if members else ()
+    page = await ctx.runtime.runs.list(batch=batch.id, limit=1) if members else ()
     parent = next((run.parent for run in page), None)
-    while parent is not None and len(nodes) < MOST_BEFORE:
+    while parent is not None and len(nodes) < MAX_ANCESTORS:
         try:
             run = await ctx.runtime.runs.get(parent)
         except RunNotFound:
             break
-        nodes.insert(0, _node(run, ctx))
+        nodes.insert(0, _build_run_node(run, ctx))
         parent = run.parent
     return nodes
 
 
-def _node(run: Run, ctx: RequestContext, note: str = "") -> Node:
-    ended = run.finished_at
-    took = (
-        f", {format_duration(ended - run.attempted_at)}" if ended and run.attempted_at and run.state in TERMINAL else ""
-    )
-    when = f"{ctx.render.clock(ended)}{took}" if ended else ""
-    return Node(job=run.job, state=run.state, run_id=run.id, note=", ".join(part for part in (note, when) if part))
+def _build_run_node(run: Run, ctx: RequestContext, trigger: str = "") -> Node:
+    parts = [trigger] if trigger else []
+    finished_at = run.finished_at
+    if finished_at:
+        parts.append(ctx.render.clock(finished_at))
+        if run.attempted_at and run.state in TERMINAL:
+            parts.append(format_duration(finished_at - run.attempted_at))
+    return Node(job=run.job, state=run.state, run_id=run.id, note=", ".join(parts))
 
 
-def _members(runs: Sequence[tuple[str, str]], total: int) -> list[Node]:
-    """The members by job."""
+def _build_member_nodes(runs: Sequence[tuple[str, str]], total: int) -> list[Node]:
+    """Group the `(job, state)` pairs of a batch's runs into one node per job."""
     jobs = Counter(job for job, _ in runs)
     nodes: list[Node] = []
-    short = len(jobs) <= MOST_JOBS + 1  # the last one takes no more room than words about it
-    for job, number in jobs.most_common(None if short else MOST_JOBS):
-        states = [_cell(state) for its, state in runs if its == job]
-        words = ", ".join(f"{count(many)} {state.replace('_', ' ')}" for state, many in Counter(states).items())
-        # The picture has the first ones only.
-        shown = total if len(jobs) == 1 else number
-        nodes.append(Node(job=job, number=shown, cells=charts.cells(states, words)))
-    if not short:
-        nodes.append(Node(job=f"{len(jobs) - MOST_JOBS} more jobs"))
+    show_all = len(jobs) <= MAX_NODES_PER_STAGE + 1  # One extra node fits in the placeholder's space.
+    for job, job_count in jobs.most_common(None if show_all else MAX_NODES_PER_STAGE):
+        states = [_cell_class(state) for run_job, state in runs if run_job == job]
+        description = ", ".join(
+            f"{format_count(count)} {state.replace('_', ' ')}" for state, count in Counter(states).items()
+        )
+        # `runs` holds at most MAX_CELLS runs, so use the batch's total when there is only one job.
+        run_count = total if len(jobs) == 1 else job_count
+        nodes.append(Node(job=job, count=run_count, cells=charts.state_grid(states, description)))
+    if not show_all:
+        nodes.append(Node(job=f"{len(jobs) - MAX_NODES_PER_STAGE} more jobs"))
     return nodes
 
 
-def _inner(batches: Sequence[BatchInfo]) -> list[Node]:
-    """The batches inside this one, beginning with those that have failed."""
+def _build_child_nodes(batches: Sequence[BatchInfo]) -> list[Node]:
+    """Build the nodes for child batches, with failed batches first."""
     nodes = [
-        Node(job=one.name, state=SHOWN_AS.get(one.state, one.state), batch_id=one.id, note=f"batch, {one.state}")
-        for one in sorted(batches, key=lambda one: one.state != BatchState.FAILED)
+        Node(
+            job=batch.name,
+            state=STATE_ICONS.get(batch.state, batch.state),
+            batch_id=batch.id,
+            note=f"batch, {batch.state}",
+        )
+        for batch in sorted(batches, key=lambda batch: batch.state != BatchState.FAILED)
     ]
-    return nodes if len(nodes) <= MOST_JOBS + 1 else [*nodes[:MOST_JOBS], Node(job="more batches")]
+    return nodes if len(nodes) <= MAX_NODES_PER_STAGE + 1 else [*nodes[:MAX_NODES_PER_STAGE], Node(job="more batches")]
 
 
-async def _around(ctx: RequestContext, found: BatchInfo) -> BatchInfo | None:
-    """The batch that this one is in."""
+async def _load_parent(ctx: RequestContext, batch: BatchInfo) -> BatchInfo | None:
     with suppress(RunNotFound):
-        return await ctx.runtime.batches.get(found.parent) if found.parent else None
+        return await ctx.runtime.batches.get(batch.parent) if batch.parent else None
     return None
 
 
-def _cell(state: str) -> str:
+def _cell_class(state: str) -> str:
     if state in (RunState.SUCCEEDED, RunState.RUNNING, RunState.RETRYING):
         return state
-    return "dead_lettered" if state in ILL else "waiting"
+    return "dead_lettered" if state in FAILED_STATES else "waiting"
 
 
-async def _after(ctx: RequestContext, batch_id: str, noted: Any) -> list[Node]:
-    """The callbacks: those that have come, and those that will."""
+async def _load_callback_nodes(ctx: RequestContext, batch_id: str, declared: Any) -> list[Node]:
+    """Return the nodes for a batch's callbacks, whether dispatched or still pending."""
     nodes: list[Node] = []
-    for word, column in zip(WHEN, callback_batch_id(batch_id), strict=True):
-        came = await ctx.runtime.runs.list(batch=column, limit=MOST_JOBS)
-        nodes += [_node(run, ctx, WHEN[word]) for run in came]
-        if not len(came):
-            nodes += [Node(job=job, note=WHEN[word]) for job in noted.get(word, ())]
+    for (kind, trigger), callback_id in zip(CALLBACK_TRIGGERS.items(), callback_batch_ids(batch_id), strict=True):
+        dispatched = await ctx.runtime.runs.list(batch=callback_id, limit=MAX_NODES_PER_STAGE)
+        nodes += [_build_run_node(run, ctx, trigger) for run in dispatched]
+        if not len(dispatched):
+            nodes += [Node(job=job, note=trigger) for job in declared.get(kind, ())]
     return nodes
 
 
-async def batch_changed(ctx: RequestContext) -> Response:
-    """`POST /batches/{id}/{verb}`"""
-    batches, verb = ctx.runtime.batches, ctx.request.path_params["verb"]
-    change = {"retry": batches.retry, "cancel": batches.cancel}.get(verb)
-    if change is None:
-        raise InvalidOption(f"a batch cannot {verb!r}: retry or cancel it")
-    require_action(ctx, verb)
-    reason = first(await ctx.form(), "reason")
-    found = await change(ctx.request.path_params["id"], reason=reason, by=ctx.user.name)
-    return ctx.render.to(f"/batches/{found.id}")
+async def update_batch(ctx: RequestContext) -> Response:
+    """Retry or cancel a batch."""
+    batches = ctx.runtime.batches
+    action = ctx.request.path_params["action"]
+    apply = {"retry": batches.retry, "cancel": batches.cancel}.get(action)
+    if apply is None:
+        raise InvalidOption(f"Unknown batch action {action!r}. Expected 'retry' or 'cancel'.")
+    require_action(ctx, action)
+    reason = form_value(await ctx.form(), "reason")
+    batch = await apply(ctx.request.path_params["id"], reason=reason, by=ctx.user.name)
+    return ctx.render.redirect(f"/batches/{batch.id}")

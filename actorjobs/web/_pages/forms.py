@@ -1,4 +1,4 @@
-"""Forms for payloads, made from the JSON Schema of a job."""
+"""Generate payload forms from a job's JSON Schema, and parse their submissions."""
 
 from __future__ import annotations
 
@@ -12,103 +12,125 @@ from actorjobs import _codec as codec
 from actorjobs._jobs import Definition
 from actorjobs._jobs.payloads import ModelPayload
 from actorjobs.errors import PayloadInvalid
-from actorjobs.web._http import first
-from actorjobs.web._render.formatting import json_text
-from actorjobs.web._render.redaction import without_defaults
+from actorjobs.web._http import form_value
+from actorjobs.web._render.formatting import format_json
+from actorjobs.web._render.redaction import strip_secret_defaults
 
-PREFIX: Final = "field."
-WHOLE: Final = "payload"
+FIELD_PREFIX: Final = "field."
+RAW_PAYLOAD_FIELD: Final = "payload"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Field:
-    """One input. How its text is read stands in its name: as `text`, as text that is left out if it is empty (`maybe`),
-    or as `json`. A `choice` has `options`."""
+    """A form input.
+
+    Attributes:
+        name: `field.<encoding>.<property>`, or `payload` for the entire payload. The
+            encoding is `text`, `maybe` (text that is omitted if blank) or `json`.
+        kind: The input type, one of `text`, `number`, `choice` and `json`.
+        options: The values of a `choice` input.
+    """
 
     name: str
     label: str
     kind: str
     value: str
     is_required: bool = False
-    about: str = ""
+    description: str = ""
     options: Sequence[str] = ()
 
 
 def build_fields(
-    definition: Definition | None, value: Any, form: Mapping[str, Sequence[str]] | None = None
+    definition: Definition | None, payload: Any, form: Mapping[str, Sequence[str]] | None = None
 ) -> list[Field]:
-    """An input for each property, with what `value` has there, or with what somebody has entered in `form`. One for the
-    whole, if the job is not known here or its payload is no object with properties."""
+    """Build one input per payload property, filled from `form` or else from `payload`.
+
+    If the job is not registered or its payload is not an object with properties, the
+    result is a single JSON input.
+    """
     schema = payload_schema(definition) if definition is not None else {}
     properties = cast("dict[str, dict[str, Any]]", schema.get("properties") or {})
-    entered = {name: texts[0] for name, texts in (form or {}).items()}
-    if not properties or not isinstance(value, Mapping | None):
-        text = entered.get(WHOLE, json_text(value))
-        return [Field(name=WHOLE, label="Payload, as JSON", kind="json", value=text)]
-    given, required = cast("Mapping[str, Any]", value or {}), schema.get("required", ())
-    found: list[Field] = []
-    for name, one in properties.items():
-        kind, reads, options = _kind(one, schema.get("$defs", {}))
-        full = f"{PREFIX}{reads}.{name}"
-        shown = given.get(name, one.get("default"))
-        text = "" if shown is None else shown if reads != "json" and isinstance(shown, str) else json_text(shown)
-        found.append(
+    submitted = {name: texts[0] for name, texts in (form or {}).items()}
+    if not properties or not isinstance(payload, Mapping | None):
+        text = submitted.get(RAW_PAYLOAD_FIELD, format_json(payload))
+        return [Field(name=RAW_PAYLOAD_FIELD, label="Payload (JSON)", kind="json", value=text)]
+    values = cast("Mapping[str, Any]", payload or {})
+    required = schema.get("required", ())
+    fields: list[Field] = []
+    for name, subschema in properties.items():
+        kind, encoding, options = _choose_input(subschema, schema.get("$defs", {}))
+        input_name = f"{FIELD_PREFIX}{encoding}.{name}"
+        value = values.get(name, subschema.get("default"))
+        if value is None:
+            text = ""
+        elif encoding != "json" and isinstance(value, str):
+            text = value
+        else:
+            text = format_json(value)
+        fields.append(
             Field(
-                name=full,
+                name=input_name,
                 label=name,
                 kind=kind,
-                value=entered.get(full, text),
+                value=submitted.get(input_name, text),
                 is_required=name in required,
-                about=str(one.get("description", "")),
+                description=str(subschema.get("description", "")),
                 options=options,
             )
         )
-    return found
+    return fields
 
 
 def payload_schema(definition: Definition) -> dict[str, Any]:
-    """The JSON Schema of a job's payload, without defaults that are secret."""
-    schema: dict[str, Any] = without_defaults(definition.payload.codec.json_schema(), definition.hidden_fields)
+    """Return the JSON Schema of a job's payload, without the defaults of secret fields."""
+    schema: dict[str, Any] = strip_secret_defaults(definition.payload.codec.json_schema(), definition.hidden_fields)
     return schema
 
 
 def parse_payload(form: Mapping[str, Sequence[str]]) -> Any:
-    """The JSON value that a form has. `PayloadInvalid` for what is no JSON."""
-    if WHOLE in form:
-        return codec.parse(first(form, WHOLE) or "null")
+    """Parse a submitted form into a JSON value.
+
+    Raises:
+        PayloadInvalid: A JSON input does not contain valid JSON.
+    """
+    if RAW_PAYLOAD_FIELD in form:
+        return codec.parse(form_value(form, RAW_PAYLOAD_FIELD) or "null")
     payload: dict[str, Any] = {}
-    for full, [text, *_] in form.items():
-        reads, _, name = full.removeprefix(PREFIX).partition(".")
-        if not full.startswith(PREFIX) or (reads != "text" and not text.strip()):
+    for input_name, [text, *_] in form.items():
+        encoding, _, name = input_name.removeprefix(FIELD_PREFIX).partition(".")
+        if not input_name.startswith(FIELD_PREFIX) or (encoding != "text" and not text.strip()):
             continue
-        # Browsers send each end of a line as two characters.
-        payload[name] = _json(name, text) if reads == "json" else text.replace("\r\n", "\n")
+        # Browsers submit line breaks as CRLF.
+        payload[name] = _parse_json_field(name, text) if encoding == "json" else text.replace("\r\n", "\n")
     return payload
 
 
-def typed(definition: Definition, value: Any) -> Any:
-    """The payload with the names that are shown, which are those of the fields and not their aliases. `PayloadInvalid`
-    if it does not fit."""
+def decode_payload(definition: Definition, value: Any) -> Any:
+    """Decode a JSON value that uses field names, as the dashboard does, instead of aliases.
+
+    Raises:
+        PayloadInvalid: The value does not match the job's payload model.
+    """
     payload = definition.payload
     return payload.codec.decode(orjson.dumps(value)) if isinstance(payload, ModelPayload) else value
 
 
-def _json(name: str, text: str) -> Any:
+def _parse_json_field(name: str, text: str) -> Any:
     try:
         return codec.parse(text)
     except PayloadInvalid as error:
         raise PayloadInvalid(f"{name}: {error}") from None
 
 
-def _kind(schema: Mapping[str, Any], known: Mapping[str, Any]) -> tuple[str, str, Sequence[str]]:
-    """What input a property gets, how its text is read, and the options of a choice."""
-    schema = known.get(str(schema.get("$ref", "")).rpartition("/")[2], schema)
-    others = [one for one in schema.get("anyOf", ()) if one.get("type") != "null"]
-    if len(others) == 1:  # it may be left out
-        kind, reads, options = _kind(others[0], known)
-        return kind, "maybe" if reads == "text" else reads, options
+def _choose_input(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> tuple[str, str, Sequence[str]]:
+    """Return the input type, the encoding and the options for a property."""
+    schema = definitions.get(str(schema.get("$ref", "")).rpartition("/")[2], schema)
+    variants = [variant for variant in schema.get("anyOf", ()) if variant.get("type") != "null"]
+    if len(variants) == 1:  # The property is nullable, so a blank input omits it.
+        kind, encoding, options = _choose_input(variants[0], definitions)
+        return kind, "maybe" if encoding == "text" else encoding, options
     if "enum" in schema:
-        return "choice", "json", [json_text(option) for option in schema["enum"]]
+        return "choice", "json", [format_json(option) for option in schema["enum"]]
     match schema.get("type"):
         case "string":
             return "text", "text", ()

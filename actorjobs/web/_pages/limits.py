@@ -1,4 +1,4 @@
-"""The page about limits."""
+"""The Limits page."""
 
 from __future__ import annotations
 
@@ -6,39 +6,41 @@ from starlette.responses import Response
 
 from actorjobs._store.records import LimitUsage
 from actorjobs.web._auth.permissions import require
-from actorjobs.web._http import first, parse_int
+from actorjobs.web._http import form_value, parse_int
 from actorjobs.web._request import RequestContext
 
 
-async def limits(ctx: RequestContext) -> Response:
-    """`/limits`"""
-    found = await ctx.state.cache.fresh("limits", ctx.runtime.limits.list)
-    return await ctx.render.page("limits.html", limits=found)
+async def list_limits(ctx: RequestContext) -> Response:
+    """Render the limits and their usage."""
+    limits = await ctx.state.cache.fresh("limits", ctx.runtime.limits.list)
+    return await ctx.render.page("limits.html", limits=limits)
 
 
-async def change_limit(
+async def set_limit(
     ctx: RequestContext, key: str, *, concurrency: int | None, rate: int | None, per: float | None, reason: str | None
 ) -> LimitUsage:
-    """Set the limit of a key. Without a number, what the application declares holds again."""
+    """Override the limit of a key, or clear the override if no value is set."""
     require(ctx.user, "queues")
     limits = ctx.runtime.limits
-    if concurrency is rate is per is None:
+    if concurrency is None and rate is None and per is None:
         return await limits.clear(key)
     return await limits.set(key, concurrency=concurrency, rate=rate, per=per or 1.0, reason=reason)
 
 
-async def changed(ctx: RequestContext) -> Response:
-    """`POST /limits/set`: what is left empty has no setting."""
+async def update_limit(ctx: RequestContext) -> Response:
+    """Apply the limit form. Blank fields are treated as not set."""
     form = await ctx.form()
-    concurrency, rate, per = (
-        None if (given := first(form, name)) is None else parse_int(given) for name in ("concurrency", "rate", "per")
-    )
-    await change_limit(
+
+    def parse_field(name: str) -> int | None:
+        text = form_value(form, name)
+        return None if text is None else parse_int(text)
+
+    await set_limit(
         ctx,
-        first(form, "key") or "",
-        concurrency=concurrency,
-        rate=rate,
-        per=per,
-        reason=first(form, "reason"),
+        form_value(form, "key") or "",
+        concurrency=parse_field("concurrency"),
+        rate=parse_field("rate"),
+        per=parse_field("per"),
+        reason=form_value(form, "reason"),
     )
-    return ctx.render.to("/limits")
+    return ctx.render.redirect("/limits")

@@ -1,4 +1,4 @@
-"""The first page: what needs somebody, the last hour, and the queues."""
+"""The Overview page, with alerts, a chart of the last hour, and the queues."""
 
 from __future__ import annotations
 
@@ -18,46 +18,61 @@ from actorjobs._store.search.statistics import MINUTE, bucket_starts
 from actorjobs.web._auth.permissions import Permission
 from actorjobs.web._pages.errors import load_error_groups
 from actorjobs.web._render import charts
-from actorjobs.web._render.formatting import count, plural
+from actorjobs.web._render.formatting import format_count, plural
 from actorjobs.web._request import RequestContext
-from actorjobs.web._search import term
+from actorjobs.web._search import format_term
 
-MINUTES: Final = 60
-MOST_NEEDS: Final = 5
-LATE: Final = 60.0
-"""Seconds."""
-MOST_MARKS: Final = 4
-LARGE_BATCH: Final = 50
-LATELY: Final = timedelta(minutes=5)
+CHART_MINUTES: Final = 60
+MAX_VISIBLE_ALERTS: Final = 5
+LATE_SECONDS: Final = 60.0
+"""A queue is considered behind if its oldest due run has waited longer than this."""
+MAX_ANNOTATIONS: Final = 4
+LARGE_BATCH_SIZE: Final = 50
+THROUGHPUT_WINDOW: Final = timedelta(minutes=5)
+COVERED_CHECKS: Final = ("dead letters", "queue", "schedule")
+"""The prefixes of the `doctor` checks for which this page builds its own alerts."""
+CHECK_PAGES: Final[Mapping[str, str]] = {"dependencies": "/errors", "batch": "/batches"}
+"""The page that a `doctor` finding links to, by the prefix of its check."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alert:
-    """Something that a person should look at: what, why, and the button that mends it. `place` and `action` are
-    addresses. With a `question`, the button asks it and sends a form to `action`; without one it leads there.
-    It is shown to those who have the `right`."""
+    """An issue that needs attention, optionally with a button that fixes it.
 
-    kind: str
+    Attributes:
+        href: The URL of the page with the details.
+        action_url: The target of the button.
+        confirmation: The text of a dialog that posts to `action_url`. If it is empty,
+            the button is a plain link.
+        permission: The permission that is required to see the button.
+    """
+
+    severity: str
     icon: str
-    what: str
-    why: str
-    place: str
+    title: str
+    description: str
+    href: str
     button: str = ""
-    action: str = ""
-    question: str = ""
-    right: Permission = "queues"
+    action_url: str = ""
+    confirmation: str = ""
+    permission: Permission = "queues"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueRow:
-    """A queue with its numbers. `pace` is the number of runs that succeed in a second, `time_to_drain` seconds."""
+    """A row of the queue table.
+
+    Attributes:
+        throughput: The number of successful runs per second.
+        time_to_drain: The estimated number of seconds until the queue is empty.
+    """
 
     name: str
     counts: QueueCounts
     settings: QueueInfo | None
     slots: int
     chart: Any
-    pace: float
+    throughput: float
     time_to_drain: float | None
 
     @property
@@ -66,56 +81,61 @@ class QueueRow:
 
     @property
     def is_late(self) -> bool:
-        return self.counts.ready > 0 and self.counts.oldest_age > LATE
+        return self.counts.ready > 0 and self.counts.oldest_age > LATE_SECONDS
 
 
-async def overview(ctx: RequestContext) -> Response:
-    """`/`"""
+async def show_overview(ctx: RequestContext) -> Response:
+    """Render the overview. Scoped users are redirected to the run list."""
     if not ctx.user.scope.is_unrestricted:
-        return ctx.render.to("/runs")
-    now, rows = await ctx.data.now(), await queue_rows(ctx)
-    only = next((row.name for row in rows if row.name == ctx.query("queue")), None)
-    needs = [need async for need in _needs(ctx, rows, now)]
-    minutes = bucket_starts(now, MINUTE, MINUTES)
-    counted = await _minutes(ctx)
-    mine = [one for one in counted if only in (None, one.queue)]
-    good, bad = _by_minute(mine, "succeeded", minutes), _by_minute(mine, "failed", minutes)
-    waiting = await _waiting(ctx, rows, only, minutes)
-    sums = (sum(good), sum(bad), waiting[-1])
-    words = f"{only or 'All queues'}, minute by minute since {ctx.render.clock(minutes[0], short=True)}: "
-    words += f"{sums[0]} succeeded, {sums[1]} failed, {sums[2]} wait now."
+        return ctx.render.redirect("/runs")
+    now = await ctx.data.now()
+    rows = await build_queue_rows(ctx)
+    queue = next((row.name for row in rows if row.name == ctx.query("queue")), None)
+    alerts = [alert async for alert in _find_alerts(ctx, rows)]
+    minutes = bucket_starts(now, MINUTE, CHART_MINUTES)
+    stats = await _load_hour_stats(ctx)
+    queue_stats = [bucket for bucket in stats if queue in (None, bucket.queue)]
+    succeeded = _sum_by_minute(queue_stats, "succeeded", minutes)
+    failed = _sum_by_minute(queue_stats, "failed", minutes)
+    waiting = await _load_backlog_series(ctx, rows, queue, minutes)
+    description = (
+        f"{queue or 'All queues'}, per minute since {ctx.render.clock(minutes[0], short=True)}: "
+        f"{sum(succeeded)} succeeded, {sum(failed)} failed, {waiting[-1]} waiting now."
+    )
     labels = [f"{at.astimezone(ctx.render.zone):%H:%M}" for at in minutes]
-    done, failed = sum(one.succeeded for one in counted), sum(one.failed for one in counted)
+    annotations = await _load_annotations(ctx, queue, minutes)
     return await ctx.render.page(
         "overview.html",
-        needs=needs[:MOST_NEEDS],
-        more=needs[MOST_NEEDS:],
-        done=done,
-        ended=done + failed,
-        is_late=any(row.is_late and not row.is_paused for row in rows),
+        alerts=alerts[:MAX_VISIBLE_ALERTS],
+        more_alerts=alerts[MAX_VISIBLE_ALERTS:],
+        succeeded=sum(bucket.succeeded for bucket in stats),
+        finished=sum(bucket.succeeded + bucket.failed for bucket in stats),
         queues=rows,
-        only=only,
-        sums=sums,
-        chart=charts.hour(good, bad, waiting, labels, words, await _marks(ctx, only, minutes)),
-        states=await _states(ctx, rows, now),
+        selected_queue=queue,
+        totals={"succeeded": sum(succeeded), "failed": sum(failed), "waiting": waiting[-1]},
+        chart=charts.hour_chart(succeeded, failed, waiting, labels, description, annotations),
+        states=await _count_states(ctx, rows),
     )
 
 
-async def queue_rows(ctx: RequestContext) -> list[QueueRow]:
-    """Each queue with its numbers and its last hour."""
-    backlog, now = await ctx.data.backlog(), await ctx.data.now()
+async def build_queue_rows(ctx: RequestContext) -> list[QueueRow]:
+    """Build a row for each queue in the user's scope."""
+    backlog = await ctx.data.backlog()
+    now = await ctx.data.now()
     settings = {queue.name: queue for queue in await ctx.data.queues()}
     workers = await ctx.data.workers()
-    counted = defaultdict[str, list[AttemptStats]](list)
-    for one in await _minutes(ctx):
-        counted[one.queue].append(one)
-    minutes = bucket_starts(now, MINUTE, MINUTES)
+    stats: defaultdict[str, list[AttemptStats]] = defaultdict(list)
+    for bucket in await _load_hour_stats(ctx):
+        stats[bucket.queue].append(bucket)
+    minutes = bucket_starts(now, MINUTE, CHART_MINUTES)
     rows: list[QueueRow] = []
     for name, counts in backlog.queues.items():
         if not ctx.user.scope.has_queue(name):
             continue
-        good, bad = (_by_minute(counted[name], what, minutes) for what in ("succeeded", "failed"))
-        pace = _pace(counted[name], now)
+        succeeded = _sum_by_minute(stats[name], "succeeded", minutes)
+        failed = _sum_by_minute(stats[name], "failed", minutes)
+        description = f"{name}, last hour: {sum(succeeded)} succeeded, {sum(failed)} failed"
+        throughput = _compute_throughput(stats[name], now)
         is_paused = name in settings and settings[name].is_paused
         rows.append(
             QueueRow(
@@ -123,82 +143,89 @@ async def queue_rows(ctx: RequestContext) -> list[QueueRow]:
                 counts=counts,
                 settings=settings.get(name),
                 slots=sum(metadata.queues[name] for metadata in active_metadata(workers, name)),
-                chart=charts.bars(good, bad, f"{name}, last hour: {sum(good)} succeeded, {sum(bad)} failed"),
-                pace=pace,
-                time_to_drain=counts.ready / pace if pace and counts.ready and not is_paused else None,
+                chart=charts.sparkline(succeeded, failed, description),
+                throughput=throughput,
+                time_to_drain=counts.ready / throughput if throughput and counts.ready and not is_paused else None,
             )
         )
     return rows
 
 
-async def _minutes(ctx: RequestContext) -> Sequence[AttemptStats]:
-    """The attempts of the last hour by minute, queue and job."""
+async def _load_hour_stats(ctx: RequestContext) -> Sequence[AttemptStats]:
+    """Return the last hour's attempt counts by minute, queue and job."""
     store = ctx.runtime.store
 
-    async def ask() -> Sequence[AttemptStats]:
-        return await store.statistics.since(await store.now() - timedelta(minutes=MINUTES - 1), MINUTE)
+    async def load() -> Sequence[AttemptStats]:
+        return await store.statistics.since(await store.now() - timedelta(minutes=CHART_MINUTES - 1), MINUTE)
 
-    return await ctx.state.cache.fresh("minutes", ask)
-
-
-def _by_minute(counted: Sequence[AttemptStats], what: str, minutes: Sequence[datetime]) -> list[int]:
-    found = defaultdict[datetime | None, int](int)
-    for one in counted:
-        found[one.at] += getattr(one, what)
-    return [found[at] for at in minutes]
+    return await ctx.state.cache.fresh("minutes", load)
 
 
-def _pace(counted: Sequence[AttemptStats], now: datetime) -> float:
-    """Attempts a second that succeeded in the last minutes, of which the present one is not over."""
-    lately = [one for one in counted if one.at is not None and one.at > now - LATELY]
-    began = min((one.at for one in lately if one.at is not None), default=now)
-    return sum(one.succeeded for one in lately) / max((now - began).total_seconds(), 10.0)
+def _sum_by_minute(stats: Sequence[AttemptStats], field: str, minutes: Sequence[datetime]) -> list[int]:
+    totals: defaultdict[datetime | None, int] = defaultdict(int)
+    for bucket in stats:
+        totals[bucket.at] += getattr(bucket, field)
+    return [totals[at] for at in minutes]
 
 
-async def _waiting(
-    ctx: RequestContext, rows: Sequence[QueueRow], only: str | None, minutes: Sequence[datetime]
+def _compute_throughput(stats: Sequence[AttemptStats], now: datetime) -> float:
+    """Return the recent successes per second, allowing for the incomplete current minute."""
+    recent = [bucket for bucket in stats if bucket.at is not None and bucket.at > now - THROUGHPUT_WINDOW]
+    start = min((bucket.at for bucket in recent if bucket.at is not None), default=now)
+    return sum(bucket.succeeded for bucket in recent) / max((now - start).total_seconds(), 10.0)
+
+
+async def _load_backlog_series(
+    ctx: RequestContext, rows: Sequence[QueueRow], queue: str | None, minutes: Sequence[datetime]
 ) -> list[int]:
-    """How many due runs waited in each minute, and how many do now. For a minute that is not on record, because no
-    worker lived or very many wait, the number before stands."""
+    """Return the number of due runs per minute, ending with the current number.
+
+    A minute without a sample repeats the previous value. Samples are missing when no
+    worker was active or the backlog was very large.
+    """
     store = ctx.runtime.store
-    recorded = await ctx.state.cache.fresh("waiting", lambda: store.statistics.waiting(minutes[0]))
-    whole = {one.at: one.waiting for one in recorded if not one.queue}
-    found = {one.at: one.waiting for one in recorded if one.queue == only} if only else whole
-    numbers, last = list[int](), 0
+    samples = await ctx.state.cache.fresh("waiting", lambda: store.statistics.waiting(minutes[0]))
+    overall = {sample.at: sample.waiting for sample in samples if not sample.queue}
+    selected = {sample.at: sample.waiting for sample in samples if sample.queue == queue} if queue else overall
+    series: list[int] = []
+    value = 0
     for at in minutes[:-1]:
-        last = found.get(at, 0) if at in whole else last
-        numbers.append(last)
-    return [*numbers, sum(row.counts.ready for row in rows if only in (None, row.name))]
+        if at in overall:
+            value = selected.get(at, 0)
+        series.append(value)
+    return [*series, sum(row.counts.ready for row in rows if queue in (None, row.name))]
 
 
-async def _marks(ctx: RequestContext, only: str | None, minutes: Sequence[datetime]) -> list[tuple[int, str]]:
-    """What people did in the last hour, and the large batches, at the minutes when they began."""
-    verbs = {"pause": "paused", "resume": "resumed"}
-    found = [
-        (act.at, f"{act.principal} {verbs[act.action]} {act.target.removeprefix('queue ')}")
-        for act in await _acts(ctx)
-        if act.action in verbs and act.target in ([f"queue {only}"] if only else [act.target])
+async def _load_annotations(
+    ctx: RequestContext, queue: str | None, minutes: Sequence[datetime]
+) -> list[tuple[int, str]]:
+    """Return the last hour's pauses, resumes and large batches as `(minute index, text)`."""
+    past_tense = {"pause": "paused", "resume": "resumed"}
+    events = [
+        (entry.at, f"{entry.principal} {past_tense[entry.action]} {entry.target.removeprefix('queue ')}")
+        for entry in await _load_pause_entries(ctx)
+        if entry.action in past_tense and (not queue or entry.target == f"queue {queue}")
     ]
-    if only is None:
-        large = [one for one in await ctx.data.batches() if one.total >= LARGE_BATCH]
-        found += [(one.created_at, f"batch {one.name}") for one in large]
-    marks = [(int((at - minutes[0]).total_seconds() // MINUTE), what) for at, what in found if at >= minutes[0]]
-    return sorted(marks)[-MOST_MARKS:]
+    if queue is None:
+        batches = await ctx.data.batches()
+        events += [(batch.created_at, f"batch {batch.name}") for batch in batches if batch.total >= LARGE_BATCH_SIZE]
+    annotations = [(int((at - minutes[0]).total_seconds() // MINUTE), text) for at, text in events if at >= minutes[0]]
+    return sorted(annotations)[-MAX_ANNOTATIONS:]
 
 
-async def _acts(ctx: RequestContext) -> Sequence[AuditEntry]:
-    """What people have paused and resumed lately."""
-    return await ctx.state.cache.fresh("acts", lambda: ctx.runtime.store.audit.list(200, actions=("pause", "resume")))
+async def _load_pause_entries(ctx: RequestContext) -> Sequence[AuditEntry]:
+    """Return the latest audit entries for pauses and resumes."""
+    return await ctx.state.cache.fresh("pauses", lambda: ctx.runtime.store.audit.list(200, actions=("pause", "resume")))
 
 
-async def _states(ctx: RequestContext, rows: Sequence[QueueRow], now: datetime) -> list[tuple[RunState, int, str]]:
-    """How many runs are in each state, each with a remark."""
+async def _count_states(ctx: RequestContext, rows: Sequence[QueueRow]) -> list[tuple[RunState, int, str]]:
+    """Return the number of runs per state, each with a caption."""
 
     def total(name: str) -> int:
         return sum(getattr(row.counts, name) for row in rows)
 
     oldest = max((row.counts.oldest_age for row in rows if row.counts.ready), default=0.0)
-    day = await ctx.data.last_day()
+    day_stats = await ctx.data.last_day_stats()
     causes = len(await load_error_groups(ctx)) if total("dead_lettered") else 0
     return [
         (
@@ -206,114 +233,137 @@ async def _states(ctx: RequestContext, rows: Sequence[QueueRow], now: datetime) 
             total("ready") - total("again"),
             f"oldest {format_duration(oldest)}" if total("ready") else "",
         ),
-        (RunState.RUNNING, total("running"), f"of {count(sum(row.slots for row in rows))} slots"),
+        (RunState.RUNNING, total("running"), f"of {plural(sum(row.slots for row in rows), 'slot')}"),
         (RunState.RETRYING, total("retrying") + total("again"), ""),
         (RunState.SCHEDULED, total("scheduled"), ""),
-        (RunState.DEAD_LETTERED, total("dead_lettered"), plural(causes, "cause") if causes else ""),
-        (RunState.SUCCEEDED, sum(one.succeeded for one in day), "in 24 hours"),
+        (RunState.DEAD_LETTERED, total("dead_lettered"), f"({plural(causes, 'cause')})" if causes else ""),
+        (RunState.SUCCEEDED, sum(bucket.succeeded for bucket in day_stats), "in 24 hours"),
     ]
 
 
-async def _needs(ctx: RequestContext, rows: Sequence[QueueRow], now: datetime) -> AsyncIterator[Alert]:
-    """What needs somebody, the worst first."""
-    acts = await _acts(ctx)
-    startup_errors = [row for row in rows if not row.slots and row.counts.ready and not row.is_paused]
-    for row in startup_errors:
-        what = f"No worker serves queue {row.name}"
-        why = f"{_waits(row)} Start a worker that has this queue."
-        yield Alert(kind="bad", icon="workers", what=what, why=why, place=ctx.render.url("/workers"))
+async def _find_alerts(ctx: RequestContext, rows: Sequence[QueueRow]) -> AsyncIterator[Alert]:
+    """Yield the issues that need attention, most urgent first."""
+    pauses = await _load_pause_entries(ctx)
+    for row in rows:
+        if not row.slots and row.counts.ready and not row.is_paused:
+            yield Alert(
+                severity="bad",
+                icon="workers",
+                title=f"No worker is consuming queue {row.name}",
+                description=f"{_describe_backlog(row)} Start a worker for this queue.",
+                href=ctx.render.url("/workers"),
+            )
     for row in rows:
         if row.is_paused:
-            yield _paused_queue(row, acts, ctx)
-    for need in _failures(ctx, await ctx.data.names(), await load_error_groups(ctx), await _minutes(ctx)):
-        yield need
+            yield _build_paused_queue_alert(row, pauses, ctx)
+    labels = await ctx.data.job_labels()
+    for alert in _build_dead_letter_alerts(ctx, labels, await load_error_groups(ctx), await _load_hour_stats(ctx)):
+        yield alert
     for row in rows:
         if row.is_late and not row.is_paused and row.slots:
-            pace = f" At this pace it is empty in {format_duration(row.time_to_drain)}." if row.time_to_drain else ""
-            what, place = f"Queue {row.name} is late", ctx.render.url("/queues")
-            yield Alert(kind="warn", icon="scheduled", what=what, why=_waits(row) + pace, place=place)
-    for one in await ctx.data.schedules():
-        if one.is_paused:
-            missed = f"It has missed {plural(one.missed, 'time')}. " if one.missed else ""
-            why = missed + _said(acts, f"schedule {one.name}", one.reason, ctx)
+            estimate = f" Estimated time to drain: {format_duration(row.time_to_drain)}." if row.time_to_drain else ""
             yield Alert(
-                kind="warn",
-                icon="schedules",
-                what=f"Schedule {one.name} is paused",
-                why=why,
-                place=ctx.render.url("/schedules"),
-                button="Resume the schedule",
-                action=ctx.render.url(f"/schedules/{one.name}/resume"),
-                question=f"{one.job} runs again from its next time on.",
+                severity="warn",
+                icon="scheduled",
+                title=f"Queue {row.name} is behind",
+                description=_describe_backlog(row) + estimate,
+                href=ctx.render.url("/queues"),
             )
-        elif one.last_error:
-            what = f"Schedule {one.name} cannot make its run"
-            yield Alert(kind="bad", icon="schedules", what=what, why=one.last_error, place=ctx.render.url("/schedules"))
+    for schedule in await ctx.data.schedules():
+        if schedule.is_paused:
+            missed = f"It has missed {plural(schedule.missed, 'run')}. " if schedule.missed else ""
+            yield Alert(
+                severity="warn",
+                icon="schedules",
+                title=f"Schedule {schedule.name} is paused",
+                description=missed + _describe_pause(pauses, f"schedule {schedule.name}", schedule.reason, ctx),
+                href=ctx.render.url("/schedules"),
+                button="Resume the schedule",
+                action_url=ctx.render.url(f"/schedules/{schedule.name}/resume"),
+                confirmation=f"{schedule.job} will run at its next scheduled time.",
+            )
+        elif schedule.last_error:
+            yield Alert(
+                severity="bad",
+                icon="schedules",
+                title=f"Schedule {schedule.name} failed to dispatch a run",
+                description=schedule.last_error,
+                href=ctx.render.url("/schedules"),
+            )
     for finding in await ctx.state.cache.recent("findings", ctx.runtime.diagnose):
-        if finding.level != "ok" and not finding.check.startswith(TOLD):
-            kind = "bad" if finding.level == "error" else "warn"
-            place = next((place for name, place in PLACES.items() if finding.check.startswith(name)), "/workers")
-            what = finding.check[:1].upper() + finding.check[1:]
-            yield Alert(kind=kind, icon="errors", what=what, why=finding.message, place=ctx.render.url(place))
+        if finding.level != "ok" and not finding.check.startswith(COVERED_CHECKS):
+            page = next((path for prefix, path in CHECK_PAGES.items() if finding.check.startswith(prefix)), "/workers")
+            yield Alert(
+                severity="bad" if finding.level == "error" else "warn",
+                icon="errors",
+                title=finding.check[:1].upper() + finding.check[1:],
+                description=finding.message,
+                href=ctx.render.url(page),
+            )
 
 
-TOLD: Final = ("dead letters", "queue", "schedule")
-"""What `doctor` finds, too."""
-PLACES: Final[Mapping[str, str]] = {"dependencies": "/errors", "batch": "/batches"}
-
-
-def _paused_queue(row: QueueRow, acts: Sequence[AuditEntry], ctx: RequestContext) -> Alert:
-    waits = f"{_waits(row)} " if row.counts.ready else ""
+def _build_paused_queue_alert(row: QueueRow, pauses: Sequence[AuditEntry], ctx: RequestContext) -> Alert:
+    backlog = f"{_describe_backlog(row)} " if row.counts.ready else ""
     reason = row.settings.reason if row.settings else None
     return Alert(
-        kind="warn",
+        severity="warn",
         icon="pause",
-        what=f"Queue {row.name} is paused",
-        why=waits + _said(acts, f"queue {row.name}", reason, ctx),
-        place=ctx.render.url("/runs", q=term("queue", row.name)),
+        title=f"Queue {row.name} is paused",
+        description=backlog + _describe_pause(pauses, f"queue {row.name}", reason, ctx),
+        href=ctx.render.url("/runs", q=format_term("queue", row.name)),
         button=f"Resume {row.name}",
-        action=ctx.render.url(f"/queues/{row.name}/resume"),
-        question=f"{plural(row.counts.ready, 'run')} can start again.",
+        action_url=ctx.render.url(f"/queues/{row.name}/resume"),
+        confirmation=f"{plural(row.counts.ready, 'waiting run')} will be able to start.",
     )
 
 
-def _said(acts: Sequence[AuditEntry], target: str, reason: str | None, ctx: RequestContext) -> str:
-    """Who paused it, when and why, as far as that is on record."""
-    found = next((one for one in acts if (one.action, one.target) == ("pause", target)), None)
-    if found is None:
-        return f"The reason: {reason}" if reason else "Nobody wrote why."
-    who = f"{found.principal} paused it at {ctx.render.clock(found.at, short=True)}"
-    return f"{who}: {reason or found.reason}" if reason or found.reason else f"{who}, and did not write why."
+def _describe_pause(pauses: Sequence[AuditEntry], target: str, reason: str | None, ctx: RequestContext) -> str:
+    """Describe who paused a queue or schedule, when, and why, as far as it is known."""
+    entry = next((entry for entry in pauses if entry.action == "pause" and entry.target == target), None)
+    if entry is None:
+        return f"Reason: {reason}" if reason else "No reason was given."
+    prefix = f"Paused by {entry.principal} at {ctx.render.clock(entry.at, short=True)}"
+    reason = reason or entry.reason
+    return f"{prefix}: {reason}" if reason else f"{prefix}. No reason was given."
 
 
-def _failures(
-    ctx: RequestContext, names: JobLabels, causes: Sequence[ErrorGroup], minutes: Sequence[AttemptStats]
+def _build_dead_letter_alerts(
+    ctx: RequestContext, labels: JobLabels, groups: Sequence[ErrorGroup], stats: Sequence[AttemptStats]
 ) -> Iterator[Alert]:
-    """The causes of dead letters."""
-    for one in (one for one in causes if one.dead_lettered):
-        title = names.title(one.job)
-        what = plural(one.dead_lettered, title) if title else f"{plural(one.dead_lettered, 'run')} of {one.job}"
-        began, ended = (ctx.render.clock(at, short=True) for at in (one.first_at, one.last_at))
-        when = f"at {ended}" if began == ended else f"from {began} to {ended}"
-        why = f"{first_line(one.error.message) or one.error.name}, {when}."
-        mine = [(each.at, each.succeeded, each.failed) for each in minutes if each.job == one.job and each.at]
-        failed_at = max((at for at, _, failed in mine if failed), default=one.last_at)
-        if later := sum(succeeded for at, succeeded, _ in mine if at > failed_at):
-            why += f" {count(later)} have succeeded since."
+    """Yield an alert for each error group that has dead letters."""
+    for group in groups:
+        if not group.dead_lettered:
+            continue
+        title = labels.title(group.job)
+        runs = plural(group.dead_lettered, "run")
+        subject = plural(group.dead_lettered, title) if title else f"{runs} of {group.job}"
+        start = ctx.render.clock(group.first_at, short=True)
+        end = ctx.render.clock(group.last_at, short=True)
+        period = f"at {end}" if start == end else f"from {start} to {end}"
+        description = f"{first_line(group.error.message) or group.error.name} ({period})."
+        job_stats = [
+            (bucket.at, bucket.succeeded, bucket.failed) for bucket in stats if bucket.job == group.job and bucket.at
+        ]
+        last_failure = max((at for at, _, failed in job_stats if failed), default=group.last_at)
+        succeeded_since = sum(succeeded for at, succeeded, _ in job_stats if at > last_failure)
+        if succeeded_since:
+            description += f" {format_count(succeeded_since)} succeeded since then."
+        search = f"{format_term('error', group.id)} state:dead_lettered"
         yield Alert(
-            kind="bad",
+            severity="bad",
             icon="dead_lettered",
-            what=f"{what} failed",
-            why=why,
-            place=ctx.render.url(f"/errors/{one.id}"),
-            right="retry",
-            button=f"{one.remedy.title()} {plural(one.dead_lettered, 'run')}",
-            action=ctx.render.url(
-                "/runs/bulk", verb=one.remedy, scope="all", q=f"{term('error', one.id)} state:dead_lettered"
-            ),
+            title=f"{subject} failed",
+            description=description,
+            href=ctx.render.url(f"/errors/{group.id}"),
+            permission="retry",
+            button=f"{group.remedy.title()} {runs}",
+            action_url=ctx.render.url("/runs/bulk", action=group.remedy, scope="all", q=search),
         )
 
 
-def _waits(row: QueueRow) -> str:
-    number = row.counts.ready
-    return f"{plural(number, 'run')} wait{'s' if number == 1 else ''}, the oldest for {format_duration(row.counts.oldest_age)}."
+def _describe_backlog(row: QueueRow) -> str:
+    ready = row.counts.ready
+    age = format_duration(row.counts.oldest_age)
+    if ready == 1:
+        return f"1 run has been waiting for {age}."
+    return f"{plural(ready, 'run')} are waiting, the oldest for {age}."

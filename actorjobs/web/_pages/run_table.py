@@ -1,4 +1,4 @@
-"""What a table says of a run: what it is about, and why it has failed or does not start."""
+"""Build the rows of run tables."""
 
 from __future__ import annotations
 
@@ -7,119 +7,146 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, cast
 
-from actorjobs._admin.diagnostics.explain import first_line, format_duration
+from actorjobs._admin.diagnostics.explain import AWAITING_MESSAGE, AWAITING_RUN, SLEEPING, first_line, format_duration
 from actorjobs._codec.redaction import REDACTED
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._model.run import Run, RunState
 from actorjobs.web._render.redaction import value_at
 from actorjobs.web._request import RequestContext
 
-MOST_PAIRS: Final = 3
+MAX_SUMMARY_FIELDS: Final = 3
 MAX_VALUE_LENGTH: Final = 40
-UNSAID: Final = frozenset({"queued", "not due", "running"})
-"""Verdicts that the state tells, too."""
+IMPLIED_STATUSES: Final = frozenset({"queued", "not due", "running"})
+"""The statuses that add nothing to a run's state."""
+AWAITING_LABELS: Final = {AWAITING_MESSAGE: "Waiting for a message", AWAITING_RUN: "Waiting for another run"}
+"""The descriptions of runs that are suspended until a message or a result arrives."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """`pairs` are names and values of the payload. `why` says what went wrong or what the run waits for."""
+    """A row of a run table.
+
+    Attributes:
+        state_label: The text to show instead of the state, for a suspended run.
+        summary: The payload fields that identify the run, as `(label, value)`.
+        note: The run's error, or what the run is waiting for.
+    """
 
     id: str
     state: RunState
+    state_label: str | None
     job: str
     queue: str
     tenant: str | None
-    pairs: Sequence[tuple[str, str]]
-    why: str
+    summary: Sequence[tuple[str, str]]
+    note: str
     progress: Mapping[str, Any] | None
-    tries: str
-    took: str
-    at: datetime
+    failures: str
+    duration: str
+    inserted_at: datetime
 
 
-async def build_rows(ctx: RequestContext, runs: Iterable[Run], *, is_shown: bool = False) -> list[Row]:
-    """The rows of these runs, as this user may see them. `is_shown`: they are as `RequestContext.shown` returns them."""
-    found = [*runs]
-    told = found if is_shown else await ctx.redactor.redact(found, truncate=True)
-    statuses = await ctx.runtime.runs.statuses(found)
-    settings = {one.name: one for one in await ctx.data.queues()} if WAITING & {run.state for run in found} else {}
-    now, names = await ctx.data.now(), await ctx.data.names()
+async def build_rows(ctx: RequestContext, runs: Iterable[Run], *, redacted: bool = False) -> list[Row]:
+    """Build the table rows for runs. Pass `redacted=True` if they are already redacted."""
+    all_runs = list(runs)
+    redacted_runs = all_runs if redacted else await ctx.redactor.redact(all_runs, truncate=True)
+    statuses = await ctx.runtime.runs.statuses(all_runs)
+    has_waiting = any(run.state in WAITING for run in all_runs)
+    queues = {queue.name: queue for queue in await ctx.data.queues()} if has_waiting else {}
+    now = await ctx.data.now()
+    labels = await ctx.data.job_labels()
     rows: list[Row] = []
-    for run in told:
-        queue = settings.get(run.queue)
-        reason = queue.reason if queue is not None and statuses[run.id] == "paused" else None
-        is_over = run.state in TERMINAL
-        began = run.attempted_at
-        worked = None if began is None or run.state in WAITING else (run.finished_at if is_over else now) or now
+    for run in redacted_runs:
+        status = statuses[run.id]
+        queue = queues.get(run.queue)
+        pause_reason = queue.reason if queue is not None and status == "paused" else None
         rows.append(
             Row(
                 id=run.id,
                 state=run.state,
+                state_label=_suspension_label(status),
                 job=run.job,
                 queue=run.queue,
                 tenant=run.tenant,
-                pairs=pairs(run.payload, names.display_fields(run.job)),
-                why=_why(run, statuses[run.id], reason, ctx),
+                summary=summarize_payload(run.payload, labels.display_fields(run.job)),
+                note=_describe_status(run, status, pause_reason, ctx),
                 progress=run.progress if run.state is RunState.RUNNING else None,
-                tries=f"{run.failures} of {run.max_attempts}" if run.failures else "",
-                took="" if began is None or worked is None else format_duration(worked - began),
-                at=run.inserted_at,
+                failures=f"{run.failures}/{run.max_attempts}" if run.failures else "",
+                duration=_format_attempt_duration(run, now),
+                inserted_at=run.inserted_at,
             )
         )
     return rows
 
 
-def _why(run: Run, status: str, reason: str | None, ctx: RequestContext) -> str:
-    """In a few words, why the run has failed or does not run."""
-    may_read = "payloads" in ctx.user.permissions
+def _suspension_label(status: str) -> str | None:
+    if status in AWAITING_LABELS:
+        return "waiting"
+    return status if status == SLEEPING else None
+
+
+def _format_attempt_duration(run: Run, now: datetime) -> str:
+    if run.attempted_at is None or run.state in WAITING:
+        return ""
+    end = run.finished_at if run.state in TERMINAL else None
+    return format_duration((end or now) - run.attempted_at)
+
+
+def _describe_status(run: Run, status: str, pause_reason: str | None, ctx: RequestContext) -> str:
+    """Describe briefly why a run failed or is not running."""
     error = run.errors[-1] if run.errors else None
-    failed = "" if error is None else first_line(error.message) or error.name
+    error_text = "" if error is None else (first_line(error.message) or error.name)
     match run.state:
         case RunState.SUCCEEDED:
             return ""
         case RunState.DEAD_LETTERED:
-            return failed or (run.reason or "")
+            return error_text or run.reason or ""
         case RunState.CANCELED:
-            return run.reason or "" if may_read else ""
+            return (run.reason or "") if "payloads" in ctx.user.permissions else ""
         case RunState.EXPIRED:
             return "did not start in time"
         case _:
             pass
-    if status not in UNSAID:
-        return f"{status}: {first_line(reason)}" if reason else status
+    if status in AWAITING_LABELS:
+        return AWAITING_LABELS[status]
+    if status == SLEEPING:
+        return f"resumes at {ctx.render.clock(run.available_at)}"
+    if status not in IMPLIED_STATUSES:
+        return f"{status}: {first_line(pause_reason)}" if pause_reason else status
     if run.state is RunState.RETRYING:
-        return f"again at {ctx.render.clock(run.available_at)}" + (f": {failed}" if failed else "")
+        return f"retry at {ctx.render.clock(run.available_at)}" + (f": {error_text}" if error_text else "")
     return f"due at {ctx.render.clock(run.available_at)}" if run.state is RunState.SCHEDULED else ""
 
 
-def pairs(payload: Any, wanted: Sequence[str] = ()) -> list[tuple[str, str]]:
-    """What a payload is about, as names and values: the fields that the job chooses, or the first short ones."""
+def summarize_payload(payload: Any, display_fields: Sequence[str] = ()) -> list[tuple[str, str]]:
+    """Return `(label, value)` for the display fields, or else for the first scalar fields."""
     if not isinstance(payload, Mapping):
-        return [] if payload is None else [("", _short(payload))]
-    given = cast("Mapping[str, Any]", payload)
-    if wanted:
-        found = [(path, value_at(given, path)) for path in wanted]
+        return [] if payload is None else [("", _format_value(payload))]
+    fields = cast("Mapping[str, Any]", payload)
+    if display_fields:
+        candidates = [(path, value_at(fields, path)) for path in display_fields]
     else:
-        inner = [cast("Mapping[str, Any]", one) for one in given.values() if isinstance(one, Mapping)]
-        found = [*given.items(), *(pair for one in inner for pair in one.items())]
-    told: list[tuple[str, str]] = []
-    for path, value in found:
+        nested = [cast("Mapping[str, Any]", value) for value in fields.values() if isinstance(value, Mapping)]
+        candidates = [*fields.items(), *(item for mapping in nested for item in mapping.items())]
+    summary: list[tuple[str, str]] = []
+    for path, value in candidates:
         if isinstance(value, str | int | float) and value not in ("", REDACTED):
-            name, text = field_label(path, value), _short(value)
-            if name == "of" and told:  # part 39 of 240
-                told[-1] = (told[-1][0], f"{told[-1][1]} of {text}")
+            label = field_label(path, value)
+            text = _format_value(value)
+            if label == "of" and summary:  # Join the two fields, as in "part 39 of 240".
+                summary[-1] = (summary[-1][0], f"{summary[-1][1]} of {text}")
             else:
-                told.append((name, text))
-    return told[:MOST_PAIRS]
+                summary.append((label, text))
+    return summary[:MAX_SUMMARY_FIELDS]
 
 
 def field_label(path: str, value: Any) -> str:
-    """`order_id` is called order, and an address needs no name."""
+    """Return a field's label, such as `order` for `order_id`. Emails need no label."""
     if isinstance(value, str) and "@" in value:
         return ""
     return path.rpartition(".")[2].removesuffix("_id").replace("_", " ")
 
 
-def _short(value: Any) -> str:
+def _format_value(value: Any) -> str:
     text = {True: "yes", False: "no"}[value] if isinstance(value, bool) else first_line(str(value))
     return text if len(text) <= MAX_VALUE_LENGTH else text[: MAX_VALUE_LENGTH - 1] + "…"

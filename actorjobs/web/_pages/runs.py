@@ -1,4 +1,4 @@
-"""The pages about runs: the list, one run, and changes of many."""
+"""The run list, the page of a single run, and the pages for bulk operations."""
 
 from __future__ import annotations
 
@@ -13,30 +13,37 @@ from typing import Final
 import orjson
 from starlette.responses import Response
 
-from actorjobs._admin.diagnostics.explain import LAST_ERROR
+from actorjobs._admin.diagnostics.explain import AWAITING_MESSAGE, LAST_ERROR, SLEEPING
 from actorjobs._admin.filters import parse_rate
 from actorjobs._admin.runs import MAX_PAGE_SIZE, filter_page
-from actorjobs._codec.redaction import OBJECTS, Redactor
+from actorjobs._codec.redaction import OTHER_JSON_FIELDS, Redactor
 from actorjobs._jobs.steps.names import awaited_messages
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Attempt, ErrorInfo, HistoryEntry, Run, RunState, accepted_at, is_run_id
 from actorjobs._store.records import RunCounts, RunPage
-from actorjobs._store.search.terms import parse_words
+from actorjobs._store.search.terms import parse_search_terms
 from actorjobs.errors import InvalidOption, PayloadInvalid, RunStateConflict
-from actorjobs.web import _actions as changes
+from actorjobs.web import _actions as actions
 from actorjobs.web._actions import allowed_actions, parse_due_time
-from actorjobs.web._http import first, parse_int
-from actorjobs.web._pages.forms import build_fields, parse_payload, typed
-from actorjobs.web._pages.run_table import build_rows, pairs
-from actorjobs.web._render.formatting import localized, plural
+from actorjobs.web._http import form_value, parse_int
+from actorjobs.web._pages.forms import build_fields, decode_payload, parse_payload
+from actorjobs.web._pages.run_table import AWAITING_LABELS, build_rows, summarize_payload
+from actorjobs.web._render.formatting import localize_times, plural
 from actorjobs.web._render.redaction import restore_secrets
-from actorjobs.web._render.timeline import timeline
+from actorjobs.web._render.timeline import build_timeline, find_resumptions
 from actorjobs.web._request import RequestContext
-from actorjobs.web._search import FIRST_SEARCH_SECONDS, get_term, notes, parse_run_id, parse_search, with_term
+from actorjobs.web._search import (
+    FIRST_SEARCH_SECONDS,
+    explain_unknown_filters,
+    get_term,
+    parse_run_id,
+    parse_search,
+    with_term,
+)
 
-PER_PAGE: Final = 50
-MOST_VALUES: Final = 12
-SPANS: Final = ("1h", "24h", "7d")
+PAGE_SIZE: Final = 50
+MAX_FILTER_OPTIONS: Final = 12
+SINCE_OPTIONS: Final = ("1h", "24h", "7d")
 STATES: Final = (
     RunState.QUEUED,
     RunState.RUNNING,
@@ -47,311 +54,369 @@ STATES: Final = (
     RunState.CANCELED,
     RunState.EXPIRED,
 )
-MOST_CHILDREN: Final = 20
-MOST_IDS: Final = 1000
-MOST_DETAILS: Final = 120
-"""Characters: a whole error stands elsewhere on the page."""
-SHOWN: Final = ("result", "checkpoint", "meta")
-"""What is shown as JSON beside the payload."""
+MAX_CHILDREN: Final = 20
+MAX_SELECTED_RUNS: Final = 1000
+MAX_DETAIL_LENGTH: Final = 120
+"""The length at which history details are cut off. Errors appear in full elsewhere."""
+JSON_FIELDS: Final = ("result", "checkpoint", "meta")
+"""The fields of a run that are shown as JSON below the payload."""
 
 
-async def listed(ctx: RequestContext) -> Response:
-    """`/runs`"""
-    text, problem = ctx.query("q"), None
-    if (run_id := parse_run_id(text)) is not None:
-        return ctx.render.to(f"/runs/{run_id}")
+async def list_runs(ctx: RequestContext) -> Response:
+    """Render the runs that match a search. A search for an ID redirects to that run."""
+    query = ctx.query("q")
+    run_id = parse_run_id(query)
+    if run_id is not None:
+        return ctx.render.redirect(f"/runs/{run_id}")
     runs: list[Run] = []
     cursor = ctx.query("cursor") or None
-    after: str | None = None
+    next_cursor: str | None = None
     counts: RunCounts | None = None
+    error_message = None
     try:
-        (runs, after), counts = await asyncio.gather(
-            found(ctx, text, PER_PAGE, cursor, truncate=True), _counts(ctx, text)
+        (runs, next_cursor), counts = await asyncio.gather(
+            search_runs(ctx, query, PAGE_SIZE, cursor, truncate=True), _load_counts(ctx, query)
         )
     except InvalidOption as error:
-        problem = str(error)
-    words = [] if problem else parse_words(parse_search(text).get("search"))
-    is_all = cursor is after is None
-    if counts is None and is_all and runs and not get_term(text, "state"):
-        counts = _counted(runs)
+        error_message = str(error)
+    terms = [] if error_message else parse_search_terms(parse_search(query).get("search"))
+    is_only_page = cursor is None and next_cursor is None
+    if counts is None and is_only_page and runs and not get_term(query, "state"):
+        counts = _count_runs(runs)
+    searched_since = None
+    # The ID of a corrupt row may not contain a timestamp.
+    if next_cursor and is_run_id(next_cursor) and len(runs) < PAGE_SIZE:
+        searched_since = accepted_at(next_cursor)
     return await ctx.render.page(
         "runs.html",
-        status=422 if problem else 200,
-        title=_title([word.text for word in words], len(runs) if is_all else None),
-        rows=await build_rows(ctx, runs, is_shown=True),
-        q=text,
-        syntax=[word.value for word in words],
+        status=422 if error_message else 200,
+        title=_format_title([term.text for term in terms], len(runs) if is_only_page else None),
+        rows=await build_rows(ctx, runs, redacted=True),
+        q=query,
+        terms=[term.value for term in terms],
         counts=counts,
-        state=get_term(text, "state"),
-        states=[(state, with_term(text, "state", state)) for state in STATES],
-        every=with_term(text, "state", None),
-        filters=_filters(text, counts),
-        verbs=allowed_actions(ctx.user),
-        can_change_all=all(word.is_field for word in words),
-        notes=[] if runs or problem else notes(text),
+        state=get_term(query, "state"),
+        states=[(state, with_term(query, "state", state)) for state in STATES],
+        any_state_query=with_term(query, "state", None),
+        filters=_build_filter_menus(query, counts),
+        actions=allowed_actions(ctx.user),
+        can_select_all=all(term.is_field for term in terms),
+        hints=[] if runs or error_message else explain_unknown_filters(query),
         cursor=cursor,
-        after=after,
-        last_error=problem,
-        # The id of a damaged row tells no time.
-        searched_to=accepted_at(after) if after and is_run_id(after) and len(runs) < PER_PAGE else None,
+        next_cursor=next_cursor,
+        error_message=error_message,
+        searched_since=searched_since,
     )
 
 
-def _title(words: Sequence[str], number: int | None) -> str:
-    if not words:
+def _format_title(terms: Sequence[str], count: int | None) -> str:
+    if not terms:
         return "Runs"
-    named = " and ".join([", ".join(words[:-1]), words[-1]]) if len(words) > 1 else words[0]
-    return f"{'Runs' if number is None else plural(number, 'run') if number else 'No run'} with {named}"
+    joined = " and ".join([", ".join(terms[:-1]), terms[-1]]) if len(terms) > 1 else terms[0]
+    if count is None:
+        return f"Runs matching {joined}"
+    return f"{plural(count, 'run') if count else 'No runs'} matching {joined}"
 
 
-async def _counts(ctx: RequestContext, text: str) -> RunCounts | None:
-    """How many runs match, in any state. None for a search in payloads: that number would tell what is secret."""
-    all_states = with_term(text, "state", None)
-    if not {"search", "payload"}.isdisjoint(parse_search(all_states)):
+async def _load_counts(ctx: RequestContext, query: str) -> RunCounts | None:
+    """Count the matching runs in all states.
+
+    Text and payload searches return `None`, because their counts could leak secrets.
+    """
+    any_state = with_term(query, "state", None)
+    if not {"search", "payload"}.isdisjoint(parse_search(any_state)):
         return None
-    return await ctx.state.cache.fresh(f"counts {ctx.user.scope} {all_states}", partial(ctx.search.counts, all_states))
+    return await ctx.state.cache.fresh(f"counts {ctx.user.scope} {any_state}", partial(ctx.search.counts, any_state))
 
 
-def _counted(runs: Sequence[Run]) -> RunCounts:
-    """The numbers of what the page shows, if that is all."""
-    states, queues, jobs, tenants = (
-        dict(Counter(names).most_common())
-        for names in (
-            [str(run.state) for run in runs],
-            [run.queue for run in runs],
-            [run.job for run in runs],
-            [run.tenant for run in runs if run.tenant],
-        )
+def _count_runs(runs: Sequence[Run]) -> RunCounts:
+    """Count a complete search result by state, queue, job and tenant."""
+    return RunCounts(
+        states=dict(Counter(str(run.state) for run in runs).most_common()),
+        queues=dict(Counter(run.queue for run in runs).most_common()),
+        jobs=dict(Counter(run.job for run in runs).most_common()),
+        tenants=dict(Counter(run.tenant for run in runs if run.tenant).most_common()),
+        is_exact=True,
     )
-    return RunCounts(states=states, queues=queues, jobs=jobs, tenants=tenants, is_exact=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Menu:
-    """A menu above the list. `values` are what can be chosen, each with its number, if that is known, and the search
-    for it. `without` is the search without this filter."""
+class FilterMenu:
+    """A drop-down filter above the run list.
+
+    Attributes:
+        clear_query: The current search without this filter.
+        options: The choices, as `(value, run count if known, search that selects it)`.
+    """
 
     label: str
-    chosen: str | None
-    without: str
-    values: Sequence[tuple[str, int | None, str]]
+    selected: str | None
+    clear_query: str
+    options: Sequence[tuple[str, int | None, str]]
 
 
-def _filters(text: str, counts: RunCounts | None) -> list[Menu]:
-    known: dict[str, Mapping[str, int | None]] = {"since": dict.fromkeys(SPANS)}
+def _build_filter_menus(query: str, counts: RunCounts | None) -> list[FilterMenu]:
+    filters: dict[str, Mapping[str, int | None]] = {"since": dict.fromkeys(SINCE_OPTIONS)}
     if counts is not None:
-        known = {"queue": counts.queues, "job": counts.jobs, "tenant": counts.tenants} | known
+        filters = {"queue": counts.queues, "job": counts.jobs, "tenant": counts.tenants} | filters
     return [
-        Menu(
+        FilterMenu(
             label=name.capitalize(),
-            chosen=get_term(text, name),
-            without=with_term(text, name, None),
-            values=[
-                (value, number if counts is not None and counts.is_exact else None, with_term(text, name, value))
-                for value, number in [*values.items()][:MOST_VALUES]
+            selected=get_term(query, name),
+            clear_query=with_term(query, name, None),
+            options=[
+                (value, count if counts is not None and counts.is_exact else None, with_term(query, name, value))
+                for value, count in list(values.items())[:MAX_FILTER_OPTIONS]
             ],
         )
-        for name, values in known.items()
+        for name, values in filters.items()
         if values
     ]
 
 
-async def found(
-    ctx: RequestContext, text: str, limit: int, cursor: str | None, *, truncate: bool = False
+async def search_runs(
+    ctx: RequestContext, query: str, limit: int, cursor: str | None, *, truncate: bool = False
 ) -> tuple[list[Run], str | None]:
-    """A page of a search as this user may see it, and the next cursor."""
-    criteria = await ctx.search.criteria(text)
-    told = {name: value for name, value in criteria.items() if name in ("search", "payload")}
+    """Return a page of redacted search results and the cursor of the next page."""
+    criteria = await ctx.search.criteria(query)
+    content_criteria = {name: value for name, value in criteria.items() if name in ("search", "payload")}
     seconds = FIRST_SEARCH_SECONDS if cursor is None else None
 
-    async def load(number: int, after: str | None) -> RunPage:
-        number = min(max(number, PER_PAGE), MAX_PAGE_SIZE)  # so that one more query does not tell of a secret, either
-        return await ctx.runtime.runs.list(**criteria, limit=number, cursor=after, search_seconds=seconds)
+    async def load(size: int, after: str | None) -> RunPage:
+        # With tiny pages, the time for one extra query would reveal that a secret matched.
+        size = min(max(size, PAGE_SIZE), MAX_PAGE_SIZE)
+        return await ctx.runtime.runs.list(**criteria, limit=size, cursor=after, search_seconds=seconds)
 
-    async def keep(runs: Sequence[Run]) -> Sequence[Run]:
-        return await ctx.redactor.redact(runs, truncate=truncate, found_by=told)
+    async def keep_visible(runs: Sequence[Run]) -> Sequence[Run]:
+        return await ctx.redactor.redact(runs, truncate=truncate, matched_by=content_criteria)
 
-    if told:
-        page = await filter_page(load, keep, limit, cursor)
-        return [*page.runs], page.cursor
+    if content_criteria:
+        page = await filter_page(load, keep_visible, limit, cursor)
+        return list(page.runs), page.cursor
     page = await ctx.runtime.runs.list(**criteria, limit=limit, cursor=cursor, search_seconds=seconds)
     return await ctx.redactor.redact(page, truncate=truncate), page.cursor
 
 
-async def shown(ctx: RequestContext) -> Response:
-    """`/runs/{id}`"""
+async def show_run(ctx: RequestContext) -> Response:
+    """Render a run with its timeline, errors, payload and history."""
     run = await ctx.data.run(ctx.request.path_params["id"])
-    runs, scope = ctx.runtime.runs, ctx.user.scope
-    attempts, steps, history, explained, children = await asyncio.gather(
+    runs = ctx.runtime.runs
+    scope = ctx.user.scope
+    attempts, steps, history, explanation, children = await asyncio.gather(
         runs.attempts(run.id),
         runs.steps(run.id),
         runs.history(run.id),
         runs.explain(run.id, only=None if scope.is_unrestricted else scope.contains),
-        runs.list(**scope.restrict(parent=run.id, since=run.inserted_at), limit=MOST_CHILDREN),
+        runs.list(**scope.restrict(parent=run.id, since=run.inserted_at), limit=MAX_CHILDREN),
     )
-    now, mask, may_read = await ctx.data.now(), await ctx.redactor.for_run(run), "payloads" in ctx.user.permissions
-    [told] = await ctx.redactor.redact([run])
-    attempts = [replace(one, error=error) for one, error in zip(attempts, _errors(attempts, told), strict=True)]
-    # Some reasons name commands, and the last error has a place of its own.
-    reasons = [mask.text(one) for one in explained.reasons if may_read and not one.startswith(("`", LAST_ERROR))]
+    now = await ctx.data.now()
+    redactor = await ctx.redactor.for_run(run)
+    can_read = "payloads" in ctx.user.permissions
+    [redacted] = await ctx.redactor.redact([run])
+    errors = _match_errors(attempts, redacted)
+    attempts = [replace(attempt, error=error) for attempt, error in zip(attempts, errors, strict=True)]
+    # Skip the reasons that suggest CLI commands, and the last error, which has its own panel.
+    reasons = [
+        redactor.text(reason) for reason in explanation.reasons if can_read and not reason.startswith(("`", LAST_ERROR))
+    ]
+    messages = awaited_messages(steps) if run.state not in TERMINAL else []
+    resumptions = find_resumptions(attempts)
+    run_time = sum(
+        ((attempt.ended_at or now) - attempt.started_at for attempt in attempts if attempt.started_at), timedelta()
+    )
+    labels = await ctx.data.job_labels()
     return await ctx.render.page(
         "run.html",
-        run=told,
-        pairs=pairs(told.payload, (await ctx.data.names()).display_fields(run.job)) if may_read else [],
+        run=redacted,
+        summary=summarize_payload(redacted.payload, labels.display_fields(run.job)) if can_read else [],
         attempts=attempts,
-        error=told.errors[-1] if told.errors and run.state is not RunState.SUCCEEDED else None,
-        messages=awaited_messages(steps) if run.state not in TERMINAL and "dispatch" in ctx.user.permissions else [],
-        history=[(entry, _details(entry, mask) if may_read else "") for entry in history],
-        run_status=explained.status,
-        over_at=_over_at(told),
-        reasons=[localized(reason, now, ctx.render.zone) for reason in reasons],
-        timeline=timeline(told, attempts, steps, children.runs, history, now, ctx.render.clock),
+        resumptions=resumptions,
+        error=redacted.errors[-1] if redacted.errors and run.state is not RunState.SUCCEEDED else None,
+        messages=messages if "dispatch" in ctx.user.permissions else [],
+        history=[(entry, _format_details(entry, redactor) if can_read else "") for entry in history],
+        run_status=explanation.status,
+        state_label=_describe_state(run, explanation.status, messages, len(resumptions)),
+        is_awaiting=explanation.status in AWAITING_LABELS,
+        estimated_end=_estimate_end(redacted),
+        reasons=[localize_times(reason, now, ctx.render.zone) for reason in reasons],
+        timeline=build_timeline(redacted, attempts, steps, children.runs, history, now, ctx.render.clock),
         children=await build_rows(ctx, children),
-        has_more_children=len(children) == MOST_CHILDREN,
-        worked=sum(((one.ended_at or now) - one.started_at for one in attempts if one.started_at), timedelta()),
-        contents={name: value for name in SHOWN if (value := getattr(told, name)) not in (None, {})},
-        is_known=ctx.runtime.find(run.job) is not None,
-        verbs=allowed_actions(ctx.user, run.state),
-        can_reveal=may_read and "secrets" in ctx.user.permissions and _contents(told) != _contents(run),
+        has_more_children=len(children) == MAX_CHILDREN,
+        run_time=run_time,
+        contents={name: value for name in JSON_FIELDS if (value := getattr(redacted, name)) not in (None, {})},
+        is_registered=ctx.runtime.find(run.job) is not None,
+        actions=allowed_actions(ctx.user, run.state),
+        can_reveal=can_read and "secrets" in ctx.user.permissions and _get_contents(redacted) != _get_contents(run),
     )
 
 
-def _over_at(run: Run) -> datetime | None:
-    """When a run will be over if it gets on as before. None if its progress does not say."""
-    done: float = (run.progress or {}).get("fraction", 0.0)
-    if not 0 < done < 1 or run.attempted_at is None or run.progress_at is None or run.checkpoint:
-        return None  # after a checkpoint it may have begun in the middle
-    return run.attempted_at + (run.progress_at - run.attempted_at) / done
+def _describe_state(run: Run, status: str, messages: Sequence[str], resumptions: int) -> str | None:
+    """Return the text to show instead of the state of a suspended or resumed run."""
+    if status == AWAITING_MESSAGE and messages:
+        return "Waiting for " + ", ".join(f'"{name}"' for name in messages)
+    if status in AWAITING_LABELS:
+        return AWAITING_LABELS[status]
+    if status == SLEEPING:
+        return "Sleeping"
+    if run.state is RunState.SUCCEEDED and resumptions:
+        return f"Succeeded (resumed {'once' if resumptions == 1 else plural(resumptions, 'time')})"
+    return None
 
 
-def _errors(attempts: Sequence[Attempt], run: Run) -> list[ErrorInfo | None]:
-    """The errors of the attempts, as they may be shown."""
-    by_attempt = {error.attempt: error for error in run.errors}
+def _estimate_end(run: Run) -> datetime | None:
+    """Extrapolate the finish time from the run's progress, if possible."""
+    fraction: float = (run.progress or {}).get("fraction", 0.0)
+    # With a checkpoint, the attempt may not have started from zero.
+    if not 0 < fraction < 1 or run.attempted_at is None or run.progress_at is None or run.checkpoint:
+        return None
+    return run.attempted_at + (run.progress_at - run.attempted_at) / fraction
+
+
+def _match_errors(attempts: Sequence[Attempt], redacted: Run) -> list[ErrorInfo | None]:
+    """Return the redacted error of each attempt."""
+    by_attempt = {error.attempt: error for error in redacted.errors}
     return [by_attempt.get(attempt.number) for attempt in attempts]
 
 
-def _details(entry: HistoryEntry, mask: Redactor) -> str:
-    return mask.text(
-        "; ".join(f"{key}: {str(value)[:MOST_DETAILS]}" for key, value in entry.detail.items() if value is not None)
-    )
+def _format_details(entry: HistoryEntry, redactor: Redactor) -> str:
+    details = (f"{key}: {str(value)[:MAX_DETAIL_LENGTH]}" for key, value in entry.detail.items() if value is not None)
+    return redactor.text("; ".join(details))
 
 
-async def changed(ctx: RequestContext) -> Response:
-    """`POST /runs/{id}/{verb}`"""
-    verb = ctx.request.path_params["verb"]
-    changes.require_action(ctx, verb)
-    run, form = await ctx.data.run(ctx.request.path_params["id"]), await ctx.form()
-    if verb == "replay":
-        check_unreplayed(run, form)
-    new = await changes.change_one(ctx, verb, run, reason=first(form, "reason"), at=first(form, "at"))
-    return ctx.render.to("/runs" if verb == "delete" else f"/runs/{new if verb == 'replay' else run.id}")
-
-
-async def revealed(ctx: RequestContext) -> Response:
-    """`POST /runs/{id}/reveal`"""
-    run = await ctx.redactor.reveal(ctx.request.path_params["id"], first(await ctx.form(), "reason"))
-    return await ctx.render.page("secrets.html", run=run, contents=_contents(run))
-
-
-def _contents(run: Run) -> dict[str, object]:
-    """All parts of a run that may have secrets."""
-    parts = {name: getattr(run, name) for name in ("payload", "result", *OBJECTS)}
-    parts["errors"] = [error.message for error in run.errors]
-    return {name: value for name, value in parts.items() if value not in (None, {}, [])}
-
-
-async def answered(ctx: RequestContext) -> Response:
-    """`POST /runs/{id}/messages`: what the run waits for, as JSON or as plain text."""
+async def update_run(ctx: RequestContext) -> Response:
+    """Cancel, retry, replay, reschedule or delete a run."""
+    action = ctx.request.path_params["action"]
+    actions.require_action(ctx, action)
+    run = await ctx.data.run(ctx.request.path_params["id"])
     form = await ctx.form()
-    text = first(form, "value") or ""
+    if action == "replay":
+        _check_not_replayed(run, form)
+    result = await actions.apply_action(ctx, action, run, reason=form_value(form, "reason"), at=form_value(form, "at"))
+    if action == "delete":
+        return ctx.render.redirect("/runs")
+    return ctx.render.redirect(f"/runs/{result if action == 'replay' else run.id}")
+
+
+async def reveal_secrets(ctx: RequestContext) -> Response:
+    """Render the contents of a run without redaction."""
+    run = await ctx.redactor.reveal(ctx.request.path_params["id"], form_value(await ctx.form(), "reason"))
+    return await ctx.render.page("secrets.html", run=run, contents=_get_contents(run))
+
+
+def _get_contents(run: Run) -> dict[str, object]:
+    """Return the non-empty fields of a run that can contain secrets."""
+    fields = {name: getattr(run, name) for name in ("payload", "result", *OTHER_JSON_FIELDS)}
+    fields["errors"] = [error.message for error in run.errors]
+    return {name: value for name, value in fields.items() if value not in (None, {}, [])}
+
+
+async def send_message(ctx: RequestContext) -> Response:
+    """Send a message to a run. A value that is not valid JSON is sent as a string."""
+    form = await ctx.form()
+    text = form_value(form, "value") or ""
     try:
         value = orjson.loads(text or "null")
     except orjson.JSONDecodeError:
         value = text
-    run = await changes.send(ctx, first(form, "name") or "", value)
-    return ctx.render.to(f"/runs/{run.id}")
+    run = await actions.send_message(ctx, form_value(form, "name") or "", value)
+    return ctx.render.redirect(f"/runs/{run.id}")
 
 
-async def replayed(ctx: RequestContext) -> Response:
-    """`/runs/{id}/edit`: replay with another payload."""
-    changes.require_edit_permission(ctx)
+async def edit_and_replay(ctx: RequestContext) -> Response:
+    """Render the payload editor, or replay the run with the submitted payload."""
+    actions.require_edit_permission(ctx)
     run = await ctx.data.run(ctx.request.path_params["id"])
     definition = ctx.runtime.definition(run.job)
-    [told] = await ctx.redactor.redact([run])
+    [redacted] = await ctx.redactor.redact([run])
     form = await ctx.form() if ctx.request.method == "POST" else None
-    problem, reason = None, first(form or {}, "reason")
+    reason = form_value(form or {}, "reason")
+    error_message = None
     if form is not None:
-        check_unreplayed(run, form)
+        _check_not_replayed(run, form)
         try:
-            new = await changes.replay_edited(
+            new_id = await actions.replay_edited(
                 ctx,
                 run,
-                lambda: typed(definition, restore_secrets(parse_payload(form), told.payload, run.payload)),
+                lambda: decode_payload(definition, restore_secrets(parse_payload(form), redacted.payload, run.payload)),
                 reason,
             )
-            return ctx.render.to(f"/runs/{new}")
+            return ctx.render.redirect(f"/runs/{new_id}")
         except PayloadInvalid as error:
-            problem = str(error)
+            error_message = str(error)
     return await ctx.render.page(
         "edit.html",
-        status=422 if problem else 200,
+        status=422 if error_message else 200,
         run=run,
-        fields=build_fields(definition, told.payload, form),
+        fields=build_fields(definition, redacted.payload, form),
         reason=reason or "",
-        last_error=problem,
+        error_message=error_message,
     )
 
 
-def check_unreplayed(run: Run, form: Mapping[str, Sequence[str]]) -> None:
-    """`RunStateConflict` if the run was replayed since the form was made: by a second click, or by somebody else."""
-    if run.replayed_as != first(form, "replayed"):
+def _check_not_replayed(run: Run, form: Mapping[str, Sequence[str]]) -> None:
+    """Guard against a double click or a concurrent replay by another user.
+
+    Raises:
+        RunStateConflict: The run was replayed after the form was rendered.
+    """
+    if run.replayed_as != form_value(form, "replayed"):
         raise RunStateConflict(
-            f"this run was replayed meanwhile, as run {run.replayed_as}: reload the page to do it again"
+            f"This run has already been replayed as run {run.replayed_as}. Reload the page to replay it again."
         )
 
 
-async def asked(ctx: RequestContext) -> Response:
-    """`/runs/bulk`: say what will be done to how many runs, ask why, and do it."""
-    form = await ctx.form() if ctx.request.method == "POST" else _query(ctx)
-    verb, text, ids = first(form, "verb") or "", first(form, "q") or "", list(form.get("id", ()))[:MOST_IDS]
-    changes.require_action(ctx, verb)
-    is_for_all = first(form, "scope") == "all"
-    if not is_for_all and not ids:
-        raise InvalidOption("no run was selected: select some, or choose all that match")
-    # The page that asks says what it is about. The form that it sends has to say it, too.
-    everything = ctx.request.method != "POST" or first(form, "everything") is not None
-    criteria = await ctx.search.criteria_for_change(text, everything=everything) if is_for_all else None
+async def confirm_or_start_operation(ctx: RequestContext) -> Response:
+    """Render the confirmation page of a bulk operation on GET, and start it on POST."""
+    form = await ctx.form() if ctx.request.method == "POST" else _query_as_form(ctx)
+    action = form_value(form, "action") or ""
+    query = form_value(form, "q") or ""
+    ids = list(form.get("id", ()))[:MAX_SELECTED_RUNS]
+    actions.require_action(ctx, action)
+    all_matching = form_value(form, "scope") == "all"
+    if not all_matching and not ids:
+        raise InvalidOption("No runs are selected. Select some runs, or choose all matching runs.")
+    # An empty search can always be previewed, but applying an action to it requires an
+    # explicit confirmation.
+    everything = ctx.request.method != "POST" or form_value(form, "everything") is not None
+    criteria = await ctx.search.bulk_criteria(query, everything=everything) if all_matching else None
     if ctx.request.method == "POST":
-        operation_id = await changes.start(
+        operation_id = await actions.start_operation(
             ctx,
-            verb,
+            action,
             criteria=criteria,
             ids=ids,
-            reason=first(form, "reason"),
-            run_at=parse_due_time(first(form, "at")),
-            rate=parse_rate(first(form, "rate")),
+            reason=form_value(form, "reason"),
+            run_at=parse_due_time(form_value(form, "at")),
+            rate=parse_rate(form_value(form, "rate")),
         )
-        return ctx.render.to(f"/operations/{operation_id}")
-    number = len(ids) if criteria is None else await changes.count(ctx, verb, criteria)
+        return ctx.render.redirect(f"/operations/{operation_id}")
+    run_count = len(ids) if criteria is None else await actions.count_eligible(ctx, action, criteria)
     return await ctx.render.page(
-        "bulk.html", verb=verb, q=text, ids=ids, is_for_all=is_for_all, number=number, at=first(form, "at") or ""
+        "bulk.html",
+        action=action,
+        q=query,
+        ids=ids,
+        all_matching=all_matching,
+        run_count=run_count,
+        at=form_value(form, "at") or "",
     )
 
 
-async def operation(ctx: RequestContext) -> Response:
-    """`/operations/{id}`"""
-    found = await ctx.data.operation(parse_int(ctx.request.path_params["id"]))
-    return await ctx.render.page("operation.html", operation=found, may_stop=found.action in allowed_actions(ctx.user))
+async def show_operation(ctx: RequestContext) -> Response:
+    """Render the progress of a bulk operation."""
+    operation = await ctx.data.operation(parse_int(ctx.request.path_params["id"]))
+    can_stop = operation.action in allowed_actions(ctx.user)
+    return await ctx.render.page("operation.html", operation=operation, can_stop=can_stop)
 
 
-async def stopped(ctx: RequestContext) -> Response:
-    """`POST /operations/{id}/stop`"""
-    found = await ctx.data.operation(parse_int(ctx.request.path_params["id"]))
-    changes.require_action(ctx, found.action)
-    await ctx.runtime.store.operations.stop(found.id, ctx.user.name)
-    await ctx.runtime.audit.record_done("stop", f"{found.action} of {found.target}")
-    return ctx.render.to(f"/operations/{found.id}")
+async def stop_operation(ctx: RequestContext) -> Response:
+    """Request that a bulk operation stop."""
+    operation = await ctx.data.operation(parse_int(ctx.request.path_params["id"]))
+    actions.require_action(ctx, operation.action)
+    await ctx.runtime.store.operations.stop(operation.id, ctx.user.name)
+    await ctx.runtime.audit.record_done("stop", f"{operation.action} of {operation.target}")
+    return ctx.render.redirect(f"/operations/{operation.id}")
 
 
-def _query(ctx: RequestContext) -> dict[str, list[str]]:
+def _query_as_form(ctx: RequestContext) -> dict[str, list[str]]:
     return {name: ctx.request.query_params.getlist(name) for name in ctx.request.query_params}

@@ -1,1 +1,1 @@
-"""Text, charts and timelines. Knows nothing about requests."""
+"""Format, redact and render the data that pages show."""

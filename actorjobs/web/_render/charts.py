@@ -1,7 +1,9 @@
-"""Charts as SVG, made on the server. Colours come from classes, so that they fit both themes.
+"""Render charts as inline SVG.
 
-Columns of one kind are one path: a chart of an hour has about 2 kB. Widths are free, heights are pixels. Each chart has
-its content as text, too."""
+Colors come from CSS classes, so the charts work in both themes. All columns of a series
+share one path, which keeps the chart of an hour at about 2 kB. Widths are relative and
+heights are in pixels. Every chart also has a text alternative.
+"""
 
 from __future__ import annotations
 
@@ -10,174 +12,192 @@ from typing import Final
 
 from markupsafe import Markup
 
-LEAST: Final = 1.5
-"""Pixels: something is never drawn as nothing."""
-UP, GAP, DOWN = 116, 22, 34
-"""The parts of the big chart: what ended, a space, and what waited."""
-FLOOR: Final = UP + GAP + DOWN
+MIN_COLUMN_HEIGHT: Final = 1.5
+"""The height in pixels that keeps a small nonzero value visible."""
+
+# The hour chart stacks two plots. All sizes are in pixels.
+ATTEMPTS_HEIGHT: Final = 116
+PLOT_GAP: Final = 22
+BACKLOG_HEIGHT: Final = 34
+BACKLOG_TOP: Final = ATTEMPTS_HEIGHT + PLOT_GAP
+TOTAL_HEIGHT: Final = BACKLOG_TOP + BACKLOG_HEIGHT
 
 
-def bars(good: Sequence[int], bad: Sequence[int], words: str, height: int = 24) -> Markup:
-    """A small chart in a row: what succeeded, and on top of it what failed."""
-    both = [a + b for a, b in zip(good, bad, strict=True)]
-    top, low = max([*both, 1]), height - 3
-    line = _steps(good, low, top, 2)
+def sparkline(succeeded: Sequence[int], failed: Sequence[int], description: str, height: int = 24) -> Markup:
+    """Draw a small chart with failures stacked on top of successes."""
+    totals = [successes + failures for successes, failures in zip(succeeded, failed, strict=True)]
+    maximum = max([*totals, 1])
+    plot_height = height - 3
+    line = _step_path(succeeded, plot_height, maximum, 2)
     return Markup(
-        '<svg class="bars" role="img" aria-label="{}" viewBox="0 0 {} {}" height="{}" preserveAspectRatio="none">'
-        '<path class="ground" d="M0 {}H{}"/><path class="calm" d="{}V{}H0z"/><path class="cap" d="{}"/>'
-        '<path class="bad" d="{}"/></svg>'
+        '<svg class="bars" role="img" aria-label="{description}" viewBox="0 0 {width} {height}" height="{height}" '
+        'preserveAspectRatio="none"><path class="ground" d="M0 {baseline}H{width}"/>'
+        '<path class="calm" d="{line}V{bottom}H0z"/><path class="cap" d="{outline}"/>'
+        '<path class="bad" d="{failed}"/></svg>'
     ).format(
-        words,
-        *(len(good), height, height),
-        *(height - 0.5, len(good)),
-        *(line, height - 1, line if any(good) else ""),
-        _columns(good, both, low, top, 0.2, 2),
+        description=description,
+        width=len(succeeded),
+        height=height,
+        baseline=height - 0.5,
+        line=line,
+        bottom=height - 1,
+        outline=line if any(succeeded) else "",
+        failed=_columns_path(succeeded, totals, plot_height, maximum, 0.2, 2),
     )
 
 
-def hour(
-    good: Sequence[int],
-    bad: Sequence[int],
+def hour_chart(
+    succeeded: Sequence[int],
+    failed: Sequence[int],
     waiting: Sequence[int],
     labels: Sequence[str],
-    words: str,
-    events: Sequence[tuple[int, str]] = (),
+    description: str,
+    annotations: Sequence[tuple[int, str]] = (),
 ) -> Markup:
-    """The big chart: what ended in each minute, and below it on the same axis how many waited. `labels` are the
-    minutes, `events` say at which of them something happened."""
-    number = len(good)
-    both = [a + b for a, b in zip(good, bad, strict=True)]
-    top, most = _round(max([*both, 1])), _round(max([*waiting, 1]))
-    drawn = Markup("")
-    half = top // 2 if top % 2 == 0 else ""
-    for y, text in ((0, top), (UP / 2, half), (UP + GAP, most)):
-        drawn += Markup('<line class="grid" x1="0" x2="100%" y1="{0}" y2="{0}"/>').format(y + 0.5)
-        drawn += Markup('<text x="100%" dx="8" y="{}">{}</text>').format(y + 4, text)
-    for at in (at for at, label in enumerate(labels) if label.endswith("0")):
-        anchor = "middle" if 1 < at < number - 2 else "start"
-        drawn += Markup('<text x="{:.4g}%" y="{}" text-anchor="{}">{}</text>').format(
-            100 * (at + 0.5) / number, FLOOR + 16, anchor, labels[at]
-        )
-    line = _steps(waiting, DOWN, most, UP + GAP)
-    drawn += Markup(
-        '<svg class="plot" viewBox="0 0 {n} {h}" width="100%" height="{h}" preserveAspectRatio="none">'
-        '<rect class="cross" x="-9" width="1" height="{h}"/><path class="calm" d="{good}"/>'
-        '<path class="cap" d="{tops}"/><path class="bad" d="{bad}"/>'
-        '<path class="wait" d="{line}V{h}H0z"/><path class="edge" d="{line}"/></svg>'
+    """Draw the finished attempts per minute, with the backlog below on the same time axis.
+
+    `labels` has one time label per minute. Each annotation is `(minute index, text)`.
+    """
+    minutes = len(succeeded)
+    totals = [successes + failures for successes, failures in zip(succeeded, failed, strict=True)]
+    max_attempts = _round_up(max([*totals, 1]))
+    max_waiting = _round_up(max([*waiting, 1]))
+    svg = Markup("")
+    half = max_attempts // 2 if max_attempts % 2 == 0 else ""
+    for y, text in ((0, max_attempts), (ATTEMPTS_HEIGHT / 2, half), (BACKLOG_TOP, max_waiting)):
+        svg += Markup('<line class="grid" x1="0" x2="100%" y1="{0}" y2="{0}"/>').format(y + 0.5)
+        svg += Markup('<text x="100%" dx="8" y="{}">{}</text>').format(y + 4, text)
+    for index, label in enumerate(labels):
+        if label.endswith("0"):
+            anchor = "middle" if 1 < index < minutes - 2 else "start"
+            svg += Markup('<text x="{:.4g}%" y="{}" text-anchor="{}">{}</text>').format(
+                100 * (index + 0.5) / minutes, TOTAL_HEIGHT + 16, anchor, label
+            )
+    svg += Markup(
+        '<svg class="plot" viewBox="0 0 {width} {height}" width="100%" height="{height}" preserveAspectRatio="none">'
+        '<rect class="cross" x="-9" width="1" height="{height}"/><path class="calm" d="{succeeded}"/>'
+        '<path class="cap" d="{tops}"/><path class="bad" d="{failed}"/>'
+        '<path class="wait" d="{backlog}V{height}H0z"/><path class="edge" d="{backlog}"/></svg>'
     ).format(
-        n=number,
-        h=FLOOR,
-        good=_columns([0] * number, good, UP, top, 0.14),
-        tops=_tops(good, UP, top, 0.14),
-        bad=_columns(good, both, UP, top, 0.14),
-        line=line,
+        width=minutes,
+        height=TOTAL_HEIGHT,
+        succeeded=_columns_path([0] * minutes, succeeded, ATTEMPTS_HEIGHT, max_attempts, 0.14),
+        tops=_column_tops_path(succeeded, ATTEMPTS_HEIGHT, max_attempts, 0.14),
+        failed=_columns_path(succeeded, totals, ATTEMPTS_HEIGHT, max_attempts, 0.14),
+        backlog=_step_path(waiting, BACKLOG_HEIGHT, max_waiting, BACKLOG_TOP),
     )
-    for y in (UP + 0.5, FLOOR + 0.5):
-        drawn += Markup('<line class="ground" x1="0" x2="100%" y1="{0}" y2="{0}"/>').format(y)
-    for at, text in events:
-        drawn += Markup(
+    for y in (ATTEMPTS_HEIGHT + 0.5, TOTAL_HEIGHT + 0.5):
+        svg += Markup('<line class="ground" x1="0" x2="100%" y1="{0}" y2="{0}"/>').format(y)
+    for index, text in annotations:
+        svg += Markup(
             '<line class="mark-line" x1="{0:.4g}%" x2="{0:.4g}%" y1="2" y2="{1}"/>'
             '<text class="event" x="{0:.4g}%" {2} y="13">{3}</text>'
         ).format(
-            100 * at / number,
-            FLOOR,
-            Markup('dx="5"' if at < number * 0.75 else 'dx="-5" text-anchor="end"'),
+            100 * index / minutes,
+            TOTAL_HEIGHT,
+            Markup('dx="5"' if index < minutes * 0.75 else 'dx="-5" text-anchor="end"'),
             text,
         )
-    drawn += Markup('<circle class="tip" cx="{:.4g}%" cy="{:.4g}" r="3.5"/>').format(
-        100 * (number - 0.5) / number, UP * (1 - both[-1] / top)
+    svg += Markup('<circle class="tip" cx="{:.4g}%" cy="{:.4g}" r="3.5"/>').format(
+        100 * (minutes - 0.5) / minutes, ATTEMPTS_HEIGHT * (1 - totals[-1] / max_attempts)
     )
+    series = (" ".join(map(str, values)) for values in (labels, succeeded, failed, waiting))
     return Markup(
         '<svg class="hour" role="img" tabindex="0" aria-label="{}" width="100%" height="{}" data-labels="{}" '
         'data-good="{}" data-bad="{}" data-waiting="{}">{}</svg>'
-    ).format(words, FLOOR + 22, *(" ".join(map(str, one)) for one in (labels, good, bad, waiting)), drawn)
+    ).format(description, TOTAL_HEIGHT + 22, *series, svg)
 
 
-def track(parts: Sequence[tuple[str, float, float]], folds: Sequence[tuple[float, float]]) -> Markup:
-    """One line of a timeline. Parts are (kind, from, to) in percent of the width, and so are the waits behind them that
-    are drawn shorter than they were."""
-    drawn = Markup("")
-    for start, end in folds:
-        drawn += Markup('<rect class="fold" x="{:.4g}%" width="{:.4g}%" height="100%"/>').format(start, end - start)
-    for kind, start, end in parts:
+def track(segments: Sequence[tuple[str, float, float]], collapsed: Sequence[tuple[float, float]]) -> Markup:
+    """Draw one row of a timeline, with the collapsed waits shaded in the background.
+
+    Each segment is `(CSS class, start, end)`. All positions are in percent of the width.
+    """
+    svg = Markup("")
+    for start, end in collapsed:
+        svg += Markup('<rect class="fold" x="{:.4g}%" width="{:.4g}%" height="100%"/>').format(start, end - start)
+    for kind, start, end in segments:
         width = max(end - start, 0.5)
-        drawn += Markup('<rect class="{}" x="{:.4g}%" width="{:.4g}%" y="8" height="12" rx="3"/>').format(
+        svg += Markup('<rect class="{}" x="{:.4g}%" width="{:.4g}%" y="8" height="12" rx="3"/>').format(
             kind, min(start, 100 - width), width
         )
-    return Markup('<svg class="lane" aria-hidden="true" width="100%" height="28">{}</svg>').format(drawn)
+    return Markup('<svg class="track" aria-hidden="true" width="100%" height="28">{}</svg>').format(svg)
 
 
 def axis(ticks: Sequence[tuple[float, str]]) -> Markup:
-    """The times above a timeline, or below a chart, each at its percent of the width."""
-    drawn = (
+    """Draw a time axis. Each tick is `(percent of the width, label)`."""
+    labels = (
         Markup('<text x="{:.4g}%" dx="1" y="16"{}>{}</text>').format(
             x, Markup(' text-anchor="end"') if x > 92 else "", text
         )
         for x, text in ticks
     )
-    return Markup('<svg class="lane" aria-hidden="true" width="100%" height="24">{}</svg>').format(
-        Markup("").join(drawn)
+    return Markup('<svg class="track" aria-hidden="true" width="100%" height="24">{}</svg>').format(
+        Markup("").join(labels)
     )
 
 
-def cells(states: Sequence[str], words: str, across: int = 30) -> Markup:
-    """The runs of a batch in their order, each as a square."""
-    size, paths = 12, dict[str, str]()
-    for at, state in enumerate(states):
-        x, y = size * (at % across), size * (at // across)
+def state_grid(states: Sequence[str], description: str, columns: int = 30) -> Markup:
+    """Draw the runs of a batch in order, as squares that are colored by state."""
+    size = 12
+    paths: dict[str, str] = {}
+    for index, state in enumerate(states):
+        x = size * (index % columns)
+        y = size * (index // columns)
         square = f"M{x + 1} {y + 1}h7v7h-7z" if state == "waiting" else f"M{x} {y}h9v9h-9z"
         paths[state] = paths.get(state, "") + square
-    down = max(-(-len(states) // across), 1)
+    rows = max(-(-len(states) // columns), 1)
     return Markup('<svg class="cells" role="img" aria-label="{}" viewBox="0 0 {} {}">{}</svg>').format(
-        words,
-        size * across - 3,  # so that squares have the same size, however few there are
-        size * down - 3,
-        Markup("").join(Markup('<path class="{}" d="{}"/>').format(state, d) for state, d in paths.items()),
+        description,
+        size * columns - 3,  # A fixed width keeps the squares the same size in small batches.
+        size * rows - 3,
+        Markup("").join(Markup('<path class="{}" d="{}"/>').format(state, path) for state, path in paths.items()),
     )
 
 
-def fan(ends: int) -> Markup:
-    """Lines from one box to several below each other."""
-    drawn = Markup("")
-    for at in range(ends):
-        y = 100 * (at + 0.5) / ends
-        drawn += Markup('<path d="M0 50C50 50 50 {0:.4g} 100 {0:.4g}"/>').format(y)
+def fan_out(targets: int) -> Markup:
+    """Draw connectors from one node to a column of nodes."""
+    svg = Markup("")
+    for index in range(targets):
+        y = 100 * (index + 0.5) / targets
+        svg += Markup('<path d="M0 50C50 50 50 {0:.4g} 100 {0:.4g}"/>').format(y)
     return Markup(
         '<svg class="fan" aria-hidden="true" viewBox="0 0 100 100" preserveAspectRatio="none">{}</svg>'
-    ).format(drawn)
+    ).format(svg)
 
 
-def _columns(
-    low: Sequence[float], high: Sequence[float], height: float, top: float, gap: float, base: float = 0
+def _columns_path(
+    lows: Sequence[float], highs: Sequence[float], height: float, maximum: float, gap: float, offset: float = 0
 ) -> str:
-    """A path of columns from `low` to `high`, in a box that is one wide for each value."""
-    found = ""
-    for at, (a, b) in enumerate(zip(low, high, strict=True)):
-        if b > a:
-            y0, y1 = base + height * (1 - a / top), base + height * (1 - b / top)
-            found += f"M{at + gap / 2:.4g} {y0:.4g}V{min(y1, y0 - LEAST):.4g}h{1 - gap:.4g}V{y0:.4g}z"
-    return found
+    """Return a path of columns from `lows` to `highs`, spaced one unit apart."""
+    path = ""
+    for index, (low, high) in enumerate(zip(lows, highs, strict=True)):
+        if high > low:
+            bottom = offset + height * (1 - low / maximum)
+            top = min(offset + height * (1 - high / maximum), bottom - MIN_COLUMN_HEIGHT)
+            path += f"M{index + gap / 2:.4g} {bottom:.4g}V{top:.4g}h{1 - gap:.4g}V{bottom:.4g}z"
+    return path
 
 
-def _tops(values: Sequence[float], height: float, top: float, gap: float) -> str:
-    """The upper edges of columns that begin at the ground."""
+def _column_tops_path(values: Sequence[float], height: float, maximum: float, gap: float) -> str:
+    """Return a path along the top edges of columns that start at zero."""
     return "".join(
-        f"M{at + gap / 2:.4g} {height * (1 - value / top):.4g}h{1 - gap:.4g}"
-        for at, value in enumerate(values)
+        f"M{index + gap / 2:.4g} {height * (1 - value / maximum):.4g}h{1 - gap:.4g}"
+        for index, value in enumerate(values)
         if value
     )
 
 
-def _steps(values: Sequence[float], height: float, top: float, base: float) -> str:
-    """The upper edge of columns without gaps."""
-    return "M0 " + "".join(f"V{base + height * (1 - value / top):.4g}h1" for value in values)[1:]
+def _step_path(values: Sequence[float], height: float, maximum: float, offset: float) -> str:
+    """Return the path of a step line."""
+    return "M0 " + "".join(f"V{offset + height * (1 - value / maximum):.4g}h1" for value in values)[1:]
 
 
-def _round(number: float) -> int:
-    """The next number that is easy to read."""
-    size = 10 ** (len(str(int(number))) - 1)
+def _round_up(number: float) -> int:
+    """Round up to a value that makes a readable axis label."""
+    magnitude = 10 ** (len(str(int(number))) - 1)
     return next(
-        int(size * step)
-        for step in (1, 1.5, 2, 2.5, 3, 4, 5, 6, 8, 10)
-        if size * step >= number and size * step % 1 == 0
+        int(magnitude * factor)
+        for factor in (1, 1.5, 2, 2.5, 3, 4, 5, 6, 8, 10)
+        if magnitude * factor >= number and magnitude * factor % 1 == 0
     )

@@ -1,4 +1,4 @@
-"""Times, durations and numbers as people read them."""
+"""Format times, numbers and JSON for display."""
 
 from __future__ import annotations
 
@@ -16,114 +16,112 @@ from actorjobs._model.cron import load_zone
 from actorjobs._support import text as support
 from actorjobs.errors import InvalidOption
 
-LONGEST_LINE: Final = 300
-HALF_A_YEAR: Final = 180
-"""Days."""
-_TIME = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC")
+MAX_LINE_LENGTH: Final = 300
+HALF_YEAR_DAYS: Final = 180
+_UTC_TIMESTAMP = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC")
 
 
 def parse_time_zone(name: str) -> tzinfo:
-    """The time zone that a browser names. UTC for one that is not known here."""
+    """Return the named time zone, or UTC if it is unknown."""
     with suppress(InvalidOption):
         return load_zone(name)
     return UTC
 
 
-def ago(at: datetime | None, now: datetime) -> str:
-    """How long ago, or how long from now."""
+def format_relative_time(at: datetime | None, now: datetime) -> str:
+    """Format a time as `3 min ago` or `in 3 min`."""
     if at is None:
         return ""
     seconds = (now - at).total_seconds()
     return f"{format_duration(seconds)} ago" if seconds >= 0 else f"in {format_duration(-seconds)}"
 
 
-def clock(at: datetime, now: datetime, zone: tzinfo, *, short: bool = False) -> str:
-    """The time of today, or the day with its time. Without seconds if it `short`."""
-    here, today = at.astimezone(zone), now.astimezone(zone)
-    if here.date() == today.date():
-        return f"{here:%H:%M}" if short else f"{here:%H:%M:%S}"
-    return f"{here.day} {here:%b %H:%M}" if abs(today - here).days < HALF_A_YEAR else f"{here.day} {here:%b %Y}"
+def format_clock(at: datetime, now: datetime, zone: tzinfo, *, short: bool = False) -> str:
+    """Format a time, with the date unless it is today. `short` omits the seconds."""
+    local = at.astimezone(zone)
+    today = now.astimezone(zone)
+    if local.date() == today.date():
+        return f"{local:%H:%M}" if short else f"{local:%H:%M:%S}"
+    if abs(today - local).days < HALF_YEAR_DAYS:
+        return f"{local.day} {local:%b %H:%M}"
+    return f"{local.day} {local:%b %Y}"
 
 
-def moment(at: datetime, zone: tzinfo) -> str:
-    """The exact time, as in `Wed 23 Dec 2026, 14:32:18.204 CET`."""
-    here = at.astimezone(zone)
-    return f"{here:%a} {here.day} {here:%b %Y, %H:%M:%S.%f}"[:-3] + f" {here:%Z}"
+def format_timestamp(at: datetime, zone: tzinfo) -> str:
+    """Format a full timestamp, such as `Wed 23 Dec 2026, 14:32:18.204 CET`."""
+    local = at.astimezone(zone)
+    return f"{local:%a} {local.day} {local:%b %Y, %H:%M:%S.%f}"[:-3] + f" {local:%Z}"
 
 
-def localized(words: str, now: datetime, zone: tzinfo) -> str:
-    """A sentence of ours, with the times in it as people read them here."""
+def localize_times(text: str, now: datetime, zone: tzinfo) -> str:
+    """Convert the UTC timestamps in a message to the given time zone."""
 
-    def here(found: re.Match[str]) -> str:
-        with suppress(ValueError):  # an error of the application may have any digits in it
-            return clock(datetime.fromisoformat(f"{found[1]}+00:00"), now, zone)
-        return found[0]
+    def localize(match: re.Match[str]) -> str:
+        with suppress(ValueError):  # An application's error message can contain an invalid date.
+            return format_clock(datetime.fromisoformat(f"{match[1]}+00:00"), now, zone)
+        return match[0]
 
-    return _TIME.sub(here, words)
+    return _UTC_TIMESTAMP.sub(localize, text)
 
 
-def count(number: float) -> str:
-    """A number with spaces between thousands."""
+def format_count(number: float) -> str:
+    """Format a number with narrow spaces as thousands separators."""
     return f"{number:,.0f}".replace(",", "\N{NARROW NO-BREAK SPACE}")
 
 
-def json_text(value: object) -> str:
-    """JSON with indentation. Integers keep all their digits."""
+def format_json(value: object) -> str:
+    """Format a value as indented JSON. Integers keep all their digits."""
     return orjson.dumps(value, default=str, option=orjson.OPT_INDENT_2).decode()
 
 
-def json_line(value: object) -> str:
-    """JSON on one line, and not too much of it."""
+def format_json_line(value: object) -> str:
+    """Format a value as a single line of JSON, truncated if it is long."""
     text = orjson.dumps(value, default=str).decode()
-    return text if len(text) <= LONGEST_LINE else text[:LONGEST_LINE] + "…"
+    return text if len(text) <= MAX_LINE_LENGTH else text[:MAX_LINE_LENGTH] + "…"
 
 
-def beginning(value: Any, characters: int) -> Any:
-    """A JSON value without most of what follows after so many characters of text, so that no page has to look at all
-    of a large one."""
-    return _cut(value, [characters])
+def truncate_json(value: Any, characters: int) -> Any:
+    """Truncate a JSON value after about `characters` characters, without reading the rest."""
+    return _truncate(value, [characters])
 
 
-def _cut(value: Any, left: list[int]) -> Any:
-    left[0] -= 1
+def _truncate(value: Any, budget: list[int]) -> Any:
+    """Truncate recursively. `budget[0]` is the number of characters that remain."""
+    budget[0] -= 1
     if isinstance(value, str):
-        part = value[: max(left[0], 0)]
-        left[0] -= len(part)
-        return part
+        prefix = value[: max(budget[0], 0)]
+        budget[0] -= len(prefix)
+        return prefix
     if isinstance(value, Mapping):
-        kept: dict[str, Any] = {}
+        fields: dict[str, Any] = {}
         for name, item in cast("Mapping[str, Any]", value).items():
-            if left[0] <= 0:
+            if budget[0] <= 0:
                 break
-            left[0] -= len(name)
-            kept[name] = _cut(item, left)
-        return kept
+            budget[0] -= len(name)
+            fields[name] = _truncate(item, budget)
+        return fields
     if isinstance(value, list):
         items: list[Any] = []
         for item in value:  # pyright: ignore[reportUnknownVariableType]
-            if left[0] <= 0:
+            if budget[0] <= 0:
                 break
-            items.append(_cut(item, left))
+            items.append(_truncate(item, budget))
         return items
     return value
 
 
-def marked(text: str, words: Iterable[str]) -> Markup:
-    """The text with these words marked, in any case of their letters."""
-    found = [re.escape(word) for word in words if word]
-    if not found:
+def highlight(text: str, terms: Iterable[str]) -> Markup:
+    """Escape the text and wrap each case-insensitive match of a term in `<mark>`."""
+    patterns = [re.escape(term) for term in terms if term]
+    if not patterns:
         return escape(text)
-    parts = re.split(f"({'|'.join(found)})", text, flags=re.IGNORECASE)
-    # Every second part is a word.
-    return Markup("").join(Markup("<mark>{}</mark>").format(one) if at % 2 else one for at, one in enumerate(parts))
+    parts = re.split(f"({'|'.join(patterns)})", text, flags=re.IGNORECASE)
+    # With a capturing group, re.split puts the matches at the odd indexes.
+    return Markup("").join(
+        Markup("<mark>{}</mark>").format(part) if index % 2 else part for index, part in enumerate(parts)
+    )
 
 
-def spelled(number: int) -> str:
-    """A small number as a word."""
-    words = ("No", "One", "Two", "Three", "Four", "Five", "Six", "Seven", "Eight", "Nine", "Ten")
-    return words[number] if number < len(words) else count(number)
-
-
-def plural(number: int, thing: str) -> str:
-    """Return `1 run` or `2 runs`, with the number formatted by `count`."""
-    return support.plural(number, thing, count)
+def plural(number: int, noun: str) -> str:
+    """Return `1 run` or `2 runs`, with the number formatted by `format_count`."""
+    return support.plural(number, noun, format_count)

@@ -1,4 +1,4 @@
-"""What stands around every page: the other pages, with what needs somebody there."""
+"""The navigation menu and its badges."""
 
 from __future__ import annotations
 
@@ -10,54 +10,66 @@ from actorjobs._model.run import BatchState
 from actorjobs.errors import ActorJobsError
 from actorjobs.web._auth.permissions import User
 from actorjobs.web._data import Queries
-from actorjobs.web._render.formatting import count
+from actorjobs.web._render.formatting import format_count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Entry:
-    """A page in the menu. `number` says in short what is there, and `kind` how bad that is."""
+class MenuItem:
+    """A link in the menu. `severity` is the CSS class that colors the badge."""
 
-    place: str
+    href: str
     label: str
     icon: str
-    number: str = ""
-    kind: str = ""
+    badge: str = ""
+    severity: str = ""
 
 
-async def menu(user: User, data: Queries) -> Sequence[Sequence[Entry]]:
-    """The pages that this user can open, in groups."""
-    scope, runs = user.scope, Entry(place="/runs", label="Runs", icon="runs")
-    dead = paused = schedules = batches = 0
-    with suppress(ActorJobsError):  # the page itself says what is wrong
-        if scope.is_unrestricted:  # these numbers are of all runs
-            dead = sum(one.dead_lettered for one in (await data.backlog()).queues.values())
-            paused = sum(one.is_paused for one in await data.queues())
-            schedules = sum(one.is_paused for one in await data.schedules())
-            batches = sum(one.state in (BatchState.OPEN, BatchState.RUNNING) for one in await data.batches())
+async def build_menu(user: User, data: Queries) -> Sequence[Sequence[MenuItem]]:
+    """Return the pages that the user can open, in groups."""
+    scope = user.scope
+    dead_letters = paused_queues = paused_schedules = active_batches = 0
+    with suppress(ActorJobsError):  # The page itself reports store errors.
+        if scope.is_unrestricted:  # The counts cover all runs, so scoped users must not see them.
+            dead_letters = sum(counts.dead_lettered for counts in (await data.backlog()).queues.values())
+            paused_queues = sum(queue.is_paused for queue in await data.queues())
+            paused_schedules = sum(schedule.is_paused for schedule in await data.schedules())
+            active_batches = sum(batch.state in (BatchState.OPEN, BatchState.RUNNING) for batch in await data.batches())
     groups = [
         [
-            Entry(place="/", label="Overview", icon="overview"),
-            runs,
-            Entry(place="/errors", label="Errors", icon="errors", number=_some(dead), kind="bad"),
+            MenuItem(href="/", label="Overview", icon="overview"),
+            MenuItem(href="/runs", label="Runs", icon="runs"),
+            MenuItem(href="/errors", label="Errors", icon="errors", badge=_format_badge(dead_letters), severity="bad"),
         ],
         [
-            Entry(place="/queues", label="Queues", icon="queues", number=_some(paused, " paused"), kind="warn"),
-            Entry(place="/workers", label="Workers", icon="workers"),
-            Entry(place="/limits", label="Limits", icon="limits"),
-        ],
-        [
-            Entry(place="/jobs", label="Jobs", icon="jobs"),
-            Entry(
-                place="/schedules", label="Schedules", icon="schedules", number=_some(schedules, " paused"), kind="warn"
+            MenuItem(
+                href="/queues",
+                label="Queues",
+                icon="queues",
+                badge=_format_badge(paused_queues, " paused"),
+                severity="warn",
             ),
-            Entry(place="/batches", label="Batches", icon="batches", number=_some(batches)),
-            Entry(place="/audit", label="Log", icon="log"),
+            MenuItem(href="/workers", label="Workers", icon="workers"),
+            MenuItem(href="/limits", label="Limits", icon="limits"),
+        ],
+        [
+            MenuItem(href="/jobs", label="Jobs", icon="jobs"),
+            MenuItem(
+                href="/schedules",
+                label="Schedules",
+                icon="schedules",
+                badge=_format_badge(paused_schedules, " paused"),
+                severity="warn",
+            ),
+            MenuItem(href="/batches", label="Batches", icon="batches", badge=_format_badge(active_batches)),
+            MenuItem(href="/audit", label="Audit log", icon="log"),
         ],
     ]
     hidden = {"/": not scope.is_unrestricted, "/audit": "audit" not in user.permissions}
-    shown = ([one for one in group if scope.allows_path(one.place) and not hidden.get(one.place)] for group in groups)
-    return [group for group in shown if group]
+    visible = (
+        [item for item in group if scope.allows_path(item.href) and not hidden.get(item.href)] for group in groups
+    )
+    return [group for group in visible if group]
 
 
-def _some(number: int, what: str = "") -> str:
-    return f"{count(number)}{what}" if number else ""
+def _format_badge(count: int, suffix: str = "") -> str:
+    return f"{format_count(count)}{suffix}" if count else ""

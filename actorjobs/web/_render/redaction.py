@@ -1,4 +1,4 @@
-"""What the browser gets of a run: what is hidden there, nobody can copy from it."""
+"""Redact runs on the server, so that secrets never reach the browser."""
 
 from __future__ import annotations
 
@@ -9,59 +9,62 @@ from typing import Any, Final, cast
 
 import orjson
 
-from actorjobs._codec.redaction import OBJECTS, REDACTED, UNKNOWN, Redactor, is_secret_name
+from actorjobs._codec.redaction import OTHER_JSON_FIELDS, REDACTED, UNKNOWN, Redactor, is_secret_name
 from actorjobs._model.run import Run
 from actorjobs._runtime.redaction import RedactorRegistry
-from actorjobs._store.search.terms import Term, matches_words, parse_words
+from actorjobs._store.search.terms import Term, matches_terms, parse_search_terms
 from actorjobs.web._auth.permissions import User, require
 from actorjobs.web._data import Queries
-from actorjobs.web._render.formatting import beginning
+from actorjobs.web._render.formatting import truncate_json
 from actorjobs.web._state import AppState
 
-SHOWN_IN_TABLES: Final = 1000
-"""Characters."""
+MAX_PREVIEW_LENGTH: Final = 1000
+"""The maximum length of a payload or error message in a table."""
 
 
 class UserRedactor:
     """The rules for which parts of a run one user may see."""
 
-    def __init__(self, site: AppState, data: Queries, user: User) -> None:
-        self._runtime = site.runtime
-        self._masks = site.redactors
+    def __init__(self, state: AppState, data: Queries, user: User) -> None:
+        self._runtime = state.runtime
+        self._redactors = state.redactors
         self._data = data
         self._user = user
 
     async def refresh(self) -> RedactorRegistry:
-        """Update the masks with the secret fields that workers report."""
-        self._masks.update(await self._data.workers())
-        return self._masks
+        """Update the redactors with the secret fields that workers report."""
+        self._redactors.update(await self._data.workers())
+        return self._redactors
 
     async def for_run(self, run: Run) -> Redactor:
-        """Return the mask that redacts the secrets of a run."""
-        mask = (await self.refresh()).for_run(run)
-        await asyncio.to_thread(mask.text, run.id)  # its first text makes it find the secrets of the payload
-        return mask
+        """Return the redactor for the secrets of a run."""
+        redactor = (await self.refresh()).for_run(run)
+        # The first call scans the payload for secrets, so make it off the event loop.
+        await asyncio.to_thread(redactor.text, run.id)
+        return redactor
 
     async def redact(
-        self, runs: Iterable[Run], *, truncate: bool = False, found_by: Mapping[str, Any] | None = None
+        self, runs: Iterable[Run], *, truncate: bool = False, matched_by: Mapping[str, Any] | None = None
     ) -> list[Run]:
         """Redact runs for this user. Only redacted runs may be sent to the browser.
 
-        `truncate` truncates payloads and errors for tables. Runs that match the
-        criteria in `found_by` only through a secret are dropped.
+        `truncate` truncates payloads and errors for tables. A run is dropped if only
+        its secret values match the search criteria in `matched_by`.
         """
-        redactors, may_read = await self.refresh(), "payloads" in self._user.permissions
-        if not may_read:
-            return [without_contents(run) for run in runs]
+        redactors = await self.refresh()
+        if "payloads" not in self._user.permissions:
+            return [_strip_contents(run) for run in runs]
 
-        def work() -> list[Run]:
-            found = [(redactors.for_run(run), run) for run in runs]
-            if found_by:
-                found = [(mask, run) for mask, run in found if is_visible_match(mask.run(run), run, found_by)]
-            return [mask.run(beginning_of(run) if truncate else run) for mask, run in found]
+        def redact_all() -> list[Run]:
+            pairs = [(redactors.for_run(run), run) for run in runs]
+            if matched_by:
+                pairs = [
+                    (redactor, run) for redactor, run in pairs if is_visible_match(redactor.run(run), run, matched_by)
+                ]
+            return [redactor.run(_truncate_run(run) if truncate else run) for redactor, run in pairs]
 
-        # Payloads may be large, and the event loop belongs to the application, too.
-        return await asyncio.to_thread(work)
+        # Payloads can be large, and the event loop is shared with the host application.
+        return await asyncio.to_thread(redact_all)
 
     async def reveal(self, run_id: str, reason: str | None) -> Run:
         """Write an audit entry, then return the run with its secrets."""
@@ -72,73 +75,88 @@ class UserRedactor:
         return run
 
 
-def without_contents(run: Run) -> Run:
-    """The run for those who may not see what it was given and has returned."""
+def _strip_contents(run: Run) -> Run:
+    """Remove the data that requires the `payloads` permission."""
     errors = tuple(replace(error, message="", stack="", frames=()) for error in run.errors)
-    hidden: dict[str, Any] = {"payload": None, "result": None, **OBJECTS}
+    hidden: dict[str, Any] = {"payload": None, "result": None, **OTHER_JSON_FIELDS}
     return replace(run, **hidden, errors=errors)
 
 
-def beginning_of(run: Run) -> Run:
-    """What a table shows of a run: the beginning of its payload and of its last error."""
+def _truncate_run(run: Run) -> Run:
+    """Keep only the start of the payload and of the last error, for display in a table."""
     errors = tuple(
-        replace(error, message=error.message[:SHOWN_IN_TABLES], stack="", frames=()) for error in run.errors[-1:]
+        replace(error, message=error.message[:MAX_PREVIEW_LENGTH], stack="", frames=()) for error in run.errors[-1:]
     )
-    return replace(run, payload=beginning(run.payload, SHOWN_IN_TABLES), result=None, errors=errors, **OBJECTS)
+    return replace(
+        run, payload=truncate_json(run.payload, MAX_PREVIEW_LENGTH), result=None, errors=errors, **OTHER_JSON_FIELDS
+    )
 
 
-def restore_secrets(value: Any, shown: Any, original: Any) -> Any:
-    """An edited JSON value, with the original wherever it is what was shown: there may be a secret."""
-    if value == shown or (isinstance(shown, str) and value == shown.replace("\r\n", "\n")):
+def restore_secrets(edited: Any, redacted: Any, original: Any) -> Any:
+    """Put the secrets back wherever an edited JSON value is still redacted."""
+    if edited == redacted or (isinstance(redacted, str) and edited == redacted.replace("\r\n", "\n")):
         return original
-    if objects := _objects(value, shown, original):
-        given, before, whole = objects
-        real = dict(zip(before, whole, strict=False))  # keys may be hidden, too
-        return {
-            real.get(key, key): restore_secrets(item, before[key], whole[real[key]]) if key in real else item
-            for key, item in given.items()
-        }
-    lists = _lists(value, shown, original)
+    objects = _as_objects(edited, redacted, original)
+    if objects:
+        edited_fields, redacted_fields, original_fields = objects
+        original_keys = dict(zip(redacted_fields, original_fields, strict=False))  # Keys can be redacted too.
+        restored: dict[str, Any] = {}
+        for key, item in edited_fields.items():
+            if key in original_keys:
+                original_key = original_keys[key]
+                restored[original_key] = restore_secrets(item, redacted_fields[key], original_fields[original_key])
+            else:
+                restored[key] = item
+        return restored
+    lists = _as_lists(edited, redacted, original)
     if lists and len(lists[0]) == len(lists[1]):
-        return [restore_secrets(*three) for three in zip(*lists, strict=True)]
-    return value
+        return [restore_secrets(*items) for items in zip(*lists, strict=True)]
+    return edited
 
 
-def _objects(*values: Any) -> list[Mapping[str, Any]]:
-    """The values, if all are JSON objects."""
-    return [cast("Mapping[str, Any]", one) for one in values] if all(isinstance(one, dict) for one in values) else []
+def _as_objects(*values: Any) -> list[Mapping[str, Any]]:
+    """Return the values if all of them are JSON objects, otherwise an empty list."""
+    return (
+        [cast("Mapping[str, Any]", value) for value in values]
+        if all(isinstance(value, dict) for value in values)
+        else []
+    )
 
 
-def _lists(*values: Any) -> list[Sequence[Any]]:
-    return [cast("Sequence[Any]", one) for one in values] if all(isinstance(one, list) for one in values) else []
+def _as_lists(*values: Any) -> list[Sequence[Any]]:
+    """Return the values if all of them are JSON arrays, otherwise an empty list."""
+    return (
+        [cast("Sequence[Any]", value) for value in values] if all(isinstance(value, list) for value in values) else []
+    )
 
 
-def without_defaults(schema: Any, names: frozenset[str]) -> Any:
-    """A JSON Schema without the defaults and examples of secret properties."""
-    if parts := _lists(schema):
-        return [without_defaults(one, names) for one in parts[0]]
+def strip_secret_defaults(schema: Any, secret_fields: frozenset[str]) -> Any:
+    """Remove the defaults and examples of secret properties from a JSON Schema."""
+    lists = _as_lists(schema)
+    if lists:
+        return [strip_secret_defaults(item, secret_fields) for item in lists[0]]
     if not isinstance(schema, Mapping):
         return schema
-    given = dict(cast("Mapping[str, Any]", schema))
-    if isinstance(given.get("properties"), Mapping):
-        given["properties"] = {
-            name: {key: value for key, value in one.items() if key not in ("default", "examples")}
-            if name in names or is_secret_name(name)
-            else one
-            for name, one in given["properties"].items()
+    keywords = dict(cast("Mapping[str, Any]", schema))
+    if isinstance(keywords.get("properties"), Mapping):
+        keywords["properties"] = {
+            name: {key: value for key, value in subschema.items() if key not in ("default", "examples")}
+            if name in secret_fields or is_secret_name(name)
+            else subschema
+            for name, subschema in keywords["properties"].items()
         }
-    return {key: without_defaults(value, names) for key, value in given.items()}
+    return {key: strip_secret_defaults(value, secret_fields) for key, value in keywords.items()}
 
 
-def is_visible_match(told: Run, run: Run, criteria: Mapping[str, Any]) -> bool:
-    """Whether a search finds the run by what is told of it, and not by a secret."""
-    if not matches_words(told, parse_words(criteria.get("search")), (REDACTED, UNKNOWN)):
+def is_visible_match(redacted: Run, run: Run, criteria: Mapping[str, Any]) -> bool:
+    """Return whether a run matches a search through its visible data, not a secret."""
+    if not matches_terms(redacted, parse_search_terms(criteria.get("search")), (REDACTED, UNKNOWN)):
         return False
-    return all(value_at(told.payload, path) == value_at(run.payload, path) for path in criteria.get("payload", ()))
+    return all(value_at(redacted.payload, path) == value_at(run.payload, path) for path in criteria.get("payload", ()))
 
 
 def find_paths(field: Term, value: Any, path: str = "") -> Iterator[str]:
-    """Where a payload has this field with its value, as in `order.customer.id`."""
+    """Yield the payload paths that match a field term, such as `order.customer.id`."""
     items: Iterable[tuple[Any, Any]] = ()
     if isinstance(value, Mapping):
         items = cast("Mapping[str, Any]", value).items()
@@ -151,12 +169,12 @@ def find_paths(field: Term, value: Any, path: str = "") -> Iterator[str]:
 
 
 def value_at(value: Any, path: str) -> Any:
-    """What is at this path of a JSON value."""
-    for step in path.split("."):
+    """Return the value at a dotted path, or `None` if the path does not exist."""
+    for segment in path.split("."):
         if isinstance(value, Mapping):
-            value = cast("Mapping[str, Any]", value).get(step)
-        elif isinstance(value, list) and step.isdecimal():
-            value = next(iter(cast("Sequence[Any]", value)[int(step) :]), None)
+            value = cast("Mapping[str, Any]", value).get(segment)
+        elif isinstance(value, list) and segment.isdecimal():
+            value = next(iter(cast("Sequence[Any]", value)[int(segment) :]), None)
         else:
             return None
     return value

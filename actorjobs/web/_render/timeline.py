@@ -1,11 +1,12 @@
-"""The life of a run as lines: its waits, its attempts with their steps, and the runs that they have dispatched."""
+"""Build the timeline of a run from its attempts, waits, steps and child runs."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Final, TypeAlias
+from itertools import pairwise
+from typing import Final, NamedTuple, TypeAlias
 
 from markupsafe import Markup
 
@@ -14,19 +15,20 @@ from actorjobs._jobs.steps.names import RUN_WAIT, SLEEP, is_wait, message_name
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import Attempt, HistoryEntry, Outcome, Run, RunState, StepRecord
 from actorjobs.web._render import charts
+from actorjobs.web._render.formatting import plural
 
-FOLDED_SHARE: Final = 0.07
-"""A long wait is drawn as this part of the width."""
-LONG_WAIT: Final = 0.1
-"""Longer than this part of all work is a long wait."""
-MOST_ATTEMPTS: Final = 12
-MOST_STEPS: Final = 25
-LEAST_BETWEEN_TICKS: Final = 8.0
-"""Percent of the width."""
+COLLAPSED_WIDTH: Final = 0.07
+"""The fraction of the timeline's width that a long wait takes up."""
+LONG_WAIT_RATIO: Final = 0.1
+"""The fraction of the total run time above which a wait is collapsed."""
+MAX_ATTEMPTS: Final = 12
+MAX_STEPS: Final = 25
+MIN_TICK_DISTANCE: Final = 8.0
+"""The minimum distance between axis labels, in percent of the width."""
 
-Span: TypeAlias = tuple[datetime, datetime]
+Interval: TypeAlias = tuple[datetime, datetime]
 
-_ICONS: Final = {
+_ATTEMPT_STYLES: Final = {
     Outcome.RUNNING: ("now", "running"),
     Outcome.SUCCEEDED: ("good", "succeeded"),
     Outcome.FAILED: ("bad", "dead_lettered"),
@@ -37,211 +39,286 @@ _ICONS: Final = {
     Outcome.SNOOZED: ("wait", "sleep"),
     Outcome.SUSPENDED: ("wait", "sleep"),
 }
-_CHILDREN: Final = {
+"""The row's CSS class and icon for each attempt outcome."""
+_CHILD_STYLES: Final = {
     RunState.SUCCEEDED: ("good", "good"),
     RunState.DEAD_LETTERED: ("bad", "bad"),
-    RunState.RUNNING: ("now", "going"),
+    RunState.RUNNING: ("now", "active"),
 }
+"""The CSS classes of a child run's row and bar, by run state."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Line:
-    """One line of the timeline. `kind` is `good`, `bad`, `now`, `wait` or `kept`; a line of depth 1 belongs to the
-    attempt above it. `run_id` is set for another run."""
+class Row:
+    """A row of the timeline.
+
+    Attributes:
+        kind: The CSS class, one of `good`, `bad`, `now`, `wait` and `cached`.
+        segments: The bars to draw, as `(CSS class, start, end)`.
+        depth: 1 if the row belongs to the attempt above it, otherwise 0.
+        run_id: The ID of the child run, if the row shows one.
+    """
 
     kind: str
     icon: str
     label: str
-    parts: Sequence[tuple[str, datetime, datetime]] = ()
+    segments: Sequence[tuple[str, datetime, datetime]] = ()
     note: str = ""
-    took: str = ""
+    duration: str = ""
     depth: int = 0
     run_id: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timeline:
-    """The lines, each with its picture, and the times above them."""
+    """The rows of a timeline, each with its SVG track, and the time axis."""
 
-    lines: Sequence[tuple[Line, Markup]]
+    rows: Sequence[tuple[Row, Markup]]
     axis: Markup
-    is_folded: bool
+    has_collapsed_waits: bool
 
 
-def timeline(
+class _Wait(NamedTuple):
+    """The description of a period in which the run is not running."""
+
+    icon: str
+    past_label: str
+    ongoing_label: str
+    note: str = ""
+
+
+def build_timeline(
     run: Run,
     attempts: Sequence[Attempt],
     steps: Sequence[StepRecord],
     children: Sequence[Run],
     history: Sequence[HistoryEntry],
     now: datetime,
-    clock: Callable[[datetime], str],
+    format_time: Callable[[datetime], str],
 ) -> Timeline:
-    """`clock` writes a time for people."""
-    lines = [*_lines(run, attempts, steps, children, history, now)]
+    """Build the timeline of a run. `format_time` formats the axis labels."""
+    rows = list(_build_rows(run, attempts, steps, children, history, now))
     end = now if run.state not in TERMINAL else max(run.finished_at or now, run.inserted_at)
-    worked = [(one.started_at, min(one.ended_at or now, end)) for one in attempts if one.started_at]
-    scale = _Scale((run.inserted_at, end), worked)
-    folds = [(scale(a), scale(b)) for a, b in scale.folds]
-    ticks = [(0.0, clock(run.inserted_at))]
-    for at in sorted({moment for fold in scale.folds for moment in fold}):
-        if ticks[-1][0] + LEAST_BETWEEN_TICKS <= scale(at) <= 100 - LEAST_BETWEEN_TICKS:
-            ticks.append((scale(at), clock(at)))
+    running = [(attempt.started_at, min(attempt.ended_at or now, end)) for attempt in attempts if attempt.started_at]
+    scale = _Scale((run.inserted_at, end), running)
+    collapsed = [(scale(start), scale(stop)) for start, stop in scale.collapsed]
+    ticks = [(0.0, format_time(run.inserted_at))]
+    for at in sorted({boundary for interval in scale.collapsed for boundary in interval}):
+        if ticks[-1][0] + MIN_TICK_DISTANCE <= scale(at) <= 100 - MIN_TICK_DISTANCE:
+            ticks.append((scale(at), format_time(at)))
     return Timeline(
-        lines=[
-            (line, charts.track([(kind, scale(a), scale(b)) for kind, a, b in line.parts], folds)) for line in lines
+        rows=[
+            (row, charts.track([(kind, scale(start), scale(stop)) for kind, start, stop in row.segments], collapsed))
+            for row in rows
         ],
         axis=charts.axis(ticks),
-        is_folded=bool(folds),
+        has_collapsed_waits=bool(collapsed),
     )
+
+
+def find_resumptions(attempts: Sequence[Attempt]) -> set[int]:
+    """Return the numbers of the attempts that resumed a suspended run."""
+    return {attempt.number for previous, attempt in pairwise(attempts) if previous.outcome is Outcome.SUSPENDED}
 
 
 class _Scale:
-    """Maps times to percents of the width. Long waits, in which no attempt worked, are drawn short."""
+    """A mapping from time to percent of the width that collapses long waits."""
 
-    def __init__(self, whole: Span, worked: Sequence[Span]) -> None:
-        self._begin, self._end = whole
-        gaps, at = list[Span](), self._begin
-        for began, ended in sorted(worked):
-            gaps.append((at, began))
-            at = max(at, ended)
+    def __init__(self, bounds: Interval, running: Sequence[Interval]) -> None:
+        self._start, self._end = bounds
+        gaps: list[Interval] = []
+        at = self._start
+        for start, end in sorted(running):
+            gaps.append((at, start))
+            at = max(at, end)
         gaps.append((at, self._end))
-        busy = (self._end - self._begin) - sum((max(b - a, timedelta()) for a, b in gaps), timedelta())
-        self.folds = [(a, b) for a, b in gaps if busy and b - a > LONG_WAIT * busy]
-        drawn = (self._end - self._begin - sum((b - a for a, b in self.folds), timedelta())).total_seconds()
-        self._folded = drawn * FOLDED_SHARE / max(1 - FOLDED_SHARE * len(self.folds), FOLDED_SHARE)
-        self._drawn = (drawn + self._folded * len(self.folds)) or 1.0
+        elapsed = self._end - self._start
+        run_time = elapsed - sum((max(end - start, timedelta()) for start, end in gaps), timedelta())
+        self.collapsed = [(start, end) for start, end in gaps if run_time and end - start > LONG_WAIT_RATIO * run_time]
+        uncollapsed = (elapsed - sum((end - start for start, end in self.collapsed), timedelta())).total_seconds()
+        # Each collapsed wait is drawn as if it had lasted this many seconds.
+        self._collapsed_seconds = (
+            uncollapsed * COLLAPSED_WIDTH / max(1 - COLLAPSED_WIDTH * len(self.collapsed), COLLAPSED_WIDTH)
+        )
+        self._total_seconds = (uncollapsed + self._collapsed_seconds * len(self.collapsed)) or 1.0
 
     def __call__(self, at: datetime) -> float:
-        at = min(max(at, self._begin), self._end)
-        drawn = (at - self._begin).total_seconds()
-        for a, b in self.folds:
-            if at > a:
-                passed = (min(at, b) - a).total_seconds()
-                drawn -= passed * (1 - self._folded / (b - a).total_seconds())
-        return 100 * drawn / self._drawn
+        at = min(max(at, self._start), self._end)
+        offset = (at - self._start).total_seconds()
+        for start, end in self.collapsed:
+            if at > start:
+                waited = (min(at, end) - start).total_seconds()
+                offset -= waited * (1 - self._collapsed_seconds / (end - start).total_seconds())
+        return 100 * offset / self._total_seconds
 
 
-def _lines(
+def _build_rows(
     run: Run,
     attempts: Sequence[Attempt],
     steps: Sequence[StepRecord],
     children: Sequence[Run],
     history: Sequence[HistoryEntry],
     now: datetime,
-) -> Iterator[Line]:
+) -> Iterator[Row]:
     at = run.inserted_at
-    why = ("queued", "Waited for a slot", "")
+    wait = _Wait("queued", "Waited for a slot", "Waiting for a slot")
     if history and history[0].state is RunState.SCHEDULED:
-        why = ("scheduled", "Waited until it was due", "")
-    left_out = len(attempts) - MOST_ATTEMPTS
+        wait = _Wait("scheduled", "Waited until due", "Waiting until due")
+    resumptions = find_resumptions(attempts)
+    omitted = len(attempts) - MAX_ATTEMPTS
     for index, attempt in enumerate(attempts):
-        began = max(attempt.started_at or at, at)
-        ended = max(attempt.ended_at or now, began)
-        if left_out > 0 and 1 <= index <= left_out:
+        start = max(attempt.started_at or at, at)
+        end = max(attempt.ended_at or now, start)
+        if omitted > 0 and 1 <= index <= omitted:
             if index == 1:
-                yield Line(kind="wait", icon="retrying", label=f"{left_out} more attempts")
+                yield Row(kind="wait", icon="retrying", label=_describe_omitted(attempts[1 : omitted + 1], resumptions))
         else:
-            yield from _wait(why, at, began)
-            yield _attempt(attempt, began, ended)
-            yield from _inside(attempt, began, ended, steps, children, now)
-        at, why = ended, _why_it_waited(attempt, steps, began)
+            yield from _build_wait_row(wait, at, start)
+            yield _build_attempt_row(attempt, start, end, resumed=attempt.number in resumptions)
+            yield from _build_nested_rows(attempt, start, end, steps, children, now)
+        at = end
+        wait = _describe_wait_after(attempt, steps, start)
     if run.state not in TERMINAL and run.state is not RunState.RUNNING:
-        yield from _wait((why[0], why[1].replace("Waited", "Waits").replace("Slept", "Sleeps"), why[2]), at, now)
+        yield from _build_wait_row(wait, at, now, ongoing=True)
 
 
-def _wait(why: tuple[str, str, str], began: datetime, ended: datetime) -> Iterator[Line]:
-    icon, label, note = why
-    if ended > began:
-        parts = [("wait", began, ended)]
-        yield Line(kind="wait", icon=icon, label=label, note=note, parts=parts, took=format_duration(ended - began))
+def _describe_omitted(attempts: Sequence[Attempt], resumptions: set[int]) -> str:
+    resumed = sum(attempt.number in resumptions for attempt in attempts)
+    counts = {"more attempt": len(attempts) - resumed, "more resumption": resumed}
+    return ", ".join(plural(count, noun) for noun, count in counts.items() if count)
 
 
-def _why_it_waited(attempt: Attempt, steps: Sequence[StepRecord], began: datetime) -> tuple[str, str, str]:
-    """What the run waits for after this attempt: an icon, words, and a note."""
+def _build_wait_row(wait: _Wait, start: datetime, end: datetime, *, ongoing: bool = False) -> Iterator[Row]:
+    if end > start:
+        yield Row(
+            kind="wait",
+            icon=wait.icon,
+            label=wait.ongoing_label if ongoing else wait.past_label,
+            note=wait.note,
+            segments=[("wait", start, end)],
+            duration=format_duration(end - start),
+        )
+
+
+def _describe_wait_after(attempt: Attempt, steps: Sequence[StepRecord], start: datetime) -> _Wait:
     match attempt.outcome:
-        case Outcome.SNOOZED | Outcome.SUSPENDED:
-            return _sleep(steps, began, attempt.ended_at)
+        case Outcome.SUSPENDED:
+            return _describe_suspension(steps, start, attempt.ended_at)
+        case Outcome.SNOOZED:
+            return _Wait("sleep", "Snoozed", "Snoozed")
         case Outcome.SUCCEEDED | Outcome.CANCELED:
-            return "queued", "Was over", "until somebody started it again"
+            return _Wait("queued", "Finished", "Finished", "until it was restarted")
         case Outcome.LOST | Outcome.INTERRUPTED:
-            return "retrying", "Waited for another worker", ""
+            return _Wait("retrying", "Waited for another worker", "Waiting for another worker")
         case _:
-            return "retrying", "Waited to try again", ""
+            return _Wait("retrying", "Waited to retry", "Waiting to retry")
 
 
-def _sleep(steps: Sequence[StepRecord], began: datetime, ended: datetime | None) -> tuple[str, str, str]:
-    """Its cause was recorded by the attempt, or when the message came for which it waited."""
-    causes = [one for one in steps if one.at and (one.name.startswith(SLEEP) or is_wait(one.name))]
-    own = [one for one in causes if one.at and ended and began <= one.at <= ended]
-    came = [one for one in causes if one.at and ended and one.at > ended and is_wait(one.name)]
-    for cause in (own[-1:] or came)[:1]:
+def _describe_suspension(steps: Sequence[StepRecord], start: datetime, end: datetime | None) -> _Wait:
+    """Describe the sleep or wait that suspended an attempt.
+
+    The cause is the last sleep or wait recorded during the attempt. If there is none,
+    the cause is the first wait recorded after the attempt, because a wait is recorded
+    again when its message arrives.
+    """
+    candidates = [step for step in steps if step.at and (step.name.startswith(SLEEP) or is_wait(step.name))]
+    during = [step for step in candidates if step.at and end and start <= step.at <= end]
+    later = [step for step in candidates if step.at and end and step.at > end and is_wait(step.name)]
+    for cause in (during[-1:] or later)[:1]:
         if cause.name.startswith(RUN_WAIT):
-            return "queued", "Waited for another run", ""
+            return _Wait("queued", "Waited for another run", "Waiting for another run")
         if is_wait(cause.name):
-            return "queued", f"Waited for {message_name(cause.name)}", ""
-    return "sleep", "Slept", ""
+            name = message_name(cause.name)
+            return _Wait("queued", f'Waited for "{name}"', f'Waiting for "{name}"')
+    return _Wait("sleep", "Slept", "Sleeping")
 
 
-def _attempt(attempt: Attempt, began: datetime, ended: datetime) -> Line:
-    kind, icon = _ICONS[attempt.outcome]
-    note = attempt.error.name if attempt.error else "" if kind in ("good", "now") else attempt.outcome.replace("_", " ")
-    return Line(
+def _build_attempt_row(attempt: Attempt, start: datetime, end: datetime, *, resumed: bool) -> Row:
+    kind, icon = _ATTEMPT_STYLES[attempt.outcome]
+    note = ""
+    if attempt.error:
+        note = attempt.error.name
+    elif kind not in ("good", "now"):
+        note = attempt.outcome.replace("_", " ")
+    return Row(
         kind=kind,
         icon=icon,
-        label=f"Attempt {attempt.number}",
+        label="Resumed" if resumed else f"Attempt {attempt.number}",
         note=note,
-        parts=[("attempt", began, ended)],
-        took=format_duration(ended - began),
+        segments=[("attempt", start, end)],
+        duration=format_duration(end - start),
     )
 
 
-def _inside(
+def _build_nested_rows(
     attempt: Attempt,
-    began: datetime,
-    ended: datetime,
+    start: datetime,
+    end: datetime,
     steps: Sequence[StepRecord],
     children: Sequence[Run],
     now: datetime,
-) -> Iterator[Line]:
-    """The steps of an attempt, and the runs that it has dispatched. Only the end of a step is on record: it began when
-    the one before was over."""
-    own = [one for one in steps if one.at and "(" not in one.name]
-    kept = [one.name for one in own if one.at and one.at < began]
-    if kept:
-        more = f" and {len(kept) - 3} more" if len(kept) > 3 else ""
-        parts = [("keep", began, began)]
-        yield Line(kind="kept", icon="kept", label=", ".join(kept[:3]) + more, note="kept", parts=parts, depth=1)
-    found: list[tuple[datetime, Line]] = []
-    at = began
-    for step in own:
-        if step.at is not None and began <= step.at <= ended:
-            is_bad = step.error is not None
-            kind, icon, note = ("bad", "dead_lettered", "caught") if is_bad else ("good", "succeeded", "")
-            parts, took = [(kind, at, step.at)], format_duration(step.at - at)
-            found.append((at, Line(kind=kind, icon=icon, label=step.name, note=note, parts=parts, took=took, depth=1)))
-            at = step.at
-    if own and attempt.error is not None and attempt.error.frames and ended > at:
-        # A step that makes the attempt fail is not on record: its function is where the error came from.
-        name, parts = attempt.error.frames[-1].function, [("bad", at, ended)]
-        line = Line(
-            kind="bad", icon="dead_lettered", label=name, parts=parts, took=format_duration(ended - at), depth=1
+) -> Iterator[Row]:
+    """Yield the rows for the steps and child runs of an attempt.
+
+    Only the end of a step is recorded, so each step is drawn from the end of the
+    previous step.
+    """
+    # Internal records, such as sleeps and waits, have a parenthesis in their names.
+    user_steps = [step for step in steps if step.at and "(" not in step.name]
+    cached = [step.name for step in user_steps if step.at and step.at < start]
+    if cached:
+        more = f" and {len(cached) - 3} more" if len(cached) > 3 else ""
+        label = ", ".join(cached[:3]) + more
+        yield Row(
+            kind="cached", icon="cached", label=label, note="cached", segments=[("cached", start, start)], depth=1
         )
-        found.append((at, replace(line, note=attempt.error.name)))
-    found += [(one.inserted_at, _child(one, now)) for one in children if began <= one.inserted_at <= ended]
-    found.sort(key=lambda one: one[0])
-    yield from (line for _, line in found[:MOST_STEPS])
-    if len(found) > MOST_STEPS:
-        yield Line(kind="kept", icon="kept", label=f"{len(found) - MOST_STEPS} more", depth=1)
+    rows: list[tuple[datetime, Row]] = []
+    at = start
+    for step in user_steps:
+        if step.at is not None and start <= step.at <= end:
+            error_note = None if step.error is None else "caught"
+            rows.append((at, _build_step_row(step.name, at, step.at, error_note)))
+            at = step.at
+    if user_steps and attempt.error is not None and attempt.error.frames and end > at:
+        # A step that fails the attempt is not recorded, so its row is named after the
+        # function that raised the error.
+        rows.append((at, _build_step_row(attempt.error.frames[-1].function, at, end, attempt.error.name)))
+    rows += [
+        (child.inserted_at, _build_child_row(child, now)) for child in children if start <= child.inserted_at <= end
+    ]
+    rows.sort(key=lambda entry: entry[0])
+    yield from (row for _, row in rows[:MAX_STEPS])
+    if len(rows) > MAX_STEPS:
+        yield Row(kind="cached", icon="cached", label=f"{len(rows) - MAX_STEPS} more", depth=1)
 
 
-def _child(run: Run, now: datetime) -> Line:
-    kind, part = _CHILDREN.get(run.state, ("wait", "wait"))
-    began, ended = run.attempted_at, run.finished_at or now
-    parts = [("wait", run.inserted_at, began or ended)]
-    if began is not None:
-        parts.append((part, began, ended))
-    took = format_duration(ended - (began or run.inserted_at))
-    return Line(
-        kind=kind, icon=run.state, label=run.job, note="its own run", parts=parts, took=took, depth=1, run_id=run.id
+def _build_step_row(name: str, start: datetime, end: datetime, error_note: str | None) -> Row:
+    kind, icon = ("good", "succeeded") if error_note is None else ("bad", "dead_lettered")
+    return Row(
+        kind=kind,
+        icon=icon,
+        label=name,
+        note=error_note or "",
+        segments=[(kind, start, end)],
+        duration=format_duration(end - start),
+        depth=1,
+    )
+
+
+def _build_child_row(run: Run, now: datetime) -> Row:
+    kind, segment_kind = _CHILD_STYLES.get(run.state, ("wait", "wait"))
+    start = run.attempted_at
+    end = run.finished_at or now
+    segments = [("wait", run.inserted_at, start or end)]
+    if start is not None:
+        segments.append((segment_kind, start, end))
+    return Row(
+        kind=kind,
+        icon=run.state,
+        label=run.job,
+        note="child run",
+        segments=segments,
+        duration=format_duration(end - (start or run.inserted_at)),
+        depth=1,
+        run_id=run.id,
     )

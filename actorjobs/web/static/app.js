@@ -1,112 +1,118 @@
 "use strict";
-// Pages work without this file. With it they follow what happens, can be used by keyboard, and charts can be read.
+// Progressive enhancement: live updates, keyboard shortcuts and chart readouts. Pages also work without this script.
 
 const $ = (query) => document.querySelector(query);
 const $$ = (query) => [...document.querySelectorAll(query)];
 const root = document.documentElement;
-const recall = (name) => document.cookie.match(new RegExp(`(?:^|; )actorjobs_${name}=([^;]*)`))?.[1];
-const remember = (name, value) => { document.cookie = `actorjobs_${name}=${value}; path=/; max-age=31536000; samesite=strict`; };
+const getCookie = (name) => document.cookie.match(new RegExp(`(?:^|; )actorjobs_${name}=([^;]*)`))?.[1];
+const setCookie = (name, value) => { document.cookie = `actorjobs_${name}=${value}; path=/; max-age=31536000; samesite=strict`; };
 
-// The server writes all times in this zone.
+// The server formats all times in the browser's time zone.
 const zone = encodeURIComponent(Intl.DateTimeFormat().resolvedOptions().timeZone);
-if (recall("zone") !== zone) {
-  remember("zone", zone);
-  if (recall("zone") === zone && $("time")) setTimeout(refresh, 0);
+if (getCookie("zone") !== zone) {
+  setCookie("zone", zone);
+  if (getCookie("zone") === zone && $("time")) setTimeout(refresh, 0);
 }
 
-// --- live: the server says that something has changed, and the page asks for itself again ---
+// --- Live updates: the page reloads its content when the server signals a change ---
 
-const PAUSE_MS = 2000, LONGEST_MS = 30000;
-let stream = null, timer = null, heard = Date.now();
+const REFRESH_DELAY_MS = 2000;
+const MAX_SILENCE_MS = 30000;
+let stream = null;
+let timer = null;
+let lastContact = Date.now();
 
 function refresh() { $("#main").dispatchEvent(new Event("refresh")); }
 
-// What somebody has selected, opened, typed or reads stays as it is.
+// A refresh must not disturb a selection, an open menu, typed text or a chart readout.
 const isBusy = () => $("#main [name=id]:checked, #main [popover]:popover-open, #main details[open][name], #minute:not(:empty)") !== null
-  || $$("#main input:not([type=checkbox]), #main textarea").some((one) => one.value !== one.defaultValue);
+  || $$("#main input:not([type=checkbox]), #main textarea").some((input) => input.value !== input.defaultValue);
 
-function changed() {
+function scheduleRefresh() {
   timer ??= setTimeout(() => {
     timer = null;
-    if (isBusy()) changed();
+    if (isBusy()) scheduleRefresh();
     else refresh();
-  }, PAUSE_MS);
+  }, REFRESH_DELAY_MS);
 }
 
-function follow() {
-  const isOn = recall("live") !== "off";
-  $("#live").setAttribute("aria-pressed", isOn);
-  const isWanted = isOn && $("#main").hasAttribute("hx-get") && !document.hidden;
-  if (isWanted && !stream) {
+function syncStream() {
+  const isEnabled = getCookie("live") !== "off";
+  $("#live").setAttribute("aria-pressed", isEnabled);
+  const shouldConnect = isEnabled && $("#main").hasAttribute("hx-get") && !document.hidden;
+  if (shouldConnect && !stream) {
     stream = new EventSource(document.body.dataset.live);
-    stream.addEventListener("open", () => { heard = Date.now(); changed(); }); // something may have happened meanwhile
-    stream.addEventListener("changed", () => { heard = Date.now(); changed(); });
-    stream.addEventListener("error", () => setTimeout(changed, PAUSE_MS)); // the page asks, and then knows more
-  } else if (!isWanted) {
+    stream.addEventListener("open", () => { lastContact = Date.now(); scheduleRefresh(); }); // Changes may have been missed.
+    stream.addEventListener("changed", () => { lastContact = Date.now(); scheduleRefresh(); });
+    stream.addEventListener("error", () => setTimeout(scheduleRefresh, REFRESH_DELAY_MS)); // A refresh reveals the cause.
+  } else if (!shouldConnect) {
     stream?.close();
     stream = null;
   }
 }
 
-// An old page must not look like a new one.
-function tell(why) {
-  const since = new Date(heard).toLocaleTimeString([], { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
-  $("#lost").replaceChildren(why === "sign in"
+// Mark the page as stale, so that old data is not mistaken for current data.
+function showConnectionStatus(status) {
+  const since = new Date(lastContact).toLocaleTimeString([], { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
+  $("#connection-status").replaceChildren(status === "signed out"
     ? Object.assign(document.createElement("a"), { href: location.href, textContent: "Sign in again" })
-    : why ? `Not connected since ${since}` : "");
-  document.body.classList.toggle("stale", Boolean(why));
-  if (why === "away") setTimeout(changed, PAUSE_MS);
+    : status ? `Disconnected since ${since}` : "");
+  document.body.classList.toggle("stale", Boolean(status));
+  if (status === "offline") setTimeout(scheduleRefresh, REFRESH_DELAY_MS);
 }
 
 document.addEventListener("htmx:after:request", (event) => {
   const { response, text } = event.detail.ctx;
   const isPage = response.status === 200 && text.includes('id="main"');
-  if (isPage) heard = Date.now();
-  else event.preventDefault(); // nothing but a page takes the place of this one
-  tell(isPage ? "" : [200, 401, 403].includes(response.status) ? "sign in" : "away");
+  if (isPage) lastContact = Date.now();
+  else event.preventDefault(); // Only a dashboard page may replace the content.
+  showConnectionStatus(isPage ? "" : [200, 401, 403].includes(response.status) ? "signed out" : "offline");
 });
-document.addEventListener("htmx:error", () => tell("away"));
-setInterval(() => { if (stream && Date.now() - heard > LONGEST_MS) refresh(); }, LONGEST_MS);
+document.addEventListener("htmx:error", () => showConnectionStatus("offline"));
+setInterval(() => { if (stream && Date.now() - lastContact > MAX_SILENCE_MS) refresh(); }, MAX_SILENCE_MS);
 
-const switchLive = () => { remember("live", recall("live") === "off" ? "on" : "off"); follow(); };
+const toggleLive = () => { setCookie("live", getCookie("live") === "off" ? "on" : "off"); syncStream(); };
 
-function switchTheme() {
+function toggleTheme() {
   const isDark = root.dataset.theme ? root.dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
   root.dataset.theme = isDark ? "light" : "dark";
-  remember("theme", root.dataset.theme);
+  setCookie("theme", root.dataset.theme);
 }
 
-// --- selecting ---
+// --- Row selection ---
 
-function count() {
-  const boxes = $$("[name=id]"), picked = boxes.filter((one) => one.checked).length, every = $("#every");
-  if (!every || !$("#picked")) return;
-  every.checked = picked > 0 && picked === boxes.length;
-  every.indeterminate = picked > 0 && picked < boxes.length;
-  $("#picked").textContent = picked ? `${picked} selected` : "";
+function updateSelection() {
+  const checkboxes = $$("[name=id]");
+  const selected = checkboxes.filter((checkbox) => checkbox.checked).length;
+  const selectAll = $("#select-all");
+  if (!selectAll || !$("#picked")) return;
+  selectAll.checked = selected > 0 && selected === checkboxes.length;
+  selectAll.indeterminate = selected > 0 && selected < checkboxes.length;
+  $("#picked").textContent = selected ? `${selected} selected` : "";
 }
 
 document.addEventListener("change", (event) => {
-  if (event.target.id === "every") $$("[name=id]").forEach((one) => { one.checked = event.target.checked; });
-  count();
+  if (event.target.id === "select-all") $$("[name=id]").forEach((checkbox) => { checkbox.checked = event.target.checked; });
+  updateSelection();
 });
-document.addEventListener("reset", () => setTimeout(count));
+document.addEventListener("reset", () => setTimeout(updateSelection));
 
-// --- keyboard ---
+// --- Keyboard shortcuts ---
 
-const row = () => document.activeElement?.closest("#main tr, #main li");
+const focusedRow = () => document.activeElement?.closest("#main tr, #main li");
 
-function move(step) {
-  const links = $$("#main .open"), at = links.indexOf(row()?.querySelector(".open"));
+function moveFocus(step) {
+  const links = $$("#main .open");
+  const at = links.indexOf(focusedRow()?.querySelector(".open"));
   links[Math.min(Math.max(at + step, 0), links.length - 1)]?.focus();
 }
 
-const keys = {
+const shortcuts = {
   "/": () => { $("#q").focus(); $("#q").select(); },
-  "j": () => move(1),
-  "k": () => move(-1),
-  "x": () => row()?.querySelector("[name=id]")?.click(),
-  "l": switchLive,
+  "j": () => moveFocus(1),
+  "k": () => moveFocus(-1),
+  "x": () => focusedRow()?.querySelector("[name=id]")?.click(),
+  "l": toggleLive,
   "?": () => $("#keys").showPopover(),
   "Escape": () => $(".list")?.reset(),
 };
@@ -114,40 +120,44 @@ const keys = {
 document.addEventListener("keydown", (event) => {
   const isTyping = event.target.closest("input:not([type=checkbox]), textarea, select, :popover-open");
   if (isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
-  const button = $$("[data-key]").find((one) => one.dataset.key === event.key && one.checkVisibility());
-  const act = button ? () => button.click() : keys[event.key];
-  if (act) { event.preventDefault(); act(); }
+  const button = $$("[data-key]").find((element) => element.dataset.key === event.key && element.checkVisibility());
+  const handler = button ? () => button.click() : shortcuts[event.key];
+  if (handler) { event.preventDefault(); handler(); }
 });
 
-// --- the big chart says what happened in the minute under the pointer, or chosen with the arrow keys ---
+// --- Chart readout: the values of the minute under the pointer or selected with the arrow keys ---
 
-function read(chart, at) {
-  const values = (name) => chart.dataset[name].split(" "), length = values("good").length, isChosen = at >= 0 && at < length;
-  chart.dataset.at = isChosen ? at : length;
-  chart.querySelector(".cross").setAttribute("x", isChosen ? at : -9);
-  $("#minute").textContent = isChosen ? values("labels")[at] : "";
-  $$("#reading [data-of]").forEach((one) => {
-    one.dataset.whole ??= one.textContent;
-    one.textContent = isChosen ? values(one.dataset.of)[at] : one.dataset.whole;
+function showReadout(chart, at) {
+  const values = (name) => chart.dataset[name].split(" ");
+  const length = values("good").length;
+  const isSelected = at >= 0 && at < length;
+  chart.dataset.at = isSelected ? at : length;
+  chart.querySelector(".cross").setAttribute("x", isSelected ? at : -9);
+  $("#minute").textContent = isSelected ? values("labels")[at] : "";
+  $$("#reading [data-of]").forEach((element) => {
+    element.dataset.total ??= element.textContent;
+    element.textContent = isSelected ? values(element.dataset.of)[at] : element.dataset.total;
   });
 }
 
 document.addEventListener("pointermove", (event) => {
-  const chart = event.target.closest?.(".hour"), box = chart?.querySelector(".plot").getBoundingClientRect();
-  if (chart) read(chart, Math.floor((event.clientX - box.left) / box.width * chart.dataset.good.split(" ").length));
-  else if ($("#minute")?.textContent && !document.activeElement.matches(".hour")) read($(".hour"), -1);
+  const chart = event.target.closest?.(".hour");
+  const box = chart?.querySelector(".plot").getBoundingClientRect();
+  if (chart) showReadout(chart, Math.floor((event.clientX - box.left) / box.width * chart.dataset.good.split(" ").length));
+  else if ($("#minute")?.textContent && !document.activeElement.matches(".hour")) showReadout($(".hour"), -1);
 });
 document.addEventListener("keydown", (event) => {
   const step = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
-  if (step && event.target.matches(".hour")) read(event.target, Number(event.target.dataset.at ?? 60) + step);
+  if (step && event.target.matches(".hour")) showReadout(event.target, Number(event.target.dataset.at ?? 60) + step);
 });
 
-document.addEventListener("focusin", (event) => { // spoken only while somebody reads the chart, not with each refresh
+// Screen readers announce the readout only while the chart has focus, not on every refresh.
+document.addEventListener("focusin", (event) => {
   if ($("#reading")) $("#reading").ariaLive = event.target.matches(".hour") ? "polite" : "off";
 });
-document.addEventListener("focusout", (event) => { if (event.target.matches(".hour")) read(event.target, -1); });
+document.addEventListener("focusout", (event) => { if (event.target.matches(".hour")) showReadout(event.target, -1); });
 
-// Browsers have a clipboard only for pages that come over https or from this machine.
+// The Clipboard API is available only in secure contexts (HTTPS or localhost).
 function copy(text) {
   if (navigator.clipboard) { navigator.clipboard.writeText(text); return; }
   const box = Object.assign(document.createElement("textarea"), { value: text });
@@ -158,15 +168,15 @@ function copy(text) {
 }
 
 document.addEventListener("click", (event) => {
-  $$("details[name][open]").forEach((one) => { one.open = one.contains(event.target); });
+  $$("details[name][open]").forEach((menu) => { menu.open = menu.contains(event.target); });
   const source = event.target.closest("[data-copy]")?.dataset.copy;
   if (source) copy(document.getElementById(source).textContent);
 });
-document.addEventListener("visibilitychange", follow);
-document.addEventListener("htmx:after:swap", count);
-for (const [id, act] of [["live", switchLive], ["theme", switchTheme]]) {
+document.addEventListener("visibilitychange", syncStream);
+document.addEventListener("htmx:after:swap", updateSelection);
+for (const [id, handler] of [["live", toggleLive], ["theme", toggleTheme]]) {
   $(`#${id}`).hidden = false;
-  $(`#${id}`).addEventListener("click", act);
+  $(`#${id}`).addEventListener("click", handler);
 }
-count();
-follow();
+updateSelection();
+syncStream();

@@ -1,0 +1,79 @@
+"""The Jobs page and the page of a single job."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any
+
+from starlette.responses import Response
+
+from actorjobs._runtime.audited_dispatch import dispatch_with_audit
+from actorjobs._store.records import AttemptStats
+from actorjobs._store.schema.tables import DURATION_BUCKETS
+from actorjobs._store.search.statistics import quantile
+from actorjobs.errors import PayloadInvalid
+from actorjobs.web._auth.permissions import require
+from actorjobs.web._pages.forms import build_fields, decode_payload, parse_payload, payload_schema
+from actorjobs.web._request import RequestContext
+
+
+async def list_jobs(ctx: RequestContext) -> Response:
+    """Render the jobs with their statistics for the last day."""
+    store = ctx.runtime.store
+    stats = await ctx.data.last_day_stats()
+    worker_jobs = {job for worker in await store.workers.list() if worker.metadata for job in worker.metadata.jobs}
+    by_job: defaultdict[str, list[AttemptStats]] = defaultdict(list)
+    for bucket in stats:
+        by_job[bucket.job].append(bucket)
+    names = sorted({*ctx.runtime.job_names, *worker_jobs, *(bucket.job for bucket in stats)})
+    rows = [{"name": name, "definition": ctx.runtime.find(name), **_summarize(by_job[name])} for name in names]
+    return await ctx.render.page("jobs.html", jobs=rows, worker_jobs=worker_jobs)
+
+
+def _summarize(stats: Sequence[AttemptStats]) -> dict[str, Any]:
+    """Aggregate a job's attempt counts and duration percentiles."""
+    histogram = [sum(counts) for counts in zip(*(bucket.within for bucket in stats), strict=True)]
+    succeeded = sum(bucket.succeeded for bucket in stats)
+    failed = sum(bucket.failed for bucket in stats)
+    return {
+        "succeeded": succeeded,
+        "failed": failed,
+        "success_rate": success_rate(succeeded, failed),
+        "p50": quantile(histogram, 0.5),
+        "p95": quantile(histogram, 0.95),
+        "max_bucket": DURATION_BUCKETS[-1],
+    }
+
+
+def success_rate(succeeded: int, failed: int) -> float | None:
+    """Return the fraction of attempts that succeeded, or `None` if there are none.
+
+    If any attempt failed, the result is capped at 0.999 so that it never rounds to 100%.
+    """
+    if not succeeded + failed:
+        return None
+    return min(succeeded / (succeeded + failed), 0.999) if failed else 1.0
+
+
+async def show_job(ctx: RequestContext) -> Response:
+    """Render a job with its dispatch form, or dispatch the submitted payload."""
+    definition = ctx.runtime.definition(ctx.request.path_params["name"])
+    form = await ctx.form() if ctx.request.method == "POST" else None
+    error_message = None
+    if form is not None:
+        require(ctx.user, "dispatch")
+        try:
+            payload = decode_payload(definition, parse_payload(form))
+            [run] = await dispatch_with_audit(ctx.runtime, [ctx.runtime.envelope(definition.name, payload)])
+            return ctx.render.redirect(f"/runs/{run.id}")
+        except PayloadInvalid as error:
+            error_message = str(error)
+    return await ctx.render.page(
+        "job.html",
+        status=422 if error_message else 200,
+        job=definition,
+        schema=payload_schema(definition),
+        fields=build_fields(definition, None, form),
+        error_message=error_message,
+    )
