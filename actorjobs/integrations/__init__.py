@@ -1,3 +1,3 @@
-"""Runtimes in web applications: one module for each framework, with an extra of the same name."""
+"""Framework integrations, each installed with an extra of the same name."""
 
 __all__: list[str] = []

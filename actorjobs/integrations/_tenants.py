@@ -1,4 +1,4 @@
-"""Finds the tenant of a request with a function of the application."""
+"""Resolve a request's tenant with an application-supplied function."""
 
 from __future__ import annotations
 
@@ -11,11 +11,18 @@ from actorjobs._jobs.options.spec import check_tenant
 R = TypeVar("R")
 
 Resolve = Callable[[R], str | Awaitable[str | None] | None]
-"""Returns the tenant of a request or None. It runs on the event loop, so use `async def` if it has to wait."""
+"""A function that returns a request's tenant, or `None`.
+
+It runs on the event loop, so use `async def` if it performs I/O.
+"""
 
 
 async def resolve_tenant(request: R, resolve: Resolve[R]) -> str | None:
-    """The tenant of this request. `InvalidOption` for an invalid name."""
-    found = resolve(request)
-    name = await found if isawaitable(found) else found
+    """Return the request's tenant, or `None`.
+
+    Raises:
+        InvalidOption: The tenant name is invalid.
+    """
+    result = resolve(request)
+    name = await result if isawaitable(result) else result
     return None if name is None else check_tenant(name)

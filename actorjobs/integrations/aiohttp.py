@@ -1,9 +1,12 @@
-"""A runtime in an aiohttp application, with the tenant and trace of each request.
+"""Integrate a runtime with aiohttp, propagating each request's tenant and trace.
 
+Requires `actorjobs[aiohttp]`.
+
+Example:
+    ```python
     app = web.Application(middlewares=[trace_middleware, tenant_middleware(resolve)])
     app.cleanup_ctx.append(cleanup_ctx(runtime))
-
-Needs `actorjobs[aiohttp]`.
+    ```
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ try:
     from aiohttp import web
     from aiohttp.typedefs import Handler, Middleware
 except ModuleNotFoundError as missing:
-    raise ImportError("this needs aiohttp: install actorjobs[aiohttp]") from missing
+    raise ImportError("The aiohttp integration requires aiohttp. Install actorjobs[aiohttp].") from missing
 
 from actorjobs._jobs.dispatch.routing import tenant
 from actorjobs._runtime import Runtime
@@ -26,33 +29,55 @@ __all__ = ["Resolve", "cleanup_ctx", "tenant_middleware", "trace_middleware"]
 
 
 def cleanup_ctx(runtime: Runtime, *, embed: bool = False) -> Callable[[web.Application], AsyncIterator[None]]:
-    """Opens the runtime when the application starts. With `embed` its process also performs runs.
+    """Create a cleanup context that keeps the runtime open while the application runs.
 
-    The server's shutdown waits until running handlers have ended or their runs were returned to the queue.
+    On shutdown, the server waits until running handlers finish or their runs are
+    released.
+
+    Args:
+        runtime: The runtime to open.
+        embed: Whether to also run a worker in the web process.
+
+    Returns:
+        A function to append to `app.cleanup_ctx`.
     """
 
-    async def opened(app: web.Application) -> AsyncIterator[None]:
+    async def open_runtime(app: web.Application) -> AsyncIterator[None]:
         async with runtime.when_reachable(embed=embed):
             yield
 
-    return opened
+    return open_runtime
 
 
 @web.middleware
 async def trace_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Puts what a request dispatches into the trace of its `traceparent` header.
+    """Add the runs that a request dispatches to the trace in its `traceparent` header.
 
-    Use it if the application has no OpenTelemetry instrumentation. Inside of one, it does nothing.
+    Use this if the application has no OpenTelemetry instrumentation. It has no effect
+    in an instrumented request.
+
+    Args:
+        request: The incoming request.
+        handler: The next handler.
+
+    Returns:
+        The handler's response.
     """
     with within_trace_of(request.headers):
         return await handler(request)
 
 
 def tenant_middleware(resolve: Resolve[web.Request]) -> Middleware:
-    """Sets the current tenant of each request to the one that `resolve` returns.
+    """Create a middleware that sets the current tenant for each request.
 
-    `resolve` takes the request and returns the tenant's name or None; it may be `async def`. It may raise aiohttp's
-    HTTP exceptions. An invalid name is answered with status 400.
+    An invalid tenant name results in a 400 response.
+
+    Args:
+        resolve: A sync or async function that takes the request and returns the tenant
+            name or `None`. It may raise aiohttp's HTTP exceptions.
+
+    Returns:
+        The middleware.
     """
 
     @web.middleware

@@ -1,4 +1,4 @@
-"""For applications whose own migrations are in the same database."""
+"""Hide the actorjobs tables from Alembic's autogenerate."""
 
 from __future__ import annotations
 
@@ -9,7 +9,17 @@ __all__ = ["include_name"]
 
 
 def include_name(name: str | None, type_: str, parent_names: Mapping[str, Any]) -> bool:
-    """False for the tables of actorjobs. Pass it to `context.configure(include_name=...)` in Alembic's `env.py`: then
-    `alembic revision --autogenerate` does not want to drop them."""
+    """Exclude the actorjobs tables, so that autogenerate does not drop them.
+
+    Pass this function to `context.configure(include_name=...)` in Alembic's `env.py`.
+
+    Args:
+        name: The name of the database object.
+        type_: The kind of object, such as `"table"` or `"index"`.
+        parent_names: The names of the object's parents, such as `table_name`.
+
+    Returns:
+        `False` for an actorjobs table or an object in such a table, otherwise `True`.
+    """
     table = name if type_ == "table" else parent_names.get("table_name")
     return not (table or "").startswith("actorjobs_")

@@ -1,8 +1,15 @@
-"""A runtime in a FastAPI application: everything from the Starlette module, and the tenant as a dependency.
+"""Integrate a runtime with FastAPI.
 
-    app = FastAPI(lifespan=lifespan(runtime), dependencies=[Depends(within_tenant(account_of_token))])
+This module re-exports the Starlette integration and adds a dependency that sets the
+tenant. Requires `actorjobs[fastapi]`.
 
-Needs `actorjobs[fastapi]`.
+Example:
+    ```python
+    app = FastAPI(
+        lifespan=lifespan(runtime),
+        dependencies=[Depends(within_tenant(get_account))],
+    )
+    ```
 """
 
 from __future__ import annotations
@@ -13,7 +20,7 @@ from typing import Any
 try:
     from fastapi import Depends, HTTPException
 except ModuleNotFoundError as missing:
-    raise ImportError("this needs FastAPI: install actorjobs[fastapi]") from missing
+    raise ImportError("The FastAPI integration requires FastAPI. Install actorjobs[fastapi].") from missing
 
 from actorjobs._jobs.dispatch.routing import tenant
 from actorjobs._jobs.options.spec import check_tenant
@@ -24,10 +31,15 @@ __all__ = ["TenantMiddleware", "TraceMiddleware", "lifespan", "within_tenant"]
 
 
 def within_tenant(dependency: Callable[..., Any]) -> Callable[..., AsyncGenerator[str | None]]:
-    """A dependency that sets the current tenant of the request to the one that `dependency` returns.
+    """Create a dependency that sets the current tenant for the request.
 
-    `dependency` is any FastAPI dependency that returns the tenant's name or None. An invalid name is answered with
-    status 400.
+    An invalid tenant name results in a 400 response.
+
+    Args:
+        dependency: A FastAPI dependency that returns the tenant name or `None`.
+
+    Returns:
+        A dependency that sets the tenant and yields its name.
     """
 
     async def within(name: Any = Depends(dependency)) -> AsyncGenerator[str | None]:  # noqa: B008 - FastAPI needs it
@@ -35,7 +47,8 @@ def within_tenant(dependency: Callable[..., Any]) -> Callable[..., AsyncGenerato
             checked = None if name is None else check_tenant(name)
         except InvalidOption as error:
             raise HTTPException(400, str(error)) from None
-        # This must be `async def`: then it runs in the task of the request, and every endpoint inherits the tenant.
+        # The dependency must be `async def` to run in the request's task, so that the
+        # endpoint inherits the tenant.
         with tenant(checked):
             yield checked
 

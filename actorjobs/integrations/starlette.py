@@ -1,8 +1,14 @@
-"""A runtime in a Starlette application, with the tenant and trace of each request.
+"""Integrate a runtime with Starlette, propagating each request's tenant and trace.
 
-    app = Starlette(routes=[...], lifespan=lifespan(runtime), middleware=[Middleware(TenantMiddleware, resolve=...)])
+Requires `actorjobs[starlette]`. The middleware works with any ASGI application.
 
-Needs `actorjobs[starlette]`. The middleware works with any ASGI application.
+Example:
+    ```python
+    app = Starlette(
+        lifespan=lifespan(runtime),
+        middleware=[Middleware(TenantMiddleware, resolve=get_tenant)],
+    )
+    ```
 """
 
 from __future__ import annotations
@@ -18,7 +24,7 @@ try:
     from starlette.types import ASGIApp, Lifespan, Receive, Scope, Send
     from starlette.websockets import WebSocketClose
 except ModuleNotFoundError as missing:
-    raise ImportError("this needs Starlette: install actorjobs[starlette]") from missing
+    raise ImportError("The Starlette integration requires Starlette. Install actorjobs[starlette].") from missing
 
 from actorjobs._jobs.dispatch.routing import tenant
 from actorjobs._runtime import Runtime
@@ -32,42 +38,56 @@ A = TypeVar("A")
 Opened: TypeAlias = Callable[[A], AbstractAsyncContextManager[Mapping[str, Any]]]
 
 POLICY_VIOLATION = 1008
-"""The code that closes a refused WebSocket."""
+"""The close code for a rejected WebSocket connection."""
 
 
 @overload
-def lifespan(runtime: Runtime, own: None = None, *, embed: bool = False) -> Opened[Any]: ...
+def lifespan(runtime: Runtime, app_lifespan: None = None, *, embed: bool = False) -> Opened[Any]: ...
 @overload
-def lifespan(runtime: Runtime, own: Lifespan[A], *, embed: bool = False) -> Opened[A]: ...
-def lifespan(runtime: Runtime, own: Lifespan[A] | None = None, *, embed: bool = False) -> Opened[A]:
-    """Opens the runtime when the application starts. With `embed` its process also performs runs.
+def lifespan(runtime: Runtime, app_lifespan: Lifespan[A], *, embed: bool = False) -> Opened[A]: ...
+def lifespan(runtime: Runtime, app_lifespan: Lifespan[A] | None = None, *, embed: bool = False) -> Opened[A]:
+    """Create a lifespan that keeps the runtime open while the application runs.
 
-    `own` is the application's own lifespan: it starts after the runtime has opened and ends before it closes. The
-    server's shutdown waits until running handlers have ended or their runs were returned to the queue.
+    On shutdown, the server waits until running handlers finish or their runs are
+    released.
+
+    Args:
+        runtime: The runtime to open.
+        app_lifespan: The application's lifespan, if any. It starts after the runtime opens and
+            ends before the runtime closes.
+        embed: Whether to also run a worker in the web process.
+
+    Returns:
+        A function to pass as the application's `lifespan`.
     """
 
     @asynccontextmanager
-    async def opened(app: A) -> AsyncGenerator[Mapping[str, Any]]:
+    async def open_runtime(app: A) -> AsyncGenerator[Mapping[str, Any]]:
         async with runtime.when_reachable(embed=embed):
-            if own is None:
+            if app_lifespan is None:
                 yield {}
                 return
-            async with own(app) as state:
+            async with app_lifespan(app) as state:
                 yield state or {}
 
-    return opened
+    return open_runtime
 
 
 class TraceMiddleware:
-    """Puts what a request dispatches into the trace of its `traceparent` header.
+    """ASGI middleware that adds dispatched runs to the request's trace.
 
-    Use it if the application has no OpenTelemetry instrumentation. Inside of one, it does nothing.
+    The trace comes from the `traceparent` header. Use this if the application has no
+    OpenTelemetry instrumentation. It has no effect in an instrumented request.
+
+    Args:
+        app: The ASGI application to wrap.
     """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle the request within the caller's trace."""
         if scope["type"] not in ("http", "websocket"):
             await self._app(scope, receive, send)
             return
@@ -76,10 +96,15 @@ class TraceMiddleware:
 
 
 class TenantMiddleware:
-    """Sets the current tenant of each request to the one that `resolve` returns.
+    """ASGI middleware that sets the current tenant for each request.
 
-    `resolve` takes the `HTTPConnection` and returns the tenant's name or None; it may be `async def`. It may raise
-    Starlette's `HTTPException`. An invalid name is answered with status 400.
+    An invalid tenant name results in a 400 response, or closes a WebSocket with code
+    1008.
+
+    Args:
+        app: The ASGI application to wrap.
+        resolve: A sync or async function that takes the `HTTPConnection` and returns
+            the tenant name or `None`. It may raise Starlette's `HTTPException`.
     """
 
     def __init__(self, app: ASGIApp, resolve: Resolve[HTTPConnection]) -> None:
@@ -87,22 +112,23 @@ class TenantMiddleware:
         self._resolve = resolve
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Resolve the tenant and handle the request on its behalf."""
         if scope["type"] not in ("http", "websocket"):
             await self._app(scope, receive, send)
             return
         try:
             name = await resolve_tenant(HTTPConnection(scope), self._resolve)
         except InvalidOption as error:
-            await _refusal(scope, HTTPException(400, str(error)))(scope, receive, send)
+            await _build_rejection(scope, HTTPException(400, str(error)))(scope, receive, send)
         except HTTPException as error:
-            await _refusal(scope, error)(scope, receive, send)
+            await _build_rejection(scope, error)(scope, receive, send)
         else:
             with tenant(name):
                 await self._app(scope, receive, send)
 
 
-def _refusal(scope: Scope, error: HTTPException) -> ASGIApp:
-    """The response to a request that does not reach the application."""
+def _build_rejection(scope: Scope, error: HTTPException) -> ASGIApp:
+    """Return the response for a rejected request."""
     if scope["type"] == "websocket":
         return WebSocketClose(POLICY_VIOLATION, error.detail)
     return PlainTextResponse(error.detail, error.status_code, error.headers)

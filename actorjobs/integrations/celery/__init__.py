@@ -1,4 +1,4 @@
-"""For applications that move from Celery: runs for what Celery producers publish, and Celery tasks for runs."""
+"""Run Celery tasks as jobs while an application migrates from Celery."""
 
 from celery import Celery
 

@@ -1,4 +1,4 @@
-"""Finds a Celery application."""
+"""Locate and load a Celery application."""
 
 from __future__ import annotations
 
@@ -13,14 +13,27 @@ from actorjobs.errors import InvalidOption
 
 
 def find_application(name: str) -> tuple[Celery, str]:
-    """The application that `celery -A` finds by this name, and its place as module:attribute. Its tasks are imported.
+    """Load a Celery application and import its tasks.
 
-    `InvalidOption` if there is none. Errors of the application's own code are not caught.
+    Errors raised by the application's code propagate unchanged.
+
+    Args:
+        name: The application's name, as passed to `celery -A`.
+
+    Returns:
+        The application and its import path, as `module:attribute`.
+
+    Raises:
+        InvalidOption: The name does not identify a Celery application.
+        ModuleNotFoundError: The application's code imports a missing module.
+        AttributeError: The application's code accesses a missing attribute.
     """
     module, _, attribute = name.partition(":")
-    imported = import_module(module)  # its errors are clearer than those of `find_app`
-    if attribute == "app" and not hasattr(imported, attribute):  # people take it for the usual name
-        name, attribute = module, ""
+    imported = import_module(module)  # This raises clearer errors than `find_app`.
+    # Users often assume that the attribute is called `app`.
+    if attribute == "app" and not hasattr(imported, attribute):
+        name = module
+        attribute = ""
     try:
         app = find_app(name)
     except (AttributeError, ModuleNotFoundError) as error:
@@ -28,24 +41,30 @@ def find_application(name: str) -> tuple[Celery, str]:
             raise
         app = None
     if not isinstance(app, Celery):
-        raise InvalidOption(f"{name} is no Celery application: name it as for `celery -A`, like myproj.celery:app")
+        raise InvalidOption(
+            f"{name} is not a Celery application. Use the name that you pass to `celery -A`, such as myproj.celery:app."
+        )
     _import_tasks(app)
-    for place in (module, f"{module}.celery", module.rpartition(".")[0]):
-        for found, value in vars(sys.modules.get(place, app)).items():
+    for candidate in (module, f"{module}.celery", module.rpartition(".")[0]):
+        for variable, value in vars(sys.modules.get(candidate, app)).items():
             if value is app:
-                return app, f"{place}:{attribute or found}"
-    raise InvalidOption(f"{name} does not say where the application is: name it as module:attribute")
+                return app, f"{candidate}:{attribute or variable}"
+    raise InvalidOption(f"Cannot determine the application's import path from {name}. Use module:attribute.")
 
 
 def _import_tasks(app: Celery) -> None:
-    """Celery logs an error of `autodiscover_tasks()` with its whole traceback, and then raises it. Once is enough."""
+    """Import the task modules without logging import errors.
+
+    Celery logs an `autodiscover_tasks()` error before raising it, so the error would
+    otherwise be reported twice.
+    """
     logger = logging.getLogger("celery.utils.dispatch.signal")
-    logger.addFilter(_never)
+    logger.addFilter(_drop_record)
     try:
         app.loader.import_default_modules()
     finally:
-        logger.removeFilter(_never)
+        logger.removeFilter(_drop_record)
 
 
-def _never(_record: logging.LogRecord) -> bool:
+def _drop_record(_record: logging.LogRecord) -> bool:
     return False

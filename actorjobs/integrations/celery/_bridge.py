@@ -1,4 +1,4 @@
-"""`CeleryBridge`: what Celery producers publish becomes runs."""
+"""Turn messages from Celery producers into runs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from actorjobs._model.run import Accepted, Envelope
 from actorjobs._runtime import Runtime
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations.celery._plan import MessageRuns, plan_message
-from actorjobs.integrations.celery._transport import consumer as intake
+from actorjobs.integrations.celery._transport import consumer
 from actorjobs.integrations.celery._transport.consumer import BridgeConsumer, Message
 from actorjobs.integrations.celery._transport.delayed import declare_delayed_delivery
 from actorjobs.integrations.celery._transport.message import accepted_content
@@ -26,11 +26,20 @@ logger = logging.getLogger("actorjobs.broker")
 
 
 class CeleryBridge:
-    """Makes a run of each message in these queues of Celery's, while it is open: `async with CeleryBridge(runtime,
-    queues=["celery"], url="amqp://..."):`.
+    """An async context manager that turns Celery messages into runs.
 
-    A message is acknowledged when its run is committed. One that comes again makes no second run. What cannot become a
-    run is moved to the queue `<queue>.refused`, and a header says why.
+    A message is acknowledged after its run is committed, and a redelivery does not
+    create a second run. A message that cannot become a run moves to `<queue>.rejected`,
+    with the reason in its `x-actorjobs-rejected` header.
+
+    Entering the context raises `BrokerUnavailable` if the broker denies access. If the
+    broker is down, the bridge keeps reconnecting.
+
+    Example:
+        ```python
+        async with runtime, CeleryBridge(runtime, queues=["celery"], app=app):
+            await stop.wait()
+        ```
     """
 
     def __init__(
@@ -42,12 +51,23 @@ class CeleryBridge:
         app: Celery | None = None,
         prefetch: int = 100,
     ) -> None:
-        """`runtime` has to be open while the bridge is. `app` is the Celery application: its broker is used, with the
-        options that are set there. `url` is the address of another one, or enough for a broker without options.
-        `prefetch` is the number of messages of each queue that are dealt with at the same time. `InvalidOption` for a
-        wrong address."""
+        """Configure the bridge without connecting.
+
+        Args:
+            runtime: The runtime that accepts the runs. It must stay open while the
+                bridge is open.
+            queues: The names of the Celery queues to consume.
+            url: The broker URL. It overrides the URL of `app`.
+            app: The Celery application that supplies the broker and its options.
+            prefetch: The maximum number of messages in flight per queue.
+
+        Raises:
+            InvalidOption: `queues` is empty or a string, or `url` is invalid.
+        """
         if isinstance(queues, str) or not queues:
-            raise InvalidOption("queues= takes the names of Celery's queues, as in queues=['celery']")
+            raise InvalidOption(
+                f"queues must be a non-empty list of Celery queue names, such as ['celery'], got {queues!r}."
+            )
         self._runtime = runtime
         self._names = queues
         self._app = app
@@ -59,7 +79,7 @@ class CeleryBridge:
             await asyncio.to_thread(declare_delayed_delivery, self._app)
         await self._queues.open()
         names = ", ".join(self._names)
-        logger.info("making runs of what Celery producers publish to %s, in %s", names, self._runtime.store.url)
+        logger.info("Celery bridge started: queues=%s store=%s", names, self._runtime.store.url)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -67,53 +87,74 @@ class CeleryBridge:
 
 
 async def accept_message(runtime: Runtime, message: Message, *, accept: Collection[str]) -> str:
-    """Make the runs of a message, unless it has come before. Returns the id of the run of its task."""
-    texts = {name.lower(): value for name, value in message.headers.items() if isinstance(value, str)}
+    """Create the runs for a message, at most once, and return its task's run ID."""
+    headers = {name.lower(): value for name, value in message.headers.items() if isinstance(value, str)}
     delivery = message.delivery_info
-    with within_trace_of(texts):
-        # A guest returns messages all the time, and its store does not outlive it: each delivery is a new one.
+    with within_trace_of(headers):
+        # A canary requeues messages routinely and its store is temporary, so it treats
+        # every delivery as new.
         suffix = delivery["id"] if delivery["is_canary"] else ""
         accepted = await _accept(runtime, *plan_message(runtime, message, accept, suffix=suffix))
         if accepted.existing and not delivery.get("redelivered"):
-            # Either the store's first answer was lost, or the application has sent an equal message.
-            facts: Any = (await runtime.runs.get(accepted.run_id)).meta.get("celery", {})
-            if facts.get("delivery") != delivery["id"]:
+            # Either the store's first response was lost, or the application sent an
+            # identical message.
+            metadata: Any = (await runtime.runs.get(accepted.run_id)).meta.get("celery", {})
+            if metadata.get("delivery") != delivery["id"]:
                 accepted = await _accept(runtime, *plan_message(runtime, message, accept, suffix=delivery["id"]))
     return accepted.run_id
 
 
 async def _accept(runtime: Runtime, plan: MessageRuns, key: str) -> Accepted:
-    """Create all runs in one transaction, and return the answer for the first. A run with errbacks has a batch of its
-    own, whose failure they wait for."""
+    """Create all runs in one transaction and return the result for the first run."""
+    # A run with errbacks is placed in its own batch. If that batch fails, it starts the
+    # errbacks.
     envelopes: list[Envelope] = []
     async with AsyncExitStack() as batches:
         for number, planned in enumerate(plan.runs):
             run = planned.run
             if planned.errbacks:
-                # If an earlier delivery has made this batch, this goes on with it.
-                own = runtime.batch("celery", key=f"celery:{key}:{number}", catch=planned.errbacks)
-                run = run.model_copy(update={"batch": (await batches.enter_async_context(own)).id})
+                # If an earlier delivery created the batch, the key causes it to be
+                # reused.
+                batch = runtime.batch("celery", key=f"celery:{key}:{number}", catch=planned.errbacks)
+                run = run.model_copy(update={"batch": (await batches.enter_async_context(batch)).id})
             envelopes.append(run)
         if len(envelopes) == 1:
-            return await runtime.accept(envelopes[0])  # shares its commit with others
+            return await runtime.accept(envelopes[0])  # This allows a group commit.
         return (await runtime.accept_many(envelopes))[0]
 
 
 async def requeue_rejected(
     queues: Sequence[str], *, url: str | None = None, app: Celery | None = None
 ) -> dict[str, int]:
-    """Move the messages that were refused back to these queues, for instance after the missing job was deployed.
-    Returns the number of each queue."""
-    return await asyncio.to_thread(intake.requeue_rejected, connection_to(url, app), queues)
+    """Move rejected messages back to their original queues.
+
+    Call this after fixing the cause, for example by deploying a missing job.
+
+    Args:
+        queues: The names of the Celery queues, without the `.rejected` suffix.
+        url: The broker URL. It overrides the URL of `app`.
+        app: The Celery application that supplies the broker and its options.
+
+    Returns:
+        The number of messages moved, by queue name.
+
+    Raises:
+        InvalidOption: `url` is invalid.
+    """
+    return await asyncio.to_thread(consumer.requeue_rejected, connection_to(url, app), queues)
 
 
 def connection_to(url: str | None, app: Celery | None) -> Connection:
-    """A connection that is not open yet. `InvalidOption` if nothing speaks to such an address."""
+    """Return an unopened broker connection.
+
+    Raises:
+        InvalidOption: No kombu transport supports the URL.
+    """
     if app is not None:
         return app.connection_for_read(url)
     try:
         connection = Connection(url or "")
-        connection.transport  # noqa: B018  # it is imported now
+        connection.transport  # noqa: B018  # Accessing the property imports the transport.
     except (ImportError, KeyError, ValueError) as error:
-        raise InvalidOption(f"the address of Celery's broker cannot be used: {error}") from None
+        raise InvalidOption(f"Invalid Celery broker URL: {error}") from None
     return connection

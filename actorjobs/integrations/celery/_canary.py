@@ -1,4 +1,4 @@
-"""`CanaryBridge`: one task of Celery's is performed here, beside Celery's workers, and can go back at any moment."""
+"""Run one Celery task as a canary, alongside Celery's workers."""
 
 from __future__ import annotations
 
@@ -39,70 +39,91 @@ from actorjobs.integrations.celery._transport.message import accepted_content
 
 logger = logging.getLogger("actorjobs.broker")
 
-LOOKED_AT: Final = 100
-"""Messages at a time. On RabbitMQ those of other tasks return to the head of the queue, where they are in the way."""
+PREFETCH: Final = 100
+"""The maximum number of unacknowledged messages.
+
+RabbitMQ requeues other tasks' messages at the head of the queue, where they block the
+messages behind them.
+"""
 _WORKERS_ONLY: Final = re.compile("handles the signal|remote control")
-"""The notes of `migrate` about what only Celery's workers do."""
+"""The pattern for migration notes about features that need a Celery worker."""
 _STARTS: Final = re.compile("handles the signal (worker_init|worker_ready|celeryd_init|celeryd_after_setup),")
-_RETURNED: Final = "Celery's workers get it back"
+_RETURNED: Final = "The message was returned to Celery's workers."
 
 
 class CanaryBridge:
-    """Performs the messages of one task while it is open, as one more consumer of its queue. All other messages, and
-    what follows the task, are left to Celery's workers.
+    """An async context manager that runs one task as an extra consumer of its queue.
 
-    A message is acknowledged when a worker of Celery's would do so: just before the first line of the task, or with
-    `acks_late` when it is over. At the end, the tasks that have begun are finished, and the other messages return.
+    Celery's workers still handle all other messages, and any tasks that are chained or
+    linked to this task. A message is acknowledged when Celery would acknowledge it:
+    just before the task starts or, with `acks_late`, after it finishes. On exit,
+    running tasks finish and the remaining messages are requeued.
+
+    Attributes:
+        notes: Warnings to show the user before the canary starts.
+        runtime: The canary's runtime. It must stay open while the bridge is open.
     """
 
     def __init__(self, app: Celery, *, app_path: str, task: str, directory: Path, force: bool = False) -> None:
-        """`place` is that of the application. The job's module and an empty store are made in `folder`.
-        `InvalidOption` for quorum queues, if there can be no job, and without `force` if the application sets
-        something up when a worker starts."""
+        """Generate the task's job and configure a runtime for it.
+
+        Args:
+            app: The Celery application.
+            app_path: The application's import path, as `module:attribute`.
+            task: The name of the Celery task.
+            directory: The directory for the generated module and the SQLite store.
+            force: Whether to proceed even if the application has worker startup signal
+                handlers, which the canary does not call.
+
+        Raises:
+            InvalidOption: The application uses quorum queues, the task is an errback or
+                cannot become a job, or startup handlers exist and `force` is false.
+        """
         if has_quorum_queues(app):
             raise InvalidOption(
-                "a message may return to a quorum queue only a few times: give the task a queue of its own in "
-                "task_routes, and take that one with `actorjobs bridge celery`"
+                "A canary cannot use quorum queues, which limit how often a message is requeued. Route the task to "
+                "a dedicated queue in task_routes, and consume that queue with `actorjobs bridge celery`."
             )
-        written = migrate(app, app_path, is_django=False, with_types=False)
-        job = _imported_job(written, task, directory)
-        if not force and (starts := [note for note in written.notes if _STARTS.search(note)]):
-            places = ", ".join(note.split(": ")[1] for note in starts)
+        migration = migrate(app, app_path, is_django=False, with_types=False)
+        job = _import_job(migration, task, directory)
+        if not force and (starts := [note for note in migration.notes if _STARTS.search(note)]):
+            locations = ", ".join(note.split(": ")[1] for note in starts)
             raise InvalidOption(
-                f"the handlers for the start of a worker at {places} are not called here, so the task might fail. "
-                "If it does not need them, say --force"
+                f"The canary does not call the worker startup handlers at {locations}, so the task might fail. "
+                "If the task does not need them, pass --force."
             )
         self._name = task
         self._task: Any = app.tasks[task]
         self.notes = [
-            f"this is one more worker of queue {get_celery_queue(self._task)}: all of its tasks may start in another order",
-            *(note for note in written.notes if _WORKERS_ONLY.search(note)),
+            f"The canary is an extra consumer of queue {get_celery_queue(self._task)}, "
+            "so any task in that queue may start out of order.",
+            *(note for note in migration.notes if _WORKERS_ONLY.search(note)),
         ]
-        """What a person has to know before it starts."""
         if self._task.acks_late:
             (directory / ACKS_LATE).touch()
         self._concurrency = _concurrency(app)
-        self._in_hand = dict[str, Message]()
-        """The messages that have a run, by the id of their delivery."""
-        self._begun = set[str]()
-        """The ids of the runs whose messages do not return."""
-        self._closes = asyncio.Event()
-        self._tell_celery = CeleryObserver(app)
+        self._in_flight: dict[str, Message] = {}
+        """The messages being processed, by delivery ID."""
+        self._started: set[str] = set()
+        """The IDs of runs whose task has started. Their messages are not requeued."""
+        self._closing = asyncio.Event()
+        self._celery_observer = CeleryObserver(app)
         self.runtime = Runtime(
             store=f"sqlite:///{directory / STORE}",
-            broker=EMBEDDED,  # whatever the environment says: it must not take the messages of real workers
+            # Ignore the environment, so that the canary never consumes messages meant
+            # for real workers.
+            broker=EMBEDDED,
             namespace=NAMESPACE,
             jobs=[job],
             queues={job.queue: self._concurrency},
             middleware=[self._around],
             observers=[self._observe],
         )
-        """It has to be open while the bridge is."""
         self._queue = BridgeConsumer(
             app.connection_for_read(),
             queues=[get_celery_queue(self._task)],
             take=self._take,
-            prefetch=LOOKED_AT,
+            prefetch=PREFETCH,
             is_canary=True,
             priority=self._task.priority or 0,
         )
@@ -112,100 +133,116 @@ class CanaryBridge:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._closes.set()
+        self._closing.set()
         await self._queue.close(None)
 
     async def _take(self, message: Message) -> None:
-        # Celery's workers keep any number of delayed messages in memory. Here they would be in the way of others.
+        # Skip delayed messages. Celery's workers can hold any number of them in memory,
+        # but here they would block other messages.
         if (
-            len(self._in_hand) == self._concurrency
-            or self._closes.is_set()
+            len(self._in_flight) == self._concurrency
+            or self._closing.is_set()
             or message.headers.get("task") != self._name
             or message.headers.get("eta")
         ):
             raise SkipMessage
-        self._in_hand[message.delivery_info["id"]] = message
+        self._in_flight[message.delivery_info["id"]] = message
         try:
             if await asyncio.to_thread(self._is_revoked, message.headers.get("id")):
                 raise SkipMessage
-            run = await self._ended(
+            run = await self._wait_for_run(
                 await accept_message(self.runtime, message, accept=accepted_content(self._task.app))
             )
         except PayloadInvalid as error:
-            logger.warning("left to Celery's workers: %s", error)
+            logger.warning("Message left to Celery's workers: %s", error)
             raise SkipMessage from error
         finally:
-            del self._in_hand[message.delivery_info["id"]]
-        if self._returns(run.id, run.state):
+            del self._in_flight[message.delivery_info["id"]]
+        if self._should_requeue(run.id, run.state):
             raise SkipMessage
 
     def _is_revoked(self, task_id: str) -> bool:
-        """Celery's workers write it to the result backend when they hear of it. Without one, only they know."""
+        """Return `True` if the result backend marks the task as revoked.
+
+        Without a result backend, revocations exist only in the memory of Celery's
+        workers.
+        """
         prepare_backend(self._task.app)
         backend = self._task.backend
         return not isinstance(backend, DisabledBackend | RPCBackend) and backend.get_state(task_id) == states.REVOKED
 
-    async def _ended(self, run_id: str) -> Run:
-        """The run when it is over. If this closes before its task has begun, it is canceled."""
+    async def _wait_for_run(self, run_id: str) -> Run:
+        """Wait for a run to finish, canceling it if the bridge closes before it starts."""
         runs = self.runtime.runs
-        over, closes = asyncio.ensure_future(runs.wait(run_id)), asyncio.ensure_future(self._closes.wait())
-        await asyncio.wait({over, closes}, return_when=asyncio.FIRST_COMPLETED)
-        closes.cancel()
-        if not over.done() and run_id not in self._begun:
-            with suppress(RunStateConflict):  # it has ended just now
+        finished = asyncio.ensure_future(runs.wait(run_id))
+        closing = asyncio.ensure_future(self._closing.wait())
+        await asyncio.wait({finished, closing}, return_when=asyncio.FIRST_COMPLETED)
+        closing.cancel()
+        if not finished.done() and run_id not in self._started:
+            with suppress(RunStateConflict):  # The run has just finished.
                 await runs.cancel(run_id, reason=_RETURNED)
-        return await over
+        return await finished
 
     async def _around(self, ctx: JobContext[Any], call_next: CallNext) -> Any:
-        """The middleware around the task. Whatever fails before the task has begun, its message returns."""
-        self._begun.discard(ctx.run_id)  # an earlier attempt has asked for this one
+        """Call the task, requeuing its message if anything fails before it starts."""
+        self._started.discard(ctx.run_id)  # An earlier attempt may have started the task and requested a retry.
         ContextInternals(ctx).after_checkpoint(partial(self._begin, ctx))
         try:
             return await call_next()
         except Exception as error:
             if isinstance(error, ProcessDied) and self._task.acks_late and self._task.reject_on_worker_lost:
-                self._begun.discard(ctx.run_id)
-            if ctx.run_id in self._begun:
+                self._started.discard(ctx.run_id)
+            if ctx.run_id in self._started:
                 raise
-            if not self._closes.is_set():
-                logger.warning("left to Celery's workers: %s", error)
+            if not self._closing.is_set():
+                logger.warning("Message left to Celery's workers: %s", error)
             raise Cancel(_RETURNED) from None
 
     async def _begin(self, ctx: JobContext[Any]) -> None:
-        """`call_task` is ready for the first line of the task, in whatever process, and waits for this."""
-        if self._closes.is_set() or ctx.cancel_reason is not None:
+        """Allow the task to start, acknowledging its message unless it has `acks_late`.
+
+        `call_task` waits for this just before it calls the task, even in a child
+        process.
+
+        Raises:
+            Cancel: The canary is shutting down, or the run was canceled.
+            BrokerUnavailable: The connection that delivered the message was lost.
+        """
+        if self._closing.is_set() or ctx.cancel_reason is not None:
             raise Cancel(_RETURNED)
-        self._begun.add(ctx.run_id)
-        message = self._in_hand.get(ctx.meta["celery"]["delivery"])  # none for a replay on the dashboard
+        self._started.add(ctx.run_id)
+        message = self._in_flight.get(ctx.meta["celery"]["delivery"])  # A replay from the dashboard has no message.
         if message is not None and not self._task.acks_late and not await self._queue.acknowledge(message):
-            self._begun.discard(ctx.run_id)
-            raise BrokerUnavailable("the connection on which its message came was lost")
+            self._started.discard(ctx.run_id)
+            raise BrokerUnavailable("The connection that delivered the message was lost.")
 
-    def _observe(self, seen: Observation) -> Awaitable[None] | None:
-        return None if self._returns(seen.run_id, seen.state) else self._tell_celery(seen)
+    def _observe(self, observation: Observation) -> Awaitable[None] | None:
+        return (
+            None if self._should_requeue(observation.run_id, observation.state) else self._celery_observer(observation)
+        )
 
-    def _returns(self, run_id: str | None, state: RunState | None) -> bool:
-        """Whether Celery's workers get the message of a run that has ended in this state."""
-        return run_id not in self._begun and state is not RunState.EXPIRED
+    def _should_requeue(self, run_id: str | None, state: RunState | None) -> bool:
+        """Return `True` if a finished run's message goes back to Celery's workers."""
+        return run_id not in self._started and state is not RunState.EXPIRED
 
 
-def _imported_job(written: Migration, task: str, folder: Path) -> Definition:
-    """The job that was written for a task, from a module in this folder."""
-    module = folder / "actorjobs_trial.py"
-    module.write_text(written.source, encoding="utf-8")
-    sys.path.append(str(folder))  # of child processes, too
+def _import_job(migration: Migration, task: str, directory: Path) -> Definition:
+    """Write the generated module to `directory` and import the task's job from it."""
+    module = directory / "actorjobs_canary.py"
+    module.write_text(migration.source, encoding="utf-8")
+    sys.path.append(str(directory))  # Child processes inherit the path.
     jobs = find_definitions(import_module(module.stem))
     name = job_name(task)
-    job = next((one for one in jobs if name in (one.name, *one.aliases)), None)
+    job = next((candidate for candidate in jobs if name in (candidate.name, *candidate.aliases)), None)
     if job is None:
-        why = [note for note in written.notes if task in note]
-        raise InvalidOption("; ".join([f"there can be no job for {task}", *why]))
+        reasons = [note for note in migration.notes if task in note]
+        raise InvalidOption(" ".join([f"Cannot generate a job for {task}.", *reasons]))
     if not calls_task(job):
-        raise InvalidOption(f"{task} is an errback, which Celery calls where another task fails: try that one")
+        raise InvalidOption(f"{task} is an errback, which Celery calls when another task fails. Try that task instead.")
     return job
 
 
 def _concurrency(app: Celery) -> int:
-    """What a worker of Celery's has by default."""
-    given: int = app.conf.worker_concurrency or os.cpu_count() or 1
-    return given
+    """Return the default concurrency of a Celery worker."""
+    concurrency: int = app.conf.worker_concurrency or os.cpu_count() or 1
+    return concurrency

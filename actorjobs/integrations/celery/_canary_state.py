@@ -1,4 +1,4 @@
-"""The folder of a trial, with its store. One that a killed trial has left behind tells which tasks were cut off."""
+"""Manage canary directories and report tasks that a killed canary interrupted."""
 
 from __future__ import annotations
 
@@ -16,58 +16,69 @@ from actorjobs._support.clock import SystemClock
 from actorjobs.errors import ActorJobsError
 
 PREFIX: Final = "actorjobs-try-"
-STORE: Final = "trial.db"
+STORE: Final = "canary.db"
 NAMESPACE: Final = "default"
 ACKS_LATE: Final = "acks-late"
-"""A file with this name says that Celery's workers get the tasks again that were cut off."""
+"""A marker file whose presence means that Celery receives interrupted tasks again."""
 
 
 @contextmanager
 def create_canary_directory() -> Generator[Path]:
-    """A new folder. It is locked while this process lives, and deleted after the block."""
-    with TemporaryDirectory(prefix=PREFIX, ignore_cleanup_errors=True) as folder, _locked(Path(folder)):
-        yield Path(folder)
+    """Yield a locked temporary directory and delete it on exit."""
+    with TemporaryDirectory(prefix=PREFIX, ignore_cleanup_errors=True) as directory, _lock_directory(Path(directory)):
+        yield Path(directory)
 
 
 async def find_interrupted_tasks() -> list[str]:
-    """Lines about the tasks that killed trials of this user had in hand. Folders without such tasks are deleted."""
-    lines = list[str]()
-    for store in sorted(Path(gettempdir()).glob(f"{PREFIX}*/{STORE}")):  # noqa: ASYNC240  # nothing else runs yet
-        folder = store.parent
-        with suppress(OSError):  # its trial lives, or has just ended
-            if folder.lstat().st_uid == os.getuid():
-                with _locked(folder):
-                    lines += await _told_of(folder)
+    """Find the tasks that were running when this user's canaries were killed.
+
+    Leftover directories without interrupted tasks are deleted.
+
+    Returns:
+        A description of each interrupted task.
+    """
+    lines: list[str] = []
+    # Blocking calls are harmless here, because nothing else is running yet.
+    for store in sorted(Path(gettempdir()).glob(f"{PREFIX}*/{STORE}")):  # noqa: ASYNC240
+        directory = store.parent
+        with suppress(OSError):  # The canary is still running, or has just exited.
+            if directory.lstat().st_uid == os.getuid():
+                with _lock_directory(directory):
+                    lines += await _describe_interrupted(directory)
     return lines
 
 
-async def _told_of(folder: Path) -> list[str]:
-    url = f"sqlite:///{folder / STORE}"
+async def _describe_interrupted(directory: Path) -> list[str]:
+    url = f"sqlite:///{directory / STORE}"
     store = await open_store(url, namespace=NAMESPACE, clock=SystemClock())
     try:
         await store.open()
         running = await store.runs.list(RunFilter(state=(RunState.RUNNING,)), limit=1000, cursor=None, seconds=60)
-        runs = [run for run in running if run.checkpoint]  # `call_task` writes it before the task begins
+        runs = [run for run in running if run.checkpoint]  # `call_task` checkpoints before the task starts.
     except ActorJobsError as error:
-        return [f"a killed trial has left {folder}, which cannot be read: {error}"]
+        return [f"Cannot read {directory}, which a killed canary left behind: {error}"]
     finally:
         await store.close()
     if not runs:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
         return []
-    is_repeated = (folder / ACKS_LATE).exists()
-    fate = "Celery's workers perform it again" if is_repeated else "it may not be performed again"
+    is_repeated = (directory / ACKS_LATE).exists()
+    outcome = "Celery's workers will run it again." if is_repeated else "It might not run again."
     return [
-        *(f"a killed trial has cut off {run.job}[{run.meta['celery']['id']}] (run {run.id}): {fate}" for run in runs),
-        f"`ACTORJOBS_STORE_URL={url} actorjobs runs show RUN` shows the arguments. Delete {folder} when you are done",
+        *(
+            f"A killed canary interrupted {run.job}[{run.meta['celery']['id']}] (run {run.id}). {outcome}"
+            for run in runs
+        ),
+        f"To see the arguments, run `ACTORJOBS_STORE_URL={url} actorjobs runs show RUN`. "
+        f"Delete {directory} when you are done.",
     ]
 
 
 @contextmanager
-def _locked(folder: Path) -> Generator[None]:
-    import fcntl  # not on Windows, where clients import this package
+def _lock_directory(directory: Path) -> Generator[None]:
+    import fcntl  # Clients import this package on Windows, which has no `fcntl`.
 
-    file = os.open(folder, os.O_RDONLY)
+    file = os.open(directory, os.O_RDONLY)
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         yield

@@ -1,4 +1,4 @@
-"""The types of parameters that jobs for Celery tasks may need."""
+"""Parameter types for jobs that wrap Celery tasks."""
 
 from __future__ import annotations
 
@@ -13,31 +13,34 @@ from actorjobs._jobs.payloads import ParametersPayload
 
 
 class Extras(Enum):
-    """Marks the parameters for arguments that Celery's function does not name."""
+    """Markers for the job parameters that collect `*args` and `**kwargs`."""
 
     LISTED = "*args"
     NAMED = "**kwargs"
 
 
 ModelFields: TypeAlias = Annotated[dict[str, Any], BeforeValidator(to_jsonable_python)]
-"""The fields of a model as JSON. Unlike in a plain dict, decimals and dates may become text, because Celery's function
-makes the model of them."""
+"""The fields of a model, as JSON.
+
+Unlike in a plain dict, decimals and dates may be converted to strings, because the
+Celery task rebuilds the model from the fields.
+"""
 
 ExtraArgs: TypeAlias = Annotated[list[Any] | None, Extras.LISTED]
-"""The `*args` of Celery's function."""
+"""The `*args` of a Celery task."""
 ExtraKwargs: TypeAlias = Annotated[dict[str, Any] | None, Extras.NAMED]
-"""The `**kwargs` of Celery's function, or what the `__call__` of its class takes."""
+"""The `**kwargs` of a Celery task, or the keywords that its class's `__call__` takes."""
 
 
 def merge_extras(
     payload: ParametersPayload, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[Sequence[Any], Mapping[str, Any]]:
-    """The arguments of a call, with those that the job does not name in the parameters for them."""
+    """Move undeclared arguments into the `ExtraArgs` and `ExtraKwargs` parameters."""
     marked = {mark: name for name, marks in payload.marks.items() for mark in marks if isinstance(mark, Extras)}
     if named := marked.get(Extras.NAMED):
-        own = {*payload.fields} - {*marked.values()}  # a keyword may be called "args" or "kwargs"
-        unknown = {name: value for name, value in kwargs.items() if name not in own}
-        kwargs = {name: value for name, value in kwargs.items() if name in own} | {named: unknown}
+        declared = set(payload.fields) - set(marked.values())  # A keyword may be named "args" or "kwargs".
+        unknown = {name: value for name, value in kwargs.items() if name not in declared}
+        kwargs = {name: value for name, value in kwargs.items() if name in declared} | {named: unknown}
     if listed := marked.get(Extras.LISTED):
         number = payload.fields.index(listed)
         kwargs = {**kwargs, listed: [*args[number:]]} if len(args) > number else kwargs

@@ -1,4 +1,4 @@
-"""The names of jobs and queues for Celery tasks."""
+"""Map Celery task and queue names to job and queue names."""
 
 from __future__ import annotations
 
@@ -7,25 +7,29 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
-_FOREIGN = re.compile(r"[^a-z0-9._:-]+")
+_INVALID_CHARACTERS = re.compile(r"[^a-z0-9._:-]+")
 
 
 def job_name(task: str) -> str:
-    """The name that a job has to have, or has as an alias, to get the messages of a Celery task.
+    """Return the name or alias that a job needs to receive a Celery task's messages.
 
-    It is the task's own name in lower case, without leading underscores, and "-" for what job names do not allow:
-    `shop.tasks.SendMail` becomes `shop.tasks.sendmail`.
+    Args:
+        task: The name of the Celery task, such as `shop.tasks.SendMail`.
+
+    Returns:
+        The name in lowercase, such as `shop.tasks.sendmail`. Invalid characters become
+        `-`, and leading punctuation is removed.
     """
-    return _FOREIGN.sub("-", task.lower()).lstrip("._:-")
+    return _INVALID_CHARACTERS.sub("-", task.lower()).lstrip("._:-")
 
 
 def queue_name(queue: str) -> str:
-    """The queue of the runs for a queue of Celery's."""
+    """Return the actorjobs queue name for a Celery queue."""
     return job_name(queue).replace(":", "-")
 
 
 def get_route(task: Any) -> Mapping[str, Any]:
-    """The options with which this task is sent, unless a call has others."""
+    """Return the task's default routing options."""
     route: Mapping[str, Any] = task.app.amqp.router.route(
         {"queue": getattr(task, "queue", None)}, task.name, (), {}, task
     )
@@ -34,6 +38,6 @@ def get_route(task: Any) -> Mapping[str, Any]:
 
 @cache
 def get_celery_queue(task: Any) -> str:
-    """The queue of Celery's to which this task is sent."""
+    """Return the name of the Celery queue that the task is routed to."""
     queue = get_route(task)["queue"]
     return str(getattr(queue, "name", queue))

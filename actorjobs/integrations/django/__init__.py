@@ -1,10 +1,12 @@
-"""actorjobs as a Django application: add `"actorjobs.integrations.django"` to `INSTALLED_APPS`.
+"""Integrate actorjobs with Django.
 
-Runs are dispatched on Django's own connection: a run that is dispatched within `transaction.atomic()` exists if the
-block commits. `manage.py migrate` creates the tables, `manage.py actorjobs worker` performs the runs. With Django 6,
+Install `actorjobs[django]` and add `"actorjobs.integrations.django"` to
+`INSTALLED_APPS`. `manage.py migrate` creates the tables, and `manage.py actorjobs
+worker` starts a worker.
+
+Runs are dispatched on Django's database connection, so a run dispatched inside
+`transaction.atomic()` exists only if the transaction commits. On Django 6,
 `actorjobs.integrations.django.backend.TaskBackend` is a backend for `django.tasks`.
-
-Needs `actorjobs[django]`.
 """
 
 from actorjobs.integrations.django._options import job_options

@@ -1,5 +1,4 @@
-"""The arguments of a task by name, which is how `unique` and `limits` know them. A run has them as `args` and
-`kwargs`."""
+"""Map a task's `args` and `kwargs` to the names that `unique` and `limits` use."""
 
 from __future__ import annotations
 
@@ -18,56 +17,71 @@ Function = Callable[..., Any]
 
 
 def check_names(function: Function, option: str, names: Iterable[str]) -> None:
-    """`InvalidOption` unless each call of the function has a JSON value for each of these names."""
+    """Check that every call to the function has a JSON value for each name.
+
+    Raises:
+        InvalidOption: The function has unnamed arguments, or a name is unknown or has a
+            default that is not a JSON scalar.
+    """
     parameters = signature(function).parameters
-    if any(one.kind in (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL) for one in parameters.values()):
-        raise InvalidOption(f"{option} needs a name for each argument: write the task without *args and /")
-    known = [name for name, one in parameters.items() if one.kind is not Parameter.VAR_KEYWORD]
+    if any(
+        parameter.kind in (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL) for parameter in parameters.values()
+    ):
+        raise InvalidOption(f"{option} requires named arguments. Remove *args and / from the task's signature.")
+    valid_names = [name for name, parameter in parameters.items() if parameter.kind is not Parameter.VAR_KEYWORD]
     for name in names:
-        if name not in known:
-            raise InvalidOption(f"{option}: there is no parameter {name!r}; the task has {', '.join(known) or 'none'}")
+        if name not in valid_names:
+            choices = ", ".join(valid_names) or "none"
+            raise InvalidOption(f"{option} refers to unknown parameter {name!r}. The task's parameters are: {choices}.")
         if parameters[name].default is not Parameter.empty and not _is_plain(parameters[name].default):
-            raise InvalidOption(f"{option}: let the default of {name!r} be None, a string or a number")
+            raise InvalidOption(f"{option} requires the default of {name!r} to be None, a string or a number.")
 
 
-def by_name(function: Function, takes_context: bool, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """The same for `f(1)` and `f(n=1)`, and whether a plain default is given or not. `PayloadInvalid` if the function
-    does not take these arguments."""
-    whole = signature(function)
-    parameters = list(whole.parameters.values())[takes_context:]
+def bind_arguments(
+    function: Function, takes_context: bool, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return a call's arguments by name, including scalar defaults.
+
+    Equivalent calls, such as `f(1)` and `f(n=1)`, give the same result.
+
+    Raises:
+        PayloadInvalid: The function does not accept the arguments.
+    """
+    function_signature = signature(function)
+    parameters = list(function_signature.parameters.values())[takes_context:]
     try:
-        whole.replace(parameters=parameters).bind(*args, **kwargs)
+        function_signature.replace(parameters=parameters).bind(*args, **kwargs)
     except TypeError as error:
-        raise PayloadInvalid(f"{function.__name__}() cannot be called like this: {error}") from None
-    defaults = {one.name: one.default for one in parameters if _is_plain(one.default)}
-    return {**defaults, **{one.name: value for one, value in zip(parameters, args, strict=False)}, **kwargs}
+        raise PayloadInvalid(f"Invalid arguments for {function.__name__}(): {error}") from None
+    defaults = {parameter.name: parameter.default for parameter in parameters if _is_plain(parameter.default)}
+    return {**defaults, **{parameter.name: value for parameter, value in zip(parameters, args, strict=False)}, **kwargs}
 
 
 def _is_plain(value: object) -> bool:
-    """Whether JSON gives it back as it is."""
+    """Return `True` if the value is a scalar that survives a JSON round trip."""
     return value is None or type(value) in (str, int, float, bool)
 
 
 def task_uniqueness(rule: Unique) -> Unique:
-    """The rule for a payload that has all arguments in `kwargs`."""
+    """Adapt a uniqueness rule to a payload that has all its arguments in `kwargs`."""
     return Unique.from_json({**rule.to_json(), "by": rule.by and [f"kwargs.{name}" for name in rule.by]})
 
 
 def task_limit(limit: Limit, function: Function, takes_context: bool) -> Limit:
-    """The limit, with its key, for a payload with `args` and `kwargs`."""
+    """Adapt a limit's key to a payload with `args` and `kwargs`."""
     if limit.by in (None, "tenant", ("tenant",)):
         return limit
-    choose = limit.by if callable(limit.by) else partial(_values, field_names(limit.by))
+    get_key = limit.by if callable(limit.by) else partial(_build_limit_key, field_names(limit.by))
 
     def by(payload: Mapping[str, Any]) -> object:
-        return choose(by_name(function, takes_context, payload["args"], payload["kwargs"]))
+        return get_key(bind_arguments(function, takes_context, payload["args"], payload["kwargs"]))
 
-    changed = copy(limit)
-    set_fields(changed, by=by)
-    return changed
+    adapted = copy(limit)
+    set_fields(adapted, by=by)
+    return adapted
 
 
-def _values(names: Sequence[str], arguments: Mapping[str, Any]) -> object:
+def _build_limit_key(names: Sequence[str], arguments: Mapping[str, Any]) -> object:
     values = [arguments[name] for name in names]
     if None in values:
         return None

@@ -1,4 +1,4 @@
-"""A run is to Django's connections what a request is: it has its own, and they end with it."""
+"""Scope Django's database connections to a run, as Django does for a request."""
 
 from __future__ import annotations
 
@@ -11,18 +11,22 @@ from django.db import close_old_connections, connections, reset_queries
 
 
 class ScopedConnections(ThreadSensitiveContext):
-    """For async code. Django would perform all its queries in one thread, and so on one connection. Here they have a
-    thread of their own, from the first query on."""
+    """A context manager that gives an async handler its own thread for queries.
+
+    Django would otherwise run all handlers' queries in one thread, on one connection.
+    The thread starts with the first query.
+    """
 
     async def __aexit__(self, *error: object) -> None:
-        # No thread, nothing to close. In an async test of Django's, queries are done by the thread of the test, whose
-        # transaction must go on.
+        # Without a thread, there is nothing to close. In an async Django test, queries run in the
+        # test's thread, whose transaction must stay open.
         thread = SyncToAsync.context_to_thread_executor.pop(self, None)
         await super().__aexit__(*error)  # type: ignore[no-untyped-call]  # pyright: ignore[reportUnknownMemberType]
         if thread is None:
             return
-        # A canceled handler may have left a query behind, which ends first. Older releases of asgiref would block the
-        # event loop until then, and a second cancellation must not leave the connections open.
+        # A canceled handler may have left a query running, which must finish first. Older versions
+        # of asgiref would block the event loop while waiting for it. A second cancellation must not
+        # leave the connections open.
         closing = thread.submit(connections.close_all)
         thread.shutdown(wait=False)
         await asyncio.wait({asyncio.wrap_future(closing)})
@@ -30,8 +34,11 @@ class ScopedConnections(ThreadSensitiveContext):
 
 @contextmanager
 def fresh_connections() -> Generator[None]:
-    """For a handler in a thread, which others will use after it: replace connections that are broken or too old
-    (`CONN_MAX_AGE`), and forget the queries that Django keeps under `DEBUG`."""
+    """Clean up a pooled thread's connections before and after a handler.
+
+    Close connections that are broken or older than `CONN_MAX_AGE`, and clear the query
+    log that Django keeps under `DEBUG`.
+    """
     close_old_connections()
     try:
         yield

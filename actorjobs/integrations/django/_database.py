@@ -1,4 +1,4 @@
-"""Django's databases as addresses, and as a store on Django's own connections."""
+"""Derive store URLs and store connections from Django's databases."""
 
 from __future__ import annotations
 
@@ -13,46 +13,51 @@ from django.db import connections, transaction
 from actorjobs._store.backends.external import ExternalDatabase
 from actorjobs.errors import InvalidOption
 
-NOT_IN_ADDRESSES = frozenset(
+UNSUPPORTED_URL_OPTIONS = frozenset(
     {
         *("options", "service", "passfile", "sslcert", "sslkey", "sslrootcert"),
         *("ssl", "ssl_mode", "unix_socket", "read_default_file"),
     }
 )
-"""Options of PostgreSQL and MySQL that decide where a connection leads, and who can read it."""
+"""The PostgreSQL and MySQL options that affect a connection's target or security."""
 
 
 def database_url(alias: str) -> str:
-    """The address at which a worker finds the database: see `ACTORJOBS_STORE_URL`. `InvalidOption` if its options lead
-    to another place than the address."""
+    """Return the store URL for a Django database, in the form of `ACTORJOBS_STORE_URL`.
+
+    Raises:
+        InvalidOption: The database has an option that the URL would not carry over.
+    """
     connection = connections[alias]
-    found = connection.settings_dict
-    name = str(found["NAME"])
+    config = connection.settings_dict
+    name = str(config["NAME"])
     if connection.vendor == "sqlite":
         return f"sqlite:///{name}"
-    given = {key: value for key, value in found["OPTIONS"].items() if value is not None}  # None means unset
-    if lost := sorted(given.keys() & NOT_IN_ADDRESSES):
+    # `None` means unset.
+    driver_options = {key: value for key, value in config["OPTIONS"].items() if value is not None}
+    if unsupported := sorted(driver_options.keys() & UNSUPPORTED_URL_OPTIONS):
         raise InvalidOption(
-            f"DATABASES[{alias!r}] has the option {lost[0]!r}, which a worker's own connections do not know: tell them "
-            'with ACTORJOBS = {"store": "' + connection.vendor + '://..."}'
+            f"DATABASES[{alias!r}] has the option {unsupported[0]!r}, which a worker's connections would ignore. "
+            'Set the store URL explicitly with ACTORJOBS = {"store": "' + connection.vendor + '://..."}.'
         )
-    user, password, host = (quote(str(found[key] or ""), safe="") for key in ("USER", "PASSWORD", "HOST"))
-    options = {key: value for key, value in given.items() if key == "sslmode"}
-    if host.startswith("%2F"):  # the folder of a socket
-        options["host"], host = str(found["HOST"]), ""
-    port = f":{found['PORT']}" if found["PORT"] else ""
+    user, password, host = (quote(str(config[key] or ""), safe="") for key in ("USER", "PASSWORD", "HOST"))
+    options = {key: value for key, value in driver_options.items() if key == "sslmode"}
+    if host.startswith("%2F"):  # The host is the directory of a Unix socket.
+        options["host"] = str(config["HOST"])
+        host = ""
+    port = f":{config['PORT']}" if config["PORT"] else ""
     query = f"?{urlencode(options)}" if options else ""
     return f"{connection.vendor}://{user}:{password}@{host}{port}/{quote(name, safe='')}{query}"
 
 
 def external_database(alias: str) -> ExternalDatabase:
-    """A store's database on the connections that Django has open."""
+    """Return a store database that uses Django's connections."""
     connection: Any = connections[alias]
     return ExternalDatabase(
         connection.vendor,
         connection.Database.__name__.partition(".")[0],
         str(connection.settings_dict["NAME"]),
-        partial(_opened, alias),
+        partial(_get_driver_connection, alias),
         partial(transaction.atomic, using=alias),
         partial(_renew, alias),
         partial(_after_commit, alias),
@@ -60,13 +65,21 @@ def external_database(alias: str) -> ExternalDatabase:
 
 
 def _after_commit(alias: str, call: Callable[[], object]) -> None:
-    """With autocommit off, Django does not tell of a commit. Then workers find the run by polling."""
+    """Call a function after the transaction commits.
+
+    Django has no commit hook when autocommit is off. Workers then find the run by
+    polling.
+    """
     with suppress(transaction.TransactionManagementError):
         transaction.on_commit(call, using=alias)
 
 
 def _renew(alias: str) -> bool:
-    """Replace the connection of this thread if it is lost. False if a transaction is open on it."""
+    """Discard this thread's connection if it is broken.
+
+    Returns:
+        `False` if a transaction is open, in which case the connection is kept.
+    """
     connection = connections[alias]
     connection.errors_occurred = True
     if connection.in_atomic_block:
@@ -75,8 +88,8 @@ def _renew(alias: str) -> bool:
     return True
 
 
-def _opened(alias: str) -> Any:
-    """The driver's connection of this thread."""
+def _get_driver_connection(alias: str) -> Any:
+    """Return this thread's driver connection, opening it if necessary."""
     connections[alias].close_if_health_check_failed()
     connections[alias].ensure_connection()
     return connections[alias].connection

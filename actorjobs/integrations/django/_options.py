@@ -1,4 +1,4 @@
-"""Options of actorjobs for tasks of Django's."""
+"""Attach job options to Django tasks."""
 
 from __future__ import annotations
 
@@ -17,46 +17,60 @@ from actorjobs.integrations.django._arguments import check_names
 F = TypeVar("F", bound=Callable[..., Any])
 
 MODULES = ("jobs", "tasks")
-"""Where applications have their jobs."""
+"""The modules of each app that are searched for jobs and tasks."""
 
 OPTIONS: Final = "actorjobs"
-"""The attribute of a function with its options."""
+"""The function attribute that holds the job options."""
 
 
 def job_options(**options: Unpack[JobOptions]) -> Callable[[F], F]:
-    """Options of actorjobs for a task, whatever backend it has:
+    """Attach job options to a Django task, regardless of its backend.
 
+    Args:
+        **options: The options of `@job`, except `queue` and `priority`, which belong on
+            `@task`. The names in `plaintext_fields`, and in the `by` argument of
+            `unique` and `limits`, refer to the task's parameters.
+
+    Returns:
+        A decorator to apply directly to the function, below `@task`.
+
+    Raises:
+        InvalidOption: The decorator is misplaced or an option is invalid. This is
+            raised when the decorator is applied.
+
+    Example:
+        ```python
         @task
         @job_options(retry=aj.Retry(attempts=5), timeout=30)
         def send_receipt(order_id): ...
-
-    `plaintext_fields=`, and `by=` of `unique` and `limits`, name parameters of the task. `InvalidOption` if it is not directly
-    above the function, and for options that cannot work.
+        ```
     """
 
-    def keep(function: F) -> F:
-        given: object = function
-        if not isfunction(given):
-            raise InvalidOption("write @job_options below @task, directly above the function")
-        with prefix_errors(f"{given.__module__}.{given.__qualname__}"):
+    def decorate(function: F) -> F:
+        target: object = function
+        if not isfunction(target):
+            raise InvalidOption("@job_options must be placed below @task, directly above the function.")
+        with prefix_errors(f"{target.__module__}.{target.__qualname__}"):
             _check(function, options)
         setattr(function, OPTIONS, options)
         return function
 
-    return keep
+    return decorate
 
 
 def _check(function: Callable[..., Any], options: JobOptions) -> None:
     checked = check_options(options, checks=JOB_CHECKS)
-    for ours, djangos in (("queue", "queue_name"), ("priority", "priority")):
-        if ours in checked:
-            raise InvalidOption(f"Django has its own option for {ours}=: write @task({djangos}=...)")
+    for option, django_option in (("queue", "queue_name"), ("priority", "priority")):
+        if option in checked:
+            raise InvalidOption(f"@job_options does not accept {option}=. Use @task({django_option}=...) instead.")
     if unique := checked.get("unique"):
         check_names(function, "unique", unique.by or ())
-    if readable := checked.get("plaintext_fields"):
-        check_names(function, "plaintext_fields", [path.partition(".")[0] for path in readable])
+    if paths := checked.get("plaintext_fields"):
+        check_names(function, "plaintext_fields", [path.partition(".")[0] for path in paths])
     for limit in checked.get("limits", ()):
         if "tenant" in limit.fields and len(limit.fields) > 1:
-            raise InvalidOption("limits: a task counts by 'tenant' or by parameters, not both at once: use a job")
+            raise InvalidOption(
+                "limits on a task can use 'tenant' or parameters as the key, but not both. Use a job instead."
+            )
         if limit.by is not None and "tenant" not in limit.fields:
             check_names(function, "limits", limit.fields)

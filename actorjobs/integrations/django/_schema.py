@@ -1,4 +1,4 @@
-"""Our tables in Django's database. They have migrations of their own, which run after Django's."""
+"""Migrate the actorjobs tables after Django has run its migrations."""
 
 from __future__ import annotations
 
@@ -14,16 +14,18 @@ from actorjobs.integrations.django._database import external_database
 
 
 def database() -> str:
-    """The alias of the database with the runs."""
+    """Return the alias of the database that stores the runs."""
     alias: str = getattr(settings, "ACTORJOBS", {}).get("database", "default")
     return alias
 
 
-def follow(using: str, **kwargs: Any) -> None:
-    """After `migrate`: bring our tables to the version that this code needs. After `flush`, which also ends each
-    `TransactionTestCase`: empty them."""
+def sync_schema(using: str, **kwargs: Any) -> None:
+    """Migrate the actorjobs tables on `post_migrate`, and empty them after a `flush`.
+
+    Django also runs `flush` at the end of each `TransactionTestCase`.
+    """
     if using == database():
         store = external_database(using)
         resolve_sync(check_schema(store, get_dialect(store.url, SystemClock()), migrate=True))
-        if "plan" not in kwargs:  # `migrate` has one
+        if "plan" not in kwargs:  # `migrate` passes a plan, and `flush` does not.
             store.write_sync(delete_all)

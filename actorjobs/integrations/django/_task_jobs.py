@@ -1,4 +1,4 @@
-"""The tasks of `django.tasks` as jobs. A job has the name of its task: `shop.tasks.send_receipt`."""
+"""Wrap each `django.tasks` task in a job named after the task's import path."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from actorjobs._jobs import Definition, JobOptions, Queue, check_job_name, current_context, job
-from actorjobs._jobs.definition import foreign
+from actorjobs._jobs.definition import definition_adapters
 from actorjobs._jobs.options.limits import check_limits
 from actorjobs._model.retry import Retry, sole_error
 from actorjobs._model.run import CancelReason
@@ -38,57 +38,67 @@ from actorjobs.integrations.django._arguments import task_limit, task_uniqueness
 from actorjobs.integrations.django._options import OPTIONS
 
 ANY_TASK = "django:task"
-"""The job of tasks that no `tasks` module holds, so that workers cannot know their names."""
+"""The catch-all job for tasks that workers cannot discover in a `tasks` module."""
 
 ONCE = Retry(attempts=1)
-"""For Django, a task that raises an error has failed. It is performed again only if its worker was lost."""
+"""The default policy of one attempt, since Django treats any exception as final.
+
+The task runs again only if its worker is lost.
+"""
 
 
 _definitions: dict[str, Definition] = {}
-"""The jobs of tasks, by the name of the task."""
+"""The job for each task, by task name."""
 
 
 class BaseBackend(BaseTaskBackend):
-    """The base of `TaskBackend`, by which the runtime recognizes it in `settings.TASKS`.
+    """The base class that lets the runtime recognize `TaskBackend` in `settings.TASKS`.
 
     The backend imports the runtime, so the runtime cannot import the backend.
     """
 
 
 def discover_task_jobs(modules: Sequence[ModuleType]) -> list[Definition]:
-    """A job for each task that one of these modules defines, and one for all others."""
-    found: list[Any] = [value for module in modules for value in vars(module).values() if isinstance(value, Task)]
-    places = {module.__name__ for module in modules}
-    tasks = {task.module_path: task for task in found if task.func.__module__ in places}
+    """Return the catch-all job and a job for each task that the modules define."""
+    candidates: list[Any] = [value for module in modules for value in vars(module).values() if isinstance(value, Task)]
+    module_names = {module.__name__ for module in modules}
+    tasks = {task.module_path: task for task in candidates if task.func.__module__ in module_names}
     _definitions.update({name: task_to_job(task) for name, task in tasks.items() if _is_job_name(name)})
-    foreign[Task] = _definition_of  # so child processes find a job where its task is
+    definition_adapters[Task] = _get_definition  # This lets child processes resolve a task to its job.
     return [job(ANY_TASK, retry=ONCE)(perform).definition, *_definitions.values()]
 
 
-def _definition_of(task: Task[..., Any]) -> Definition:
-    """`InvalidOption` for tasks that no `tasks` module defines."""
-    if (found := _definitions.get(task.module_path)) is None:
-        raise InvalidOption(f"{task.module_path} is no job: move it to the module `tasks` of its application")
-    return found
+def _get_definition(task: Task[..., Any]) -> Definition:
+    """Return the job for a task.
+
+    Raises:
+        InvalidOption: The task is not defined in a `tasks` module.
+    """
+    if (definition := _definitions.get(task.module_path)) is None:
+        raise InvalidOption(f"{task.module_path} is not a job. Move it to its app's `tasks` module.")
+    return definition
 
 
 def task_queues() -> dict[str, Queue]:
-    """The queues that `settings.TASKS` gives to our backends."""
-    ours = (backend for backend in task_backends.all(initialized_only=False) if isinstance(backend, BaseBackend))
-    return {queue: Queue() for backend in ours for queue in sorted(backend.queues)}
+    """Return the queues of the actorjobs backends in `settings.TASKS`."""
+    backends = (backend for backend in task_backends.all(initialized_only=False) if isinstance(backend, BaseBackend))
+    return {queue: Queue() for backend in backends for queue in sorted(backend.queues)}
 
 
 def task_to_job(task: Task[..., Any]) -> Definition:
-    """A job with the name and options of this task."""
-    chosen: JobOptions = getattr(task.func, OPTIONS, JobOptions())
-    options: JobOptions = {"queue": task.queue_name, "retry": ONCE, **chosen}
-    unique, limits = options.pop("unique", None), check_limits(options.pop("limits", None) or (), "limits")
-    options["plaintext_fields"] = [f"kwargs.{name}" for name in chosen.get("plaintext_fields", ())]
-    made = job(task.module_path, **options)(perform_async if iscoroutinefunction(task.func) else perform).definition
+    """Build a job with the task's name and options."""
+    task_options: JobOptions = getattr(task.func, OPTIONS, JobOptions())
+    options: JobOptions = {"queue": task.queue_name, "retry": ONCE, **task_options}
+    unique = options.pop("unique", None)
+    limits = check_limits(options.pop("limits", None) or (), "limits")
+    options["plaintext_fields"] = [f"kwargs.{name}" for name in task_options.get("plaintext_fields", ())]
+    definition = job(task.module_path, **options)(
+        perform_async if iscoroutinefunction(task.func) else perform
+    ).definition
     return replace(
-        made,
+        definition,
         script=f"{task.func.__module__}:{task.func.__qualname__}",
-        declared={**made.declared, "unique": task_uniqueness(unique)} if unique else made.declared,
+        declared={**definition.declared, "unique": task_uniqueness(unique)} if unique else definition.declared,
         limits=tuple(task_limit(limit, task.func, task.takes_context) for limit in limits),
     )
 
@@ -103,8 +113,8 @@ def _is_job_name(name: str) -> bool:
 def perform(task: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Call a task in this thread."""
     result = _backend().get_result(current_context().run_id)
-    with _performing(result) as given:
-        value = normalize_json(import_string(task).call(*given, *args, **kwargs))
+    with _send_signals(result) as context_args:
+        value = normalize_json(import_string(task).call(*context_args, *args, **kwargs))
     _finish(result, TaskResultStatus.SUCCESSFUL, value)
     return value
 
@@ -112,35 +122,41 @@ def perform(task: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
 async def perform_async(task: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Await a task on the event loop."""
     result = await _backend().aget_result(current_context().run_id)
-    with _performing(result) as given:
-        value = normalize_json(await import_string(task).acall(*given, *args, **kwargs))
+    with _send_signals(result) as context_args:
+        value = normalize_json(await import_string(task).acall(*context_args, *args, **kwargs))
     _finish(result, TaskResultStatus.SUCCESSFUL, value)
     return value
 
 
 def _backend() -> BaseTaskBackend:
-    """The backend that the task was enqueued with."""
+    """Return the backend that enqueued the current task."""
     backend: BaseTaskBackend = task_backends[current_context().meta["backend"]]
     return backend
 
 
 @contextmanager
-def _performing(result: TaskResult[..., Any]) -> Generator[list[TaskContext[..., Any]]]:
-    """Signals the start, and a failure. Gives the arguments that the task takes before its own."""
+def _send_signals(result: TaskResult[..., Any]) -> Generator[list[TaskContext[..., Any]]]:
+    """Signal a task's start and any final failure, and yield its context arguments."""
     task_started.send(type(result.task.get_backend()), task_result=result)
     try:
         yield [TaskContext(task_result=result)] if result.task.takes_context else []
     except BaseException as error:
-        if _ends_run(error):
-            told = TaskError(exception_class_path=_path_of(type(error)), traceback="".join(format_exception(error)))
-            _finish(replace(result, errors=[*result.errors, told]), TaskResultStatus.FAILED)
+        if _is_terminal(error):
+            task_error = TaskError(
+                exception_class_path=_class_path(type(error)), traceback="".join(format_exception(error))
+            )
+            _finish(replace(result, errors=[*result.errors, task_error]), TaskResultStatus.FAILED)
         raise
 
 
-def _ends_run(error: BaseException) -> bool:
-    """Whether no attempt follows this error: see `classify` of the worker. Django's signal cannot wait for that,
-    because its receivers read the exception that is being handled."""
-    ctx, inner = current_context(), sole_error(error)
+def _is_terminal(error: BaseException) -> bool:
+    """Return `True` if no further attempt will follow the error.
+
+    This mirrors the worker's `classify`. The signal cannot wait for the worker's
+    decision, because its receivers read the exception that is currently being handled.
+    """
+    ctx = current_context()
+    inner = sole_error(error)
     if isinstance(inner, Cancel | Fail | PayloadInvalid) or ctx.cancel_reason is CancelReason.CANCELED:
         return True
     if isinstance(inner, Snooze | RestartActor) or ctx.cancel_reason not in (None, CancelReason.TIMEOUT):
@@ -151,10 +167,10 @@ def _ends_run(error: BaseException) -> bool:
 
 
 def _finish(result: TaskResult[..., Any], status: TaskResultStatus, value: Any = None) -> None:
-    ended = replace(result, status=status, finished_at=timezone.now())
-    object.__setattr__(ended, "_return_value", value)  # as Django's own backends do
-    task_finished.send(type(result.task.get_backend()), task_result=ended)
+    finished = replace(result, status=status, finished_at=timezone.now())
+    object.__setattr__(finished, "_return_value", value)  # Django's built-in backends do the same.
+    task_finished.send(type(result.task.get_backend()), task_result=finished)
 
 
-def _path_of(error: type[BaseException]) -> str:
+def _class_path(error: type[BaseException]) -> str:
     return f"{error.__module__}.{error.__qualname__}"

@@ -1,4 +1,4 @@
-"""What Django loads when it starts."""
+"""Configure the actorjobs Django app."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -8,43 +8,54 @@ from django.apps import AppConfig
 from django.db.models.signals import post_migrate
 
 from actorjobs._engine.framework_hooks import around_calls, around_threads, first_imports
-from actorjobs._jobs.declare.schedule import foreign_envelopes
+from actorjobs._jobs.declare.schedule import envelope_adapters
 from actorjobs._jobs.dispatch.routing import Dispatcher, dispatch_by_default
 from actorjobs._model.run import Envelope
 from actorjobs.integrations.django._connections import ScopedConnections, fresh_connections
-from actorjobs.integrations.django._schema import follow
+from actorjobs.integrations.django._schema import sync_schema
 
 
 class ActorjobsConfig(AppConfig):
-    """Lets jobs be dispatched everywhere in this process."""
+    """The app configuration, which enables dispatch throughout the process."""
 
     name = "actorjobs.integrations.django"
     label = "actorjobs"
     verbose_name = "Background jobs"
 
     def ready(self) -> None:
-        """The jobs of all applications are imported with the first dispatch: they may need Django."""
+        """Install the hooks that connect actorjobs to Django.
+
+        Jobs are not imported until the first dispatch, because they may need Django to
+        be fully set up.
+        """
         dispatch_by_default(_runtime)
-        post_migrate.connect(follow, sender=self)
+        post_migrate.connect(sync_schema, sender=self)
         around_calls.append(ScopedConnections)
         around_threads.append(fresh_connections)
         first_imports.append("actorjobs.integrations.django.main")
 
 
 def _runtime() -> Dispatcher:
-    """`InvalidOption` for wrong settings."""
+    """Import the runtime.
+
+    Returns:
+        The runtime that the settings refer to.
+
+    Raises:
+        InvalidOption: `settings.ACTORJOBS` is invalid.
+    """
     from actorjobs.integrations.django.runtime import runtime
 
     return runtime
 
 
 def _scheduled(task: Any, kwargs: Mapping[str, Any]) -> Envelope:
-    from actorjobs.integrations.django.backend import scheduled
+    from actorjobs.integrations.django.backend import build_scheduled_envelope
 
-    return scheduled(task, kwargs)
+    return build_scheduled_envelope(task, kwargs)
 
 
-if django.VERSION >= (6, 0):  # not in `ready`: models may import a module with schedules
+if django.VERSION >= (6, 0):  # This cannot wait for `ready`, because models may import a module that defines schedules.
     from django.tasks import Task
 
-    foreign_envelopes[Task] = _scheduled
+    envelope_adapters[Task] = _scheduled

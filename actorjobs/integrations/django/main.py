@@ -1,4 +1,7 @@
-"""The runtime for `actorjobs worker`, which starts without Django. `DJANGO_SETTINGS_MODULE` has to be set."""
+"""Set up Django and expose its runtime to the `actorjobs` command.
+
+`DJANGO_SETTINGS_MODULE` must be set.
+"""
 
 import django
 

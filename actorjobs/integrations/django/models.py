@@ -1,1 +1,1 @@
-"""Django sends `post_migrate` only to apps with a models module. `_schema.py` creates the tables."""
+"""An empty models module, which Django requires to send `post_migrate` to an app."""

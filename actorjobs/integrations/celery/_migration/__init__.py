@@ -1,4 +1,4 @@
-"""Writes jobs and schedules for the tasks and the beat schedule of a Celery application."""
+"""Generate jobs and schedules from a Celery application."""
 
 from actorjobs.integrations.celery._migration.module import Migration, migrate
 

@@ -1,4 +1,4 @@
-"""Reads a Celery application and writes the module with its jobs, its schedules and a runtime."""
+"""Generate a module of jobs, schedules and a runtime for a Celery application."""
 
 from __future__ import annotations
 
@@ -15,7 +15,12 @@ from celery.schedules import crontab
 
 import actorjobs
 from actorjobs._support.frozen import frozen
-from actorjobs.integrations.celery._migration.layout import Parts, for_django, notes_for_django, with_runtime
+from actorjobs.integrations.celery._migration.layout import (
+    ModuleContents,
+    notes_for_django,
+    render_django,
+    render_standalone,
+)
 from actorjobs.integrations.celery._migration.notes import Kind, Note, Notes, source_location
 from actorjobs.integrations.celery._migration.schedules import GeneratedSchedule, write_schedule
 from actorjobs.integrations.celery._migration.settings import (
@@ -29,37 +34,55 @@ from actorjobs.integrations.celery._migration.types import TypeWriter
 from actorjobs.integrations.celery._names import job_name, queue_name
 
 _ABOUT_PROCESSES: Final = (
-    "isolation='process' is what Celery's workers do: leave it out where threads are fine, it is faster"
+    "isolation='process' matches Celery's workers. Remove it from jobs that can run in threads, which are faster."
 )
 _ABOUT_SCHEDULES: Final = (
-    "each worker starts all schedules, whatever its queues: beside celery beat they run twice, so stop that first, "
-    "or leave the schedules out until you do"
+    "Every worker runs all schedules, regardless of its queues, so they run twice while celery beat is running. "
+    "Stop celery beat first, or remove the schedules until you do."
 )
 _CLEANUP: Final = "celery.backend_cleanup"
-_OF_RESULTS: Final = {_CLEANUP, "celery.accumulate", "celery.chord_unlock"}
-_OF_CANVAS: Final = {"celery.chunks", "celery.map", "celery.starmap"}
+_RESULT_TASKS: Final = {_CLEANUP, "celery.accumulate", "celery.chord_unlock"}
+_CANVAS_TASKS: Final = {"celery.chunks", "celery.map", "celery.starmap"}
 
 
 @frozen
 class Migration:
-    """The source code of a module, and what a person has to look at."""
+    """A generated module and the notes to review before using it.
+
+    Attributes:
+        source: The module's source code.
+        notes: One-line notes. Behavior differences come before omissions and to-dos.
+        jobs: The number of jobs, excluding those for Celery's built-in tasks.
+        schedules: The number of schedules.
+    """
 
     source: str
     notes: Sequence[str]
-    """One line each. What does something else than in Celery comes first."""
     jobs: int
-    """Without those for Celery's own tasks."""
     schedules: int
 
 
 def migrate(
     app: Celery, name: str, module: str = "myapp.jobs", *, is_django: bool | None = None, with_types: bool = True
 ) -> Migration:
-    """The jobs and schedules for the application at `name`, which is module:attribute. Connects to nothing. `module` is
-    what the result will be, as in "orders.jobs". A Django project gets no runtime, because it has one. The tasks
-    have to be imported, as by `find_application`. Without types, the jobs take any argument as it was sent."""
+    """Generate jobs and schedules for a Celery application, without connecting to it.
+
+    Args:
+        app: The application, with its tasks imported. See `find_application`.
+        name: The application's import path, as `module:attribute`.
+        module: The import path that the generated module will have.
+        is_django: Whether to generate a Django module, which defines no runtime. By
+            default, this is true if `DJANGO_SETTINGS_MODULE` is set.
+        with_types: Whether to copy type hints. Without them, jobs accept arguments as
+            they were sent.
+
+    Returns:
+        The generated source code and its notes.
+    """
     app.finalize()
-    settings, notes, types = find_settings_modules(name.partition(":")[0]), Notes(), TypeWriter(with_hints=with_types)
+    settings = find_settings_modules(name.partition(":")[0])
+    notes = Notes()
+    types = TypeWriter(with_hints=with_types)
     note_settings(app, settings, notes)
     tasks, aliases = _tasks(app)
     user_tasks = [task for key, task in tasks.items() if not key.startswith("celery.")]
@@ -68,39 +91,44 @@ def migrate(
     names = Counter(map(job_name, tasks))
     jobs: dict[str, GeneratedJob] = {}
     defined: dict[str, Any] = {"aj": actorjobs, "celery_app": app, "__name__": "migrated"}
-    for key, function in _functions(tasks).items():
+    for key, function in _choose_function_names(tasks).items():
         note = notes.at(source_location(get_task_function(tasks[key])) or key)
         if names[job_name(key)] > 1:
-            note(Kind.OMITTED, "the name of its job would be that of another one, because it has no capitals")
-        elif _works((job := write_job(tasks[key], aliases[key], function, types, note)).source, defined, types, note):
+            note(Kind.OMITTED, "Its job name would collide with another, because job names are lowercase.")
+        elif _try_execute(
+            (job := write_job(tasks[key], aliases[key], function, types, note)).source, defined, types, note
+        ):
             jobs |= dict.fromkeys((key, *aliases[key]), job)
     schedules: list[GeneratedSchedule] = []
     for entry_name, entry in sorted(_schedules(app).items()):
-        place, key = settings.locate(f'"{entry_name}"') or settings.locate(f"'{entry_name}'"), entry["task"]
-        note = notes.at(f"{place or 'beat_schedule'} ({entry_name})")
+        location = settings.locate(f'"{entry_name}"') or settings.locate(f"'{entry_name}'")
+        key = entry["task"]
+        note = notes.at(f"{location or 'beat_schedule'} ({entry_name})")
         if key not in jobs:
-            note(Kind.OMITTED, f"there is no job for {key}")
-        elif (one := write_schedule(entry_name, entry, app.tasks[key], jobs[key].name, note)) and _works(
-            one.source, defined, types, note
+            note(Kind.OMITTED, f"There is no job for {key}.")
+        elif (schedule := write_schedule(entry_name, entry, app.tasks[key], jobs[key].name, note)) and _try_execute(
+            schedule.source, defined, types, note
         ):
-            schedules.append(one)
+            schedules.append(schedule)
     if schedules and app.conf.beat_schedule:
         notes.add(settings.locate("beat_schedule"), Kind.DIFFERS, _ABOUT_SCHEDULES)
     is_django = "DJANGO_SETTINGS_MODULE" in os.environ if is_django is None else is_django
     queues = _queues(app, jobs.values(), schedules)
     if app.conf.worker_concurrency and len(queues) > 1:
-        text = f"worker_concurrency={app.conf.worker_concurrency} is now that of each queue, not of all together"
+        text = f"worker_concurrency={app.conf.worker_concurrency} now applies to each queue, not to the whole worker."
         notes.add(settings.locate("worker_concurrency"), Kind.DIFFERS, text)
     if app.conf.worker_pool in PROCESSES:
-        notes.add(None, Kind.CHOICE, _ABOUT_PROCESSES)
+        notes.add(None, Kind.NOTE, _ABOUT_PROCESSES)
     if is_django:
         for text in notes_for_django(module, queues, has_schedules=bool(schedules)):
             notes.add(None, Kind.TO_DO, text)
-    written = [*dict.fromkeys(jobs.values())]
-    parts = Parts(app=name, modules=types.modules, jobs=written, schedules=schedules, queues=queues, notes=[*notes])
-    homes = {get_task_function(tasks[key]).__module__ for key in jobs.keys() & tasks.keys()}
+    unique_jobs = list(dict.fromkeys(jobs.values()))
+    parts = ModuleContents(
+        app=name, modules=types.modules, jobs=unique_jobs, schedules=schedules, queues=queues, notes=[*notes]
+    )
+    task_modules = {get_task_function(tasks[key]).__module__ for key in jobs.keys() & tasks.keys()}
     return Migration(
-        source=for_django(parts, homes) if is_django else with_runtime(parts),
+        source=render_django(parts, task_modules) if is_django else render_standalone(parts),
         notes=parts.notes,
         jobs=len({job for key, job in jobs.items() if not key.startswith("celery.")}),
         schedules=len(schedules),
@@ -108,18 +136,22 @@ def migrate(
 
 
 def _tasks(app: Celery) -> tuple[Mapping[str, Any], Mapping[str, Sequence[str]]]:
-    """The tasks of the application by their names, then those of Celery that chords and the like need; and the other
-    names under which each is registered."""
-    of_celery = _OF_CANVAS | _OF_RESULTS if app.conf.result_backend else _OF_CANVAS
-    keys = [key for key in app.tasks if key in of_celery or not key.startswith("celery.")]
-    own = {str.__str__(key): app.tasks[key] for key in keys}
-    ordered = sorted(own.items(), key=lambda item: (item[0].startswith("celery."), item[0]))
+    """Return the tasks and their aliases, both by task name.
+
+    The application's tasks come first, then the built-in tasks that canvases need.
+    """
+    built_in = _CANVAS_TASKS | _RESULT_TASKS if app.conf.result_backend else _CANVAS_TASKS
+    keys = [key for key in app.tasks if key in built_in or not key.startswith("celery.")]
+    registered = {str.__str__(key): app.tasks[key] for key in keys}
+    ordered = sorted(registered.items(), key=lambda item: (item[0].startswith("celery."), item[0]))
     tasks = {str.__str__(task.name): task for _, task in ordered}
-    return tasks, {name: [key for key in own if own[key] is task and key != name] for name, task in tasks.items()}
+    return tasks, {
+        name: [key for key in registered if registered[key] is task and key != name] for name, task in tasks.items()
+    }
 
 
 def _schedules(app: Celery) -> Mapping[str, Any]:
-    """The entries of `beat_schedule`, and the one that `celery beat` adds for backends that keep results forever."""
+    """Return `beat_schedule`, plus beat's cleanup entry if results don't auto-expire."""
     entries: dict[str, Any] = dict(app.conf.beat_schedule)
     if app.conf.result_backend and app.conf.result_expires and not app.backend.supports_autoexpire:
         entries.setdefault(_CLEANUP, {"task": _CLEANUP, "schedule": crontab("0", "4"), "options": {"expires": 43200}})
@@ -127,26 +159,26 @@ def _schedules(app: Celery) -> Mapping[str, Any]:
 
 
 def _queues(app: Celery, jobs: Iterable[GeneratedJob], schedules: Iterable[GeneratedSchedule]) -> dict[str, str]:
-    """The concurrency of each queue, as source code: that of Celery's workers, by default the number of processors."""
-    names = {job.queue for job in jobs} | {one.queue for one in schedules if one.queue is not None}
-    # A call may choose any of them. Those of a broadcast have no lasting names.
-    names |= {queue_name(name) for name, one in cast("Any", app.amqp).queues.items() if not one.auto_delete}
+    """Return the concurrency of each queue as source code, using Celery's setting."""
+    names = {job.queue for job in jobs} | {schedule.queue for schedule in schedules if schedule.queue is not None}
+    # A call may choose any declared queue. Broadcast queues have no stable names.
+    names |= {queue_name(name) for name, queue in cast("Any", app.amqp).queues.items() if not queue.auto_delete}
     return dict.fromkeys(sorted(names), str(app.conf.worker_concurrency or "os.cpu_count() or 1"))
 
 
-def _works(source: str, defined: dict[str, Any], types: TypeWriter, note: Note) -> bool:
-    """Whether this part of the module can be executed after those before it, which have `defined` these names."""
-    defined |= types.names | defined  # in the module, too, a function hides what was imported
+def _try_execute(source: str, defined: dict[str, Any], types: TypeWriter, note: Note) -> bool:
+    """Execute generated code in the `defined` namespace and return `True` on success."""
+    defined |= types.names | defined  # As in the generated module, a function shadows an import.
     try:
         exec(source, defined)
-    except Exception as error:  # also a SyntaxError
-        note(Kind.OMITTED, f"what was written for it does not work: {type(error).__name__}: {error}")
+    except Exception as error:  # This includes `SyntaxError`.
+        note(Kind.OMITTED, f"The generated code failed: {type(error).__name__}: {error}")
         return False
     return True
 
 
-def _functions(tasks: Mapping[str, Any]) -> dict[str, str]:
-    """A name for the function of each job: that of the task's function if it is free."""
+def _choose_function_names(tasks: Mapping[str, Any]) -> dict[str, str]:
+    """Choose each job's function name, reusing the task's unless it is taken."""
     short = {key: get_task_function(task).__name__ for key, task in tasks.items()}
     taken = Counter(short.values()) + Counter([*dir(builtins), *sys.stdlib_module_names])
     taken.update(["run", "aj", "celery_app", "runtime", *(key.partition(".")[0] for key in tasks)])

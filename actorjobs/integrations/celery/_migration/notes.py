@@ -1,4 +1,4 @@
-"""Collects what a person has to look at in a Celery application."""
+"""Collect the notes that a user must review after a migration."""
 
 from __future__ import annotations
 
@@ -12,46 +12,47 @@ from typing import Any
 
 
 class Kind(StrEnum):
-    """What a note is about. The first ones weigh most."""
+    """The category of a note, in display order."""
 
-    CHOICE = "note"
+    NOTE = "note"
     DIFFERS = "differs"
-    """It does something else than in Celery."""
+    """The behavior differs from Celery's."""
     OMITTED = "left out"
     TO_DO = "to do"
 
 
 Note = Callable[[Kind, str], None]
-"""Notes something about one part of the application."""
+"""A callback that records a note about one location."""
 
 
 class Notes:
-    """The notes in the order of their kinds. Those with one text are one line, with all their places."""
+    """The notes, ordered by kind. Identical notes are merged into one line."""
 
     def __init__(self) -> None:
-        self._places: dict[Kind, dict[str, dict[str, None]]] = {kind: defaultdict(dict) for kind in Kind}
+        self._locations: dict[Kind, dict[str, dict[str, None]]] = {kind: defaultdict(dict) for kind in Kind}
 
-    def add(self, place: str | None, kind: Kind, text: str) -> None:
-        """`place` is file:line, or what else a person finds it by."""
-        self._places[kind][text] |= {} if place is None else {place: None}
+    def add(self, location: str | None, kind: Kind, text: str) -> None:
+        """Record a note at a location, which is `file:line` or a searchable name."""
+        self._locations[kind][text] |= {} if location is None else {location: None}
 
-    def at(self, place: str | None) -> Note:
-        """Takes the notes about what is there."""
-        return partial(self.add, place)
+    def at(self, location: str | None) -> Note:
+        """Return a callback that records notes at a location."""
+        return partial(self.add, location)
 
     def __iter__(self) -> Iterator[str]:
-        for kind, texts in self._places.items():
-            for text, places in texts.items():
-                yield f"{kind}: {', '.join(places)}{': ' if places else ''}{text}"
+        for kind, texts in self._locations.items():
+            for text, locations in texts.items():
+                yield f"{kind}: {', '.join(locations)}{': ' if locations else ''}{text}"
 
 
 def source_location(function: Any) -> str | None:
-    """Where a function is, as file:line. None if it was not written in Python."""
+    """Return a function's `file:line`, or `None` if it is not written in Python."""
     code = getattr(inspect.unwrap(function), "__code__", None)
     return None if code is None else f"{display_path(code.co_filename)}:{code.co_firstlineno}"
 
 
 def display_path(file: str) -> str:
-    """A path as people write it: from here, if it is in this folder."""
-    path, here = Path(file), Path.cwd()
-    return str(path.relative_to(here) if path.is_relative_to(here) else path)
+    """Return a path relative to the working directory if it is inside it."""
+    path = Path(file)
+    cwd = Path.cwd()
+    return str(path.relative_to(cwd) if path.is_relative_to(cwd) else path)

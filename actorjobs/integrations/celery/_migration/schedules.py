@@ -1,4 +1,4 @@
-"""Writes the schedules for the entries of `beat_schedule`."""
+"""Generate schedules from the entries of `beat_schedule`."""
 
 from __future__ import annotations
 
@@ -21,33 +21,33 @@ from actorjobs.integrations.celery._transport.message import run_priority, time_
 
 @frozen
 class GeneratedSchedule:
-    """`queue` is None if its runs go to the queue of their job."""
+    """A generated schedule, whose `queue` is `None` if it uses the job's queue."""
 
     source: str
     queue: str | None
 
 
 def write_schedule(name: str, entry: Mapping[str, Any], task: Any, job: str, note: Note) -> GeneratedSchedule | None:
-    """The schedule for an entry that calls `task`, whose job is the function `job`. None if there can be none."""
+    """Generate the schedule for a beat entry, or return `None` if it is unsupported."""
     timing = _timing(maybe_schedule(entry["schedule"]), str(task.app.timezone), note)
     if timing is None:
         return None
-    given = get_signature(task).bind(*entry.get("args") or (), **entry.get("kwargs") or {}).arguments
-    payload = literal(given)
+    arguments = get_signature(task).bind(*entry.get("args") or (), **entry.get("kwargs") or {}).arguments
+    payload = literal(arguments)
     if payload is None:
-        note(Kind.OMITTED, "its arguments are no plain values")
+        note(Kind.OMITTED, "The schedule's arguments are not literals.")
         return None
     options = _options(entry.get("options") or {}, get_broker(task.app), note)
     text = ", ".join(f"{option}={literal(value)}" for option, value in options.items())
     lines = [f'"{job_name(name).rstrip("-")}"', f"job={job}{f'.options({text})' if options else ''}", *timing]
-    lines += [f"payload={payload}"] if given else []
+    lines += [f"payload={payload}"] if arguments else []
     source = "aj.Schedule(\n" + "".join(f"{INDENT}{line},\n" for line in lines) + ")"
     return GeneratedSchedule(source=source, queue=options.get("queue"))
 
 
-def _options(given: Mapping[str, Any], broker: str, note: Note) -> dict[str, Any]:
+def _options(celery_options: Mapping[str, Any], broker: str, note: Note) -> dict[str, Any]:
     options: dict[str, Any] = {}
-    for name, value in given.items():
+    for name, value in celery_options.items():
         match name:
             case "queue":
                 options["queue"] = queue_name(value)
@@ -62,7 +62,7 @@ def _options(given: Mapping[str, Any], broker: str, note: Note) -> dict[str, Any
             case "expires" if isinstance(value, int | float):
                 options["expires_in"] = min(value, MAX_DURATION)
             case _:
-                note(Kind.OMITTED, f"its option {name}")
+                note(Kind.OMITTED, f"The schedule option {name} is not supported.")
     return options
 
 
@@ -72,7 +72,7 @@ def _timing(when: Any, tz: str, note: Note) -> list[str] | None:
     every: Any = getattr(when, "run_every", None)
     if type(when) is schedule and every.total_seconds() >= 1:
         return [f"every={every.total_seconds():g}"]
-    note(Kind.OMITTED, f"a schedule with times of its own: {type(when).__name__}")
+    note(Kind.OMITTED, f"The schedule has unsupported timing: {type(when).__name__}.")
     return None
 
 
@@ -80,14 +80,18 @@ def _cron(when: Any, tz: str, note: Note) -> list[str] | None:
     fields = ("minute", "hour", "day_of_month", "month_of_year", "day_of_week")
     written = {name: str(getattr(when, f"_orig_{name}")).replace(" ", "") for name in fields}
     if not (written["day_of_month"].startswith("*") or written["day_of_week"].startswith("*")):
-        note(Kind.OMITTED, "Celery wants both its day of the month and its day of the week, cron one of them")
+        note(
+            Kind.OMITTED,
+            "Celery requires both the day of the month and the weekday to match, but cron requires only one.",
+        )
         return None
-    # Celery takes some texts that cron does not, and collections.
+    # Celery accepts collections and some syntax that cron does not, so fall back to
+    # listing the values.
     listed = {name: ",".join(map(str, sorted(getattr(when, name)))) for name in fields if written[name][:1] != "*"}
     for texts in (written, written | listed):
         expression = " ".join(texts.values())
         with suppress(InvalidOption):
             Cron(expression, tz)
             return [f'cron="{expression}"', *([] if tz == "UTC" else [f'tz="{tz}"'])]
-    note(Kind.OMITTED, f"cron cannot say {when!r}")
+    note(Kind.OMITTED, f"{when!r} cannot be written as a cron expression.")
     return None

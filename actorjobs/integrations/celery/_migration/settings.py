@@ -1,4 +1,4 @@
-"""What a person has to look at in the settings and signal handlers of a Celery application."""
+"""Check a Celery application's settings and signal handlers for migration issues."""
 
 from __future__ import annotations
 
@@ -14,21 +14,25 @@ from typing import Any, Final, cast
 from celery import Celery, signals
 from celery.utils.dispatch import Signal
 
+from actorjobs._support.text import plural
 from actorjobs.integrations.celery._migration.notes import Kind, Notes, display_path, source_location
 from actorjobs.integrations.celery._migration.tasks import get_signature, get_task_function, is_decorated
 from actorjobs.integrations.celery._transport.message import is_accepted
 
-_SENT: Final = {
+_SUPPORTED_SIGNALS: Final = {
     *("import_modules", "worker_process_init"),
     *("task_prerun", "task_postrun", "task_success", "task_retry", "task_failure"),
 }
-"""Signals that are sent here, too: the first one by the new module, the others by `call_task`."""
-_HERE: Final = {
-    "log": "actorjobs worker sets up logging",
-    "publish": "use dispatch_middleware= of the runtime",
-    "task": "use middleware= or observers= of the runtime",
+"""The signals that are still sent after the migration.
+
+The generated module sends `import_modules`, and `call_task` sends the rest.
+"""
+_SIGNAL_ADVICE: Final = {
+    "log": "`actorjobs worker` configures logging.",
+    "publish": "Use the runtime's dispatch_middleware= option.",
+    "task": "Use the runtime's middleware= or observers= option.",
 }
-"""What replaces signals with these words in their names."""
+"""Migration advice for signals, keyed by a substring of the signal's name."""
 _SCHEDULER: Final = "celery.beat:PersistentScheduler"
 _REQUEST: Final = "celery.worker.request.Request"
 _SETTINGS: Final = re.compile(r"sett|conf|celery")
@@ -39,74 +43,74 @@ _CONTROL: Final = re.compile(
 
 
 class Sources:
-    """The lines of imported modules."""
+    """The searchable source code of imported modules."""
 
     def __init__(self, modules: Iterable[str]) -> None:
-        self._files = [getattr(sys.modules.get(one), "__file__", None) for one in modules]
+        self._files = [getattr(sys.modules.get(module), "__file__", None) for module in modules]
 
     def find(self, pattern: re.Pattern[str]) -> Iterator[str]:
-        """Where it matches, as file:line."""
+        """Yield the `file:line` of each match."""
         for file, lines in self._lines.items():
             yield from (f"{file}:{number}" for number, line in enumerate(lines, 1) if pattern.search(line))
 
     def locate(self, word: str) -> str | None:
-        """The first line that has this word, in capitals or not."""
+        """Return the `file:line` of the first case-insensitive occurrence of `word`."""
         return next(self.find(re.compile(re.escape(word), re.IGNORECASE)), None)
 
     @cached_property
     def _lines(self) -> dict[str, list[str]]:
         return {
-            display_path(one): Path(one).read_text(encoding="utf-8", errors="replace").splitlines()
-            for one in self._files
-            if one and one.endswith(".py")
+            display_path(file): Path(file).read_text(encoding="utf-8", errors="replace").splitlines()
+            for file in self._files
+            if file and file.endswith(".py")
         }
 
 
 def find_settings_modules(module: str) -> Sources:
-    """The modules that configure the application which is in this one."""
-    tops = {one.partition(".")[0] for one in (module, os.environ.get("DJANGO_SETTINGS_MODULE", ""))}
-    return Sources([module, *sorted(one for one in sys.modules if _is_in(one, tops) and _SETTINGS.search(one))])
+    """Return the modules likely to configure the application defined in `module`."""
+    packages = {name.partition(".")[0] for name in (module, os.environ.get("DJANGO_SETTINGS_MODULE", ""))}
+    return Sources([module, *sorted(name for name in sys.modules if _is_in(name, packages) and _SETTINGS.search(name))])
 
 
-def _is_in(module: str, tops: Collection[str]) -> bool:
-    return module.partition(".")[0] in tops
+def _is_in(module: str, packages: Collection[str]) -> bool:
+    return module.partition(".")[0] in packages
 
 
 def note_settings(app: Celery, settings: Sources, notes: Notes) -> None:
-    """Note what differs or has to be done because of settings and signal handlers."""
+    """Add notes about settings and signal handlers that need attention."""
     if not is_accepted(app, serializer := app.conf.task_serializer):
-        place = settings.locate("task_serializer")
-        text = f"the bridge refuses messages whose serializer is {serializer}: set task_serializer='json' first"
-        notes.add(place, Kind.DIFFERS, text)
+        location = settings.locate("task_serializer")
+        text = f"The bridge rejects messages serialized with {serializer}. Set task_serializer='json' first."
+        notes.add(location, Kind.DIFFERS, text)
     if app.conf.worker_concurrency == 1:
-        text = "tasks that arrive together start in any order, unless the bridge has --prefetch 1"
+        text = "Tasks that arrive together start in any order, unless you run the bridge with --prefetch 1."
         notes.add(settings.locate("worker_concurrency"), Kind.DIFFERS, text)
     if app.conf.worker_max_memory_per_child:
-        text = "a child process is not replaced when it has grown: see --max-memory of the worker, and aj.Process"
+        text = "Child processes are not recycled by memory use. See the worker's --max-memory option and aj.Process."
         notes.add(settings.locate("max_memory_per_child"), Kind.DIFFERS, text)
     if (scheduler := app.conf.beat_scheduler) != _SCHEDULER or "django_celery_beat" in sys.modules:
         name = "django_celery_beat" if scheduler == _SCHEDULER else getattr(scheduler, "__name__", scheduler)
-        place = settings.locate("beat_scheduler") or settings.locate(name)
-        text = f"schedules that {name} keeps or makes: write them as schedules= or with runtime.schedules.put()"
-        notes.add(place, Kind.OMITTED, text)
+        location = settings.locate("beat_scheduler") or settings.locate(name)
+        text = f"Schedules managed by {name} are not migrated. Define them with schedules= or runtime.schedules.put()."
+        notes.add(location, Kind.OMITTED, text)
     for name, signal in sorted(vars(signals).items()):
-        if isinstance(signal, Signal) and name not in _SENT:
-            advice = next((told for word, told in _HERE.items() if word in name), None)
-            advice = advice or "open and close in context= of the runtime what it sets up"
+        if isinstance(signal, Signal) and name not in _SUPPORTED_SIGNALS:
+            advice = next((hint for word, hint in _SIGNAL_ADVICE.items() if word in name), None)
+            advice = advice or "Move its setup and teardown to the runtime's context= option."
             for handler in _handlers(signal):
-                text = f"{handler.__qualname__} handles the signal {name}, which workers do not send here: {advice}"
+                text = f"{handler.__qualname__} handles the signal {name}, which actorjobs does not send. {advice}"
                 notes.add(source_location(handler), Kind.DIFFERS, text)
 
 
 def note_worker_extensions(app: Celery, tasks: Iterable[Any], settings: Sources, notes: Notes) -> None:
-    """Note the bootsteps and `Request` classes, which only Celery's workers run."""
+    """Add notes about bootsteps and `Request` classes, which need a Celery worker."""
     for blueprint, steps in sorted(app.steps.items()):
         for name in sorted(map(_qualified_name, steps)):
-            text = f"the {blueprint} bootstep {name} does not run here: move its work to context= of the runtime"
+            text = f"The {blueprint} bootstep {name} will not run. Move its work to the runtime's context= option."
             notes.add(settings.locate(name.rpartition(".")[2]), Kind.DIFFERS, text)
     for task in tasks:
         if (name := _qualified_name(task.Request)) != _REQUEST:
-            text = f"the Request class {name} is not used here: move hooks such as on_timeout to observers="
+            text = f"The Request class {name} is not used. Move hooks such as on_timeout to observers=."
             notes.add(source_location(get_task_function(task)) or task.name, Kind.DIFFERS, text)
 
 
@@ -119,31 +123,42 @@ def _qualified_name(target: Any) -> str:
 
 
 def note_calls(tasks: Collection[Any], notes: Notes, *, with_types: bool) -> None:
-    """Note what differs for all tasks, and where the application speaks to Celery's workers."""
+    """Add notes about differences common to all tasks, and about remote control calls."""
     if early := sum(not task.acks_late for task in tasks):
-        text = f"without acks_late=True ({early} tasks): if a worker dies, Celery forgets them, here they start again"
+        text = (
+            f"If a worker dies, Celery drops tasks without acks_late=True ({plural(early, 'task')}), "
+            "but actorjobs runs them again."
+        )
         notes.add(None, Kind.DIFFERS, text)
     if with_types and (typed := sum(_has_hints(task) for task in tasks)):
-        text = f"type hints are checked ({typed} tasks): int makes 7 of '7', str refuses a UUID; --no-types takes all"
+        text = (
+            f"Type hints are enforced ({plural(typed, 'task')}): int converts '7' to 7, and str rejects a UUID. "
+            "Pass --no-types to accept any value."
+        )
         notes.add(None, Kind.DIFFERS, text)
     if wrapped := sum(task.typing and is_decorated(task) for task in tasks):
-        text = f"decorators ({wrapped} tasks): if one adds or takes arguments, set typing=False and migrate again"
+        text = (
+            f"Found decorators on {plural(wrapped, 'task')}. "
+            "If a decorator adds or removes arguments, set typing=False and migrate again."
+        )
         notes.add(None, Kind.DIFFERS, text)
-    parameters = [one for task in tasks for one in get_signature(task).parameters.values()]
-    if untyped := sum(one.annotation is one.empty for one in parameters):
-        notes.add(None, Kind.TO_DO, f"{untyped} parameters have no type, and take any JSON")
-    tops = {type(task).__module__.partition(".")[0] for task in tasks}
-    for place in Sources(sorted(one for one in [*sys.modules] if _is_in(one, tops))).find(_CONTROL):
-        text = "Celery's remote control does not reach runs: use run.cancel() and runtime.queues"
-        notes.add(place, Kind.DIFFERS, text)
+    parameters = [parameter for task in tasks for parameter in get_signature(task).parameters.values()]
+    if untyped := sum(parameter.annotation is parameter.empty for parameter in parameters):
+        notes.add(
+            None, Kind.TO_DO, f"Add type hints to {plural(untyped, 'parameter')}. Untyped parameters accept any JSON."
+        )
+    packages = {type(task).__module__.partition(".")[0] for task in tasks}
+    for location in Sources(sorted(name for name in [*sys.modules] if _is_in(name, packages))).find(_CONTROL):
+        text = "Celery's remote control does not affect runs. Use run.cancel() and runtime.queues."
+        notes.add(location, Kind.DIFFERS, text)
 
 
 def _has_hints(task: Any) -> bool:
-    return any(one.annotation is not one.empty for one in get_signature(task).parameters.values())
+    return any(parameter.annotation is not parameter.empty for parameter in get_signature(task).parameters.values())
 
 
 def _handlers(signal: Any) -> Iterator[Any]:
-    """The application's functions that handle it."""
+    """Yield the application's handlers for a signal."""
     for _, receiver in signal.receivers or ():
         function = cast("Any", receiver() if isinstance(receiver, weakref.ref) else receiver)
         if function is not None and not function.__module__.startswith("celery."):

@@ -1,4 +1,4 @@
-"""Writes the job for a Celery task."""
+"""Generate the job for a Celery task."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from celery import Task
 from actorjobs._support.clock import MAX_DURATION
 from actorjobs._support.frozen import frozen
 from actorjobs.integrations.celery._migration.notes import Kind, Note
-from actorjobs.integrations.celery._migration.text import INDENT, literal, quoted, wrapped
-from actorjobs.integrations.celery._migration.types import ANY, HERE, TypeWriter
+from actorjobs.integrations.celery._migration.text import INDENT, literal, quote, wrap_items
+from actorjobs.integrations.celery._migration.types import ANY, INTEGRATION_MODULE, TypeWriter
 from actorjobs.integrations.celery._names import get_celery_queue, get_route, job_name, queue_name
 from actorjobs.integrations.celery._tasks.execute import POSITIONAL, has_time_limits
 from actorjobs.integrations.celery._transport.message import is_accepted, run_priority, time_limit
@@ -25,26 +25,26 @@ _PASSED: Final[Mapping[Any, str]] = {
     Parameter.VAR_POSITIONAL: "*{0} or ()",
     Parameter.VAR_KEYWORD: "**{0} or {{}}",
 }
-_OTHERS: Final[Mapping[Any, str]] = {
-    Parameter.VAR_POSITIONAL: f"{HERE}.ExtraArgs = None",
-    Parameter.VAR_KEYWORD: f"{HERE}.ExtraKwargs = None",
+_VARIADIC_DECLARATIONS: Final[Mapping[Any, str]] = {
+    Parameter.VAR_POSITIONAL: f"{INTEGRATION_MODULE}.ExtraArgs = None",
+    Parameter.VAR_KEYWORD: f"{INTEGRATION_MODULE}.ExtraKwargs = None",
 }
-"""How a job declares arguments that it does not name."""
+"""The job's declarations for `*args` and `**kwargs`."""
 _CALL: Final[Any] = vars(Task)["__call__"]
 _BEFORE: Final[Any] = vars(Task)["before_start"]
 _ANY_CALL: Final = inspect.Signature(
     [Parameter("args", Parameter.VAR_POSITIONAL), Parameter("kwargs", Parameter.VAR_KEYWORD)]
 )
 PROCESSES: Final = {"prefork", "processes", "solo"}
-"""Pools of Celery's workers in which a task has its process for itself."""
+"""The Celery pools in which a task has a process to itself."""
 _PERIODS: Final = {"s": 1, "m": 60, "h": 3600}
 _ERRBACK: Final = re.compile(r"_*(req\w*|context|ctx|task)? _*(exc|err)\w* _*(tb|trace)\w*( .*)?")
-"""The parameters of a function that Celery calls after a failure: `def on_error(request, exc, traceback)`."""
+"""The parameter names of an errback, as in `def on_error(request, exc, traceback)`."""
 
 
 @frozen
 class GeneratedJob:
-    """`name` is the name of its function."""
+    """A generated job, where `name` is the name of its function."""
 
     name: str
     source: str
@@ -52,24 +52,26 @@ class GeneratedJob:
 
 
 def write_job(task: Any, aliases: Sequence[str], name: str, types: TypeWriter, note: Note) -> GeneratedJob:
-    """The job for a task, which other names lead to as well."""
+    """Generate the job for a task and its aliases."""
     parameters = _parameters(task, types)
     options = _options(task, note)
     if aliases:
-        options = {"aliases": literal([job_name(one) for one in aliases]) or "", **options}
-    if _ERRBACK.fullmatch(" ".join(one.name for one in parameters)):
+        options = {"aliases": literal([job_name(alias) for alias in aliases]) or "", **options}
+    if _ERRBACK.fullmatch(" ".join(parameter.name for parameter in parameters)):
         return _write_errback(task, name, options, types, parameters[3:])
-    declared = [_declaration(one, types) for one in parameters]
-    named = [index for index, one in enumerate(parameters) if one.kind in _NAMED]
+    declared = [_declaration(parameter, types) for parameter in parameters]
+    named = [index for index, parameter in enumerate(parameters) if parameter.kind in _NAMED]
     if named and parameters[named[0]].kind is Parameter.KEYWORD_ONLY:
         declared.insert(named[0], "*")
-    passed = [_PASSED.get(one.kind, "{0}").format(one.name) for one in parameters]
+    passed = [_PASSED.get(parameter.kind, "{0}").format(parameter.name) for parameter in parameters]
     result = types.text(get_signature(task).return_annotation) or ANY
-    # They are never changed: each run gets values of its own.
-    excuse = "  # noqa: B006" if any(isinstance(one.default, list | dict | set) for one in parameters) else ""
-    source = wrapped(f"def {name}(", declared, f") -> {result}:{excuse}")
+    # Mutable defaults are safe, because each run gets fresh values.
+    noqa = "  # noqa: B006" if any(isinstance(parameter.default, list | dict | set) for parameter in parameters) else ""
+    source = wrap_items(f"def {name}(", declared, f") -> {result}:{noqa}")
     before = "" if result == "None" else "return "
-    call = wrapped(f"{INDENT}{before}{HERE}.call_task(", [f"celery_app.tasks[{_name(task)}]", *passed], ")")
+    call = wrap_items(
+        f"{INDENT}{before}{INTEGRATION_MODULE}.call_task(", [f"celery_app.tasks[{_name(task)}]", *passed], ")"
+    )
     return GeneratedJob(
         name=name, source=_decorator(task, options) + source + call, queue=queue_name(get_celery_queue(task))
     )
@@ -78,12 +80,17 @@ def write_job(task: Any, aliases: Sequence[str], name: str, types: TypeWriter, n
 def _write_errback(
     task: Any, name: str, options: Mapping[str, str], types: TypeWriter, others: Sequence[Parameter]
 ) -> GeneratedJob:
-    """The job for a function that takes the request, the error and its traceback before these `others`."""
-    kept = {option: value for option, value in options.items() if option != "isolation"}  # it awaits the function
-    declared = ["ctx: aj.JobContext", f"request: dict[str, {ANY}]", *(_declaration(one, types) for one in others)]
-    passed = [f"celery_app.tasks[{_name(task)}]", "ctx", "request", *(one.name for one in others)]
-    source = wrapped(f"async def {name}(", declared, ") -> None:")
-    call = wrapped(f"{INDENT}await {HERE}.call_errback(", passed, ")")
+    """Generate the job for an errback that takes `(request, exc, traceback, *others)`."""
+    # The errback's handler is async.
+    kept = {option: value for option, value in options.items() if option != "isolation"}
+    declared = [
+        "ctx: aj.JobContext",
+        f"request: dict[str, {ANY}]",
+        *(_declaration(parameter, types) for parameter in others),
+    ]
+    passed = [f"celery_app.tasks[{_name(task)}]", "ctx", "request", *(parameter.name for parameter in others)]
+    source = wrap_items(f"async def {name}(", declared, ") -> None:")
+    call = wrap_items(f"{INDENT}await {INTEGRATION_MODULE}.call_errback(", passed, ")")
     return GeneratedJob(
         name=name, source=_decorator(task, kept) + source + call, queue=queue_name(get_celery_queue(task))
     )
@@ -91,46 +98,60 @@ def _write_errback(
 
 def _decorator(task: Any, options: Mapping[str, str]) -> str:
     lines = "".join(f"{INDENT}{option}={value},\n" for option, value in options.items())
-    return f"@aj.job(\n{INDENT}{quoted(job_name(str.__str__(task.name)))},\n{lines})\n"
+    return f"@aj.job(\n{INDENT}{quote(job_name(str.__str__(task.name)))},\n{lines})\n"
 
 
 def _name(task: Any) -> str:
-    """The name of the task, which may be a member of an enum."""
-    return quoted(str.__str__(task.name))
+    """Return the task's name, which may be an enum member, as a string literal."""
+    return quote(str.__str__(task.name))
 
 
-def _run_of(task: Any) -> Any:
-    """Without the wrapper that Celery adds for `autoretry_for`."""
+def _get_run_method(task: Any) -> Any:
+    """Return the task's `run` method without Celery's `autoretry_for` wrapper."""
     return getattr(task, "_orig_run", task.run)
 
 
 def get_task_function(task: Any) -> Any:
-    """The function that the application has written."""
-    return inspect.unwrap(_run_of(task))
+    """Return the task's original, undecorated function."""
+    return inspect.unwrap(_get_run_method(task))
 
 
 def _parameters(task: Any, types: TypeWriter) -> list[Parameter]:
-    """The parameters that the job declares. Those that cannot be written, and what comes after them, go
-    into the ones for other arguments: then Celery's function takes its own default."""
-    given = [*get_signature(task).parameters.values()]
-    kinds: dict[Any, Parameter] = {one.kind: one for one in given}
-    unwritable = [index for index, one in enumerate(given) if not _is_writable(one, types)]
-    places = [
-        one for index, one in enumerate(given) if one.kind in POSITIONAL and index < min(unwritable, default=index + 1)
+    """Return the parameters that the job declares.
+
+    A parameter that cannot be rendered, and any positional parameter after it, is
+    collected by the job's `args` or `kwargs` parameter instead. The Celery task then
+    applies its own default.
+    """
+    parameters = list(get_signature(task).parameters.values())
+    kinds: dict[Any, Parameter] = {parameter.kind: parameter for parameter in parameters}
+    unrenderable = [index for index, parameter in enumerate(parameters) if not _is_renderable(parameter, types)]
+    positional = [
+        parameter
+        for index, parameter in enumerate(parameters)
+        if parameter.kind in POSITIONAL and index < min(unrenderable, default=index + 1)
     ]
-    named = [one for index, one in enumerate(given) if one.kind is Parameter.KEYWORD_ONLY and index not in unwritable]
-    listed, others = kinds.get(Parameter.VAR_POSITIONAL), kinds.get(Parameter.VAR_KEYWORD)
-    if unwritable:
-        listed = listed or Parameter("more", Parameter.VAR_POSITIONAL)
-    if unwritable or type(task).__call__ is not _CALL:  # its class may add arguments
-        others = others or Parameter("others", Parameter.VAR_KEYWORD)
-    return [*places, *filter(None, (listed, *named, others))]
+    named = [
+        parameter
+        for index, parameter in enumerate(parameters)
+        if parameter.kind is Parameter.KEYWORD_ONLY and index not in unrenderable
+    ]
+    var_positional = kinds.get(Parameter.VAR_POSITIONAL)
+    var_keyword = kinds.get(Parameter.VAR_KEYWORD)
+    if unrenderable:
+        var_positional = var_positional or Parameter("more", Parameter.VAR_POSITIONAL)
+    if unrenderable or type(task).__call__ is not _CALL:  # A custom `__call__` may add arguments.
+        var_keyword = var_keyword or Parameter("others", Parameter.VAR_KEYWORD)
+    return [*positional, *filter(None, (var_positional, *named, var_keyword))]
 
 
-def _is_writable(parameter: Parameter, types: TypeWriter) -> bool:
-    """A default that is no literal, such as a `Decimal`, needs its type to come back out of JSON."""
+def _is_renderable(parameter: Parameter, types: TypeWriter) -> bool:
+    """Return `True` if the parameter can be rendered as source code.
+
+    A non-literal default, such as a `Decimal`, needs a type hint to survive JSON.
+    """
     default = parameter.default
-    if parameter.name in ("celery_app", "actorjobs"):  # it would hide what the job calls
+    if parameter.name in ("celery_app", "actorjobs"):  # It would shadow a name that the job uses.
         return False
     if default is Parameter.empty or literal(default) is not None:
         return True
@@ -138,24 +159,28 @@ def _is_writable(parameter: Parameter, types: TypeWriter) -> bool:
 
 
 def is_decorated(task: Any) -> bool:
-    """Whether a decorator of the application's is between the task and its function."""
-    return hasattr(_run_of(task), "__wrapped__")
+    """Return `True` if an application decorator wraps the task's function."""
+    return hasattr(_get_run_method(task), "__wrapped__")
 
 
 def get_signature(task: Any) -> inspect.Signature:
-    """What calls of the task pass. That is not known if Celery does not check them and other code comes in between."""
+    """Return the signature that calls to the task must match.
+
+    If Celery's argument check is off and a decorator or hook may change the arguments,
+    the signature accepts any call.
+    """
     kind: Any = task.__class__
     if not task.typing and (is_decorated(task) or kind.__call__ is not _CALL or kind.before_start is not _BEFORE):
         return _ANY_CALL
     try:
         return inspect.signature(task.run, eval_str=True)
-    except Exception:  # a type that is imported only for type checkers
+    except Exception:  # A type may be imported only under `TYPE_CHECKING`.
         return inspect.signature(task.run)
 
 
 def _declaration(parameter: Parameter, types: TypeWriter) -> str:
-    if parameter.kind in _OTHERS:
-        return f"{parameter.name}: {_OTHERS[parameter.kind]}"
+    if parameter.kind in _VARIADIC_DECLARATIONS:
+        return f"{parameter.name}: {_VARIADIC_DECLARATIONS[parameter.kind]}"
     default = parameter.default
     text = types.text(parameter.annotation, default)
     if default is Parameter.empty:
@@ -164,22 +189,22 @@ def _declaration(parameter: Parameter, types: TypeWriter) -> str:
 
 
 def _options(task: Any, note: Note) -> Mapping[str, str]:
-    """The options of the job, as source code."""
+    """Return the job's options as source code."""
     if task.serializer != task.app.conf.task_serializer and not is_accepted(task.app, task.serializer):
-        note(Kind.DIFFERS, f"the bridge refuses messages whose serializer is {task.serializer}: set serializer='json'")
+        note(Kind.DIFFERS, f"The bridge rejects messages serialized with {task.serializer}. Set serializer='json'.")
     if task.acks_late and task.reject_on_worker_lost:
-        note(Kind.DIFFERS, "reject_on_worker_lost: if only its child process dies, the run is dead-lettered")
-    options = {"queue": quoted(queue_name(get_celery_queue(task))), "retry": "aj.Retry(attempts=1)"}
+        note(Kind.DIFFERS, "Despite reject_on_worker_lost, the run is dead-lettered if only its child process dies.")
+    options = {"queue": quote(queue_name(get_celery_queue(task))), "retry": "aj.Retry(attempts=1)"}
     if priority := run_priority(get_route(task).get("priority", task.priority), get_broker(task.app)):
         options["priority"] = str(priority)
-    hard, soft = (getattr(task, one) or task.app.conf[f"task_{one}"] for one in ("time_limit", "soft_time_limit"))
+    hard, soft = (getattr(task, name) or task.app.conf[f"task_{name}"] for name in ("time_limit", "soft_time_limit"))
     if not has_time_limits(task.app):
         hard = soft = None
     if hard:
         options["timeout"] = str(time_limit(hard))
-    if hard or soft or task.app.conf.worker_pool in PROCESSES:  # a thread cannot be killed or interrupted
-        most = task.app.conf.worker_max_tasks_per_child
-        options["isolation"] = f"aj.Process(recycle_after={most})" if most else '"process"'
+    if hard or soft or task.app.conf.worker_pool in PROCESSES:  # A thread cannot be killed or interrupted.
+        max_tasks = task.app.conf.worker_max_tasks_per_child
+        options["isolation"] = f"aj.Process(recycle_after={max_tasks})" if max_tasks else '"process"'
     if isinstance(expires := getattr(task, "expires", None), int | float):
         options["expires_in"] = str(min(expires, MAX_DURATION))
     if task.rate_limit:
@@ -189,10 +214,10 @@ def _options(task: Any, note: Note) -> Mapping[str, str]:
             options["limits"] = f"aj.Rate({round(float(number))}, per={seconds})"
         elif float(number) > 0:
             options["limits"] = f"aj.Rate(1, per={seconds / float(number):g})"
-        note(Kind.DIFFERS, "the rate limit counts in all workers together, not in each")
+        note(Kind.DIFFERS, "The rate limit applies across all workers, not per worker.")
     return options
 
 
 def get_broker(app: Any) -> str:
-    """The kind of the application's broker, or its address, which begins with the kind."""
+    """Return the broker's transport name, or its URL, which starts with that name."""
     return str(app.conf.broker_transport or app.conf.broker_write_url)

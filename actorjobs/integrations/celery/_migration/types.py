@@ -1,4 +1,4 @@
-"""Writes types as source code."""
+"""Render type annotations as source code."""
 
 from __future__ import annotations
 
@@ -14,32 +14,34 @@ from pydantic import TypeAdapter
 from actorjobs._jobs.declare.signature import is_payload
 from actorjobs._jobs.payloads import ParametersPayload
 from actorjobs.errors import InvalidOption
-from actorjobs.integrations.celery._migration.text import quoted
+from actorjobs.integrations.celery._migration.text import quote
 
 ANY = "typing.Any"
-HERE = "actorjobs.integrations.celery"
-"""The module of what written jobs need."""
+INTEGRATION_MODULE = "actorjobs.integrations.celery"
+"""The module that generated jobs import their helpers from."""
 
 _MODULE = re.compile(r"(?<![\w.])([A-Za-z_][\w.]*)\.\w+")
 _PRIVATE_MODULE = re.compile(r"(?<![\w.])actorjobs\._[a-z_]+(\.[a-z_]+)*")
 
 
 class TypeWriter:
-    """Writes types, and notes which modules have to be imported for them."""
+    """A renderer for types that tracks the modules they need."""
 
     def __init__(self, *, with_hints: bool = True) -> None:
-        """`with_hints` is whether parameters and results get their types."""
+        """Create a renderer, which omits type hints unless `with_hints` is true."""
         self._with_hints = with_hints
-        self.modules = {"typing", HERE}
+        self.modules = {"typing", INTEGRATION_MODULE}
 
     @property
     def names(self) -> dict[str, ModuleType]:
-        """What importing the modules defines."""
+        """The names bound by importing the tracked modules."""
         return {name: sys.modules[name] for name in {module.partition(".")[0] for module in self.modules}}
 
     def text(self, annotation: Any, default: Any = Parameter.empty) -> str | None:
-        """The type of a parameter, which also allows its default. None if it has none, or one that cannot be imported
-        or cannot come out of JSON."""
+        """Render a parameter's type, widened to allow its default.
+
+        Return `None` if the type is missing, not importable or not decodable from JSON.
+        """
         if annotation is Parameter.empty or not self._with_hints:
             return None
         try:
@@ -47,41 +49,40 @@ class TypeWriter:
         except InvalidOption:
             return None
         if is_payload(annotation):
-            text: str | None = f"{HERE}.ModelFields"
+            text: str | None = f"{INTEGRATION_MODULE}.ModelFields"
         else:
             text = self.name(annotation)
         if text is None or default is Parameter.empty or _allows(annotation, default):
             return text
-        other = self.name(type(default))  # very often None: `name: str = None`
+        other = self.name(type(default))  # This is usually `None`, as in `name: str = None`.
         return None if other is None else f"{text} | {other}"
 
     def name(self, annotation: Any) -> str | None:
-        """Any type, or a class. None if its text would not give it back."""
+        """Render a type, or return `None` if the source would not evaluate to it."""
         if annotation is NoneType or annotation is None:
             return "None"
         is_class = isinstance(annotation, type) and not hasattr(annotation, "__args__")
         text = f"{annotation.__module__}.{annotation.__qualname__}" if is_class else repr(annotation)
         text = text.removeprefix("builtins.")
-        return self._checked(text, set(_MODULE.findall(text)), annotation)
+        return self._verify(text, set(_MODULE.findall(text)), annotation)
 
     def value(self, value: Any) -> str | None:
-        """A default that is no literal, such as a member of an enum or a `Decimal`. None if its text would not give it
-        back."""
+        """Render a non-literal default, such as an enum member, or return `None`."""
         kind: Any = value.__class__
-        text = f"{kind.__qualname__}.{value.name}" if isinstance(value, Enum) else quoted(value)
-        return self._checked(f"{kind.__module__}.{text.removeprefix(f'{kind.__module__}.')}", {kind.__module__}, value)
+        text = f"{kind.__qualname__}.{value.name}" if isinstance(value, Enum) else quote(value)
+        return self._verify(f"{kind.__module__}.{text.removeprefix(f'{kind.__module__}.')}", {kind.__module__}, value)
 
-    def _checked(self, text: str, modules: set[str], value: Any) -> str | None:
-        """The text, if it gives this value after an import of these modules."""
+    def _verify(self, text: str, modules: set[str], value: Any) -> str | None:
+        """Return `text` if it evaluates to `value` once `modules` are imported."""
         # Generated code refers to this package's own types by their public names.
         text = _PRIVATE_MODULE.sub("actorjobs", text)
         modules = {_PRIVATE_MODULE.sub("actorjobs", module) for module in modules}
-        known = {name.partition(".")[0]: sys.modules.get(name.partition(".")[0]) for name in modules}
+        namespace = {name.partition(".")[0]: sys.modules.get(name.partition(".")[0]) for name in modules}
         try:
-            is_right = modules <= sys.modules.keys() and eval(text, known) == value
-        except Exception:  # whatever a foreign `repr` looks like
+            matches = modules <= sys.modules.keys() and eval(text, namespace) == value
+        except Exception:  # A third-party `repr` can contain anything.
             return None
-        if not is_right:
+        if not matches:
             return None
         self.modules |= modules
         return text
@@ -90,6 +91,6 @@ class TypeWriter:
 def _allows(annotation: Any, value: Any) -> bool:
     try:
         TypeAdapter(annotation).validate_python(value)
-    except Exception:  # validators are user code and may raise anything
+    except Exception:  # Validators are user code and may raise anything.
         return False
     return True

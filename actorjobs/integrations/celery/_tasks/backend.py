@@ -1,4 +1,4 @@
-"""Makes Celery's result backend in one thread, before others use it."""
+"""Initialize Celery's result backend without racing other threads."""
 
 from __future__ import annotations
 
@@ -9,23 +9,27 @@ from weakref import WeakSet
 from celery.app.backends import by_url
 
 _lock = threading.Lock()
-_made = WeakSet[Any]()
+_prepared_apps = WeakSet[Any]()
 
 
 def import_backend(app: Any) -> None:
-    """Call this before a store is open. It connects to nothing.
+    """Import the result backend's module, without connecting.
 
-    The database backend imports `sqlalchemy.orm`, and meanwhile the store's statements would fail in other threads: see
-    `findings/sqlalchemy_core_fails_while_the_orm_is_imported.sh`."""
+    Call this before opening a store. The database backend imports `sqlalchemy.orm`, and
+    store queries in other threads can fail during that import. See
+    `findings/sqlalchemy_core_fails_while_the_orm_is_imported.sh`.
+    """
     by_url(app.backend_cls or app.conf.result_backend, app.loader)
 
 
 def prepare_backend(app: Any) -> None:
-    """Call this before a thread uses the backend of this application. It may block.
+    """Create the application's first backend instance under a lock.
 
-    Each thread makes a backend of its own, and the first one imports modules such as `sqlalchemy.orm`. If two threads
-    do so at once, one may fail on a module that is only half there."""
+    Call this before a thread uses the backend. It may block. Each thread creates a
+    separate instance, and the first instance imports modules such as `sqlalchemy.orm`.
+    A concurrent thread could otherwise see a partially imported module.
+    """
     with _lock:
-        if app not in _made:
+        if app not in _prepared_apps:
             app.backend  # noqa: B018
-            _made.add(app)
+            _prepared_apps.add(app)

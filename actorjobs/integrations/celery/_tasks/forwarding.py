@@ -1,4 +1,4 @@
-"""`forward`: a job whose work a Celery worker still does."""
+"""Forward a job's work to a Celery worker."""
 
 from __future__ import annotations
 
@@ -10,17 +10,29 @@ from kombu.pools import producers
 
 from actorjobs._jobs.context import current_context
 from actorjobs.integrations.celery._tasks.backend import prepare_backend
-from actorjobs.integrations.celery._transport.consumer import confirming
+from actorjobs.integrations.celery._transport.consumer import with_publisher_confirms
 
 
 async def forward(app: Celery, task: str, /, *args: Any, **kwargs: Any) -> None:
-    """In a handler: publish this Celery task, and return when the broker has it. Its id is that of the run, also when
-    the run is retried. The routes of the Celery application choose the queue."""
+    """Publish a Celery task from a handler and wait until the broker accepts it.
+
+    The task ID is the run ID, so it stays the same across retries. The application's
+    routes choose the queue.
+
+    Args:
+        app: The Celery application.
+        task: The name of the Celery task.
+        *args: The task's positional arguments.
+        **kwargs: The task's keyword arguments.
+
+    Raises:
+        ContextMissing: The function was called outside a handler.
+    """
     task_id = current_context().run_id
 
     def send() -> None:
         prepare_backend(app)
-        connection = confirming(app.connection_for_write())
+        connection = with_publisher_confirms(app.connection_for_write())
         with producers[connection].acquire(block=True) as producer:
             app.send_task(task, args, kwargs, task_id=task_id, producer=producer)
 

@@ -1,4 +1,4 @@
-"""`CeleryObserver`: tells Celery of the ends that a task cannot report itself."""
+"""Report to Celery the outcomes that a task cannot report itself."""
 
 from __future__ import annotations
 
@@ -18,41 +18,52 @@ from actorjobs.integrations.celery._transport.message import extract_continuatio
 
 _REVOKED: Final = {RunState.CANCELED, RunState.EXPIRED}
 _LOST: Final = {error.__name__ for error in (ProcessDied, SystemExit, KeyboardInterrupt)}
-"""Each of them ends a process of Celery's."""
+"""The errors that would terminate a Celery worker process."""
 
 
 class CeleryObserver:
-    """An observer for runtimes whose jobs use `call_task`: `observers=[CeleryObserver(celery_app)]`.
+    """An observer that reports killed, canceled and expired tasks to Celery.
 
-    If the process of a task dies or is killed at its time limit, or its run is canceled or expires, this tells the
-    result backend, the chord and the errbacks, as the main process of a Celery worker does. Without it, `get()` waits
-    forever.
+    Add it to any runtime whose jobs use `call_task`. Like the main process of a Celery
+    worker, it notifies the result backend, the chord and the errbacks when a task's
+    process dies or is killed at its time limit, or when its run is canceled or expires.
+    Without it, `AsyncResult.get()` would wait forever for such a task.
+
+    Args:
+        app: The Celery application.
+
+    Example:
+        ```python
+        runtime = aj.Runtime(jobs=[...], observers=[CeleryObserver(celery_app)])
+        ```
     """
 
     def __init__(self, app: Celery) -> None:
         import_backend(app)
         self._app: Any = app
 
-    def __call__(self, seen: Observation) -> Awaitable[None] | None:
-        was_killed = seen.event in (Outcome.TIMED_OUT, Outcome.LOST) or seen.error in _LOST
-        has_failed = seen.state is RunState.DEAD_LETTERED and was_killed
-        is_revoked = seen.state in _REVOKED and seen.error != Cancel.__name__ and seen.event != "deleted"
-        return self._report(seen) if has_failed or is_revoked else None
+    def __call__(self, observation: Observation) -> Awaitable[None] | None:
+        was_killed = observation.event in (Outcome.TIMED_OUT, Outcome.LOST) or observation.error in _LOST
+        has_failed = observation.state is RunState.DEAD_LETTERED and was_killed
+        is_revoked = (
+            observation.state in _REVOKED and observation.error != Cancel.__name__ and observation.event != "deleted"
+        )
+        return self._report(observation) if has_failed or is_revoked else None
 
-    async def _report(self, seen: Observation) -> None:
-        run = await find_dispatcher(seen.job or "").runs.get(seen.run_id or "")
-        facts: dict[str, Any] = run.meta.get("celery") or {}
-        if not facts.get("id"):
+    async def _report(self, observation: Observation) -> None:
+        run = await find_dispatcher(observation.job or "").runs.get(observation.run_id or "")
+        metadata: dict[str, Any] = run.meta.get("celery") or {}
+        if not metadata.get("id"):
             return
-        request = Context({**facts, "task": run.job, "delivery_info": {}, **extract_continuation(facts)})
+        request = Context({**metadata, "task": run.job, "delivery_info": {}, **extract_continuation(metadata)})
 
         def report() -> None:
             prepare_backend(self._app)
-            backend = self._app.backend  # each thread has its own
-            if seen.state in _REVOKED:
-                backend.mark_as_revoked(facts["id"], run.reason or str(run.state), request=request)
+            backend = self._app.backend  # The backend is thread-local.
+            if observation.state in _REVOKED:
+                backend.mark_as_revoked(metadata["id"], run.reason or str(run.state), request=request)
             else:
-                kind = TimeLimitExceeded if seen.event == Outcome.TIMED_OUT else WorkerLostError
-                backend.mark_as_failure(facts["id"], kind(f"see run {run.id}"), request=request)
+                error_type = TimeLimitExceeded if observation.event == Outcome.TIMED_OUT else WorkerLostError
+                backend.mark_as_failure(metadata["id"], error_type(f"See run {run.id}."), request=request)
 
         await asyncio.to_thread(report)

@@ -1,4 +1,7 @@
-"""Unpacks compressed messages up to a limit. kombu would unpack each one as it arrives, however large it gets."""
+"""Decompress message bodies, with a size limit.
+
+kombu would decompress every message on arrival, regardless of its size.
+"""
 
 from __future__ import annotations
 
@@ -10,71 +13,91 @@ from typing import Any, Final
 from actorjobs._codec import LIMITS
 from actorjobs.errors import PayloadInvalid
 
-MOST_BYTES: Final = 8 * LIMITS.payload
-"""A message has more than one payload: those of its links, too. And Celery's JSON is longer than ours."""
+MAX_BODY_BYTES: Final = 8 * LIMITS.payload
+"""The size limit for a decompressed body.
+
+A message also carries the payloads of its links, and Celery's JSON is less compact than
+the actorjobs encoding.
+"""
 LZMA_MEMORY_BYTES: Final = 80 << 20
-"""The header of such a message says how much memory to reserve. The highest preset takes 65 MiB."""
+"""The memory limit for LZMA, whose header sets how much memory to allocate.
+
+The highest preset needs 65 MiB.
+"""
 
 _ZSTD: Final = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 
 
 def disable_decompression(channel: Any) -> Any:
-    """Let the messages of this channel keep their body as it was published. Returns the channel."""
-    channel.Message = _packed(channel.__class__.Message)
+    """Turn off automatic decompression on a channel and return the channel."""
+    channel.Message = _raw_message_class(channel.__class__.Message)
     return channel
 
 
 @cache
-def _packed(kind: Any) -> Any:
-    class Packed(kind):  # type: ignore[misc]
+def _raw_message_class(base: Any) -> Any:
+    class RawMessage(base):  # type: ignore[misc]
         def __init__(self, *args: Any, **options: Any) -> None:
-            self.errors = [None]  # kombu leaves the body of a message with errors alone
-            kind.__init__(self, *args, **options)
+            self.errors = [None]  # kombu does not decompress a message that has errors.
+            base.__init__(self, *args, **options)
             self.errors.clear()
 
         def serializable(self) -> Any:
-            """As some transports put it back. They would leave out the header `compression`."""
-            told: Any = kind.serializable(self)
-            return told | {"headers": dict(self.headers)}
+            """Serialize the message for requeuing, keeping its `compression` header."""
+            fields: Any = base.serializable(self)
+            return fields | {"headers": dict(self.headers)}
 
-    return Packed
+    return RawMessage
 
 
-def unpacked(body: bytes | str, compression: object) -> bytes | str:
-    """The body of a message with this header `compression`. `PayloadInvalid` if it has more than `MOST_BYTES` then, or
-    cannot be unpacked up to a limit."""
+def decompress(body: bytes | str, compression: object) -> bytes | str:
+    """Decompress a body according to its `compression` header.
+
+    Raises:
+        PayloadInvalid: The body is corrupt or too large, or its format cannot be
+            decompressed with a size limit.
+    """
     if not compression:
         return body
     name = str(compression)[:40]
     try:
-        data, is_whole = _first_bytes(body.encode() if isinstance(body, str) else body, name, MOST_BYTES + 1)
+        data, is_complete = _decompress_prefix(
+            body.encode() if isinstance(body, str) else body, name, MAX_BODY_BYTES + 1
+        )
     except PayloadInvalid:
         raise
-    except Exception as error:  # each library has errors of its own
-        raise PayloadInvalid(f"it cannot be unpacked as {name!r}: {type(error).__name__}: {error}") from None
-    if len(data) > MOST_BYTES:
-        raise PayloadInvalid(f"it unpacks to more than {MOST_BYTES >> 20} MiB: send an id instead of the data")
-    if not is_whole:
-        raise PayloadInvalid(f"it cannot be unpacked as {name!r}: its end is missing")
+    except Exception as error:  # Each library raises different exceptions.
+        raise PayloadInvalid(f"Cannot decompress the message as {name!r}: {type(error).__name__}: {error}") from None
+    if len(data) > MAX_BODY_BYTES:
+        raise PayloadInvalid(
+            f"The decompressed message exceeds {MAX_BODY_BYTES >> 20} MiB. Send an ID instead of the data."
+        )
+    if not is_complete:
+        raise PayloadInvalid(f"Cannot decompress the message as {name!r}: the data is truncated.")
     return data
 
 
-def _first_bytes(body: bytes, name: str, most: int) -> tuple[bytes, bool]:
-    """About `most` bytes at the most, and whether these are all. The names are kombu's."""
+def _decompress_prefix(body: bytes, name: str, max_bytes: int) -> tuple[bytes, bool]:
+    """Return up to about `max_bytes` of output, and whether the output is complete.
+
+    `name` is one of kombu's names for a compression format.
+    """
     match name:
         case "application/x-gzip" | "gzip" | "zlib":
-            unpacker = import_module("zlib").decompressobj()
+            decompressor = import_module("zlib").decompressobj()
         case "application/x-bz2" | "bzip2" | "bzip":
-            unpacker = import_module("bz2").BZ2Decompressor()
+            decompressor = import_module("bz2").BZ2Decompressor()
         case "application/x-lzma" | "lzma" | "xz":
-            unpacker = import_module("lzma").LZMADecompressor(memlimit=LZMA_MEMORY_BYTES)
+            decompressor = import_module("lzma").LZMADecompressor(memlimit=LZMA_MEMORY_BYTES)
         case "application/zstd" | "zstd" | "zstandard":
-            unpacker = import_module(_ZSTD).ZstdDecompressor()
+            decompressor = import_module(_ZSTD).ZstdDecompressor()
         case "application/x-brotli" | "brotli":
-            unpacker = import_module("brotli").Decompressor()
-            if not hasattr(unpacker, "can_accept_more_data"):
-                raise PayloadInvalid("this release of brotli cannot unpack up to a limit: install brotli>=1.2")
-            return unpacker.process(body, output_buffer_limit=most), unpacker.is_finished()
+            decompressor = import_module("brotli").Decompressor()
+            if not hasattr(decompressor, "can_accept_more_data"):
+                raise PayloadInvalid("The installed brotli cannot limit the output size. Install brotli>=1.2.")
+            return decompressor.process(body, output_buffer_limit=max_bytes), decompressor.is_finished()
         case _:
-            raise PayloadInvalid(f"{name!r} cannot be unpacked up to a limit: use gzip, bzip2, lzma, zstd or brotli")
-    return unpacker.decompress(body, most), unpacker.eof
+            raise PayloadInvalid(
+                f"Cannot decompress {name!r} with a size limit. Use gzip, bzip2, lzma, zstd or brotli."
+            )
+    return decompressor.decompress(body, max_bytes), decompressor.eof

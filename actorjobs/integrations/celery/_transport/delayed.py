@@ -1,4 +1,4 @@
-"""Celery's quorum queues, and the exchanges and queues in which their delayed messages wait."""
+"""Support delayed messages on Celery's quorum queues."""
 
 from __future__ import annotations
 
@@ -6,20 +6,21 @@ from celery import Celery
 
 
 def has_quorum_queues(app: Celery) -> bool:
-    """Whether this application has quorum queues. Connects to nothing."""
+    """Return `True` if the application uses quorum queues, without connecting."""
     try:
         from celery.utils.quorum_queues import detect_quorum_queues
-    except ModuleNotFoundError:  # Celery 5.4 does not know them
+    except ModuleNotFoundError:  # Celery 5.4 does not support quorum queues.
         return False
     return detect_quorum_queues(app, app.connection_for_write().transport.driver_type)[0]
 
 
 def declare_delayed_delivery(app: Celery) -> None:
-    """Declare them and the queues of this Celery application, and connect both, as a Celery worker does at its start.
-    Nothing happens if it has no quorum queues.
+    """Declare and bind the delayed delivery exchanges and queues, as Celery does.
 
-    Producers declare only the queue that they publish to. On a RabbitMQ that has never seen a Celery worker, their
-    delayed messages would be lost. It blocks: call it in a thread.
+    This does nothing without quorum queues. It blocks, so call it in a thread.
+
+    Producers declare only the queue that they publish to, so their delayed messages
+    would be lost on a RabbitMQ server where no Celery worker has ever started.
     """
     if not has_quorum_queues(app):
         return

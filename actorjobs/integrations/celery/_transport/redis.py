@@ -1,8 +1,9 @@
-"""Receives Celery's messages from Redis and Valkey, so that none is lost if this process is killed.
+"""Receive Celery messages from Redis or Valkey without losing any in a crash.
 
-kombu pops a message, and only then writes it to its table of unacknowledged ones: see
-`findings/kombu_redis_forgets_a_message_on_its_way.sh`. Here the server does both at once. The table is the same, so
-kombu acknowledges these messages, and Celery's workers take them back after the visibility timeout.
+kombu pops a message before it records the message as unacknowledged (see
+`findings/kombu_redis_forgets_a_message_on_its_way.sh`). This module does both
+atomically in a Lua script. It uses kombu's keys, so kombu can acknowledge the messages
+and Celery's workers restore them after the visibility timeout.
 """
 
 from __future__ import annotations
@@ -18,11 +19,16 @@ from kombu.utils.json import dumps, loads
 logger = logging.getLogger("actorjobs.broker")
 
 PUBLISHED_AS: Final = "actorjobs_published_as"
-"""The property with the delivery tag that the producer gave to the message. No other message has it."""
+"""The property that preserves the producer's delivery tag, which is unique."""
 UNREADABLE: Final = ".unreadable"
 ARRIVED: Final = ".actorjobs-arrived"
-"""A script cannot wait, so it follows a command that can. That command puts the message back, where a waiting worker of
-Celery's would get it first. So a guest moves it to this list. If it is killed just then, the next intake takes it."""
+"""The suffix of the list in which a canary stages an incoming message.
+
+A script cannot block, so it runs after a blocking `BLMOVE`. That command normally puts
+the message back in its queue, where a waiting Celery worker would take it first. A
+canary moves it to this list instead. If the canary is killed at that point, the next
+bridge picks the message up.
+"""
 
 _TAKE: Final = """
 local most, prefix, now, queue, taken = tonumber(ARGV[1]), ARGV[2], ARGV[3], ARGV[4], {}
@@ -39,20 +45,23 @@ return taken
 
 
 def return_messages(channel: Any, owner: str) -> None:
-    """Put back what this owner has received and not acknowledged. Redis does not do so when a connection is lost."""
+    """Requeue the owner's unacknowledged messages, as Redis won't on a disconnect."""
     with channel.conn_or_acquire() as client:
         index = (channel.global_keyprefix or "") + channel.unacked_index_key
-        for tag, _ in [*client.zscan_iter(index, match=f"{owner}*", count=1000)]:
+        for tag, _ in list(client.zscan_iter(index, match=f"{owner}*", count=1000)):
             channel.qos.restore_by_tag(tag.decode())
 
 
 def receive(channels: Mapping[str, Any], seconds: float, priority: int, owner: str, *, is_canary: bool = False) -> None:
-    """Hand messages to the consumers of these channels, one for each queue. If there are none, wait up to `seconds` for
-    one of this priority in the first queue: Redis can wait for only one list without removing the message."""
+    """Deliver available messages to the consumer of each queue's channel.
+
+    If there are none, wait up to `seconds` for a message with `priority` in the first
+    queue. Redis can block on only one list without removing the message.
+    """
     free = [(name, channel) for name, channel in channels.items() if channel.qos.can_consume()]
     if not free:
         time.sleep(seconds)
-    elif not sum(_receive(*one, owner) for one in free):
+    elif not sum(_receive(*queue, owner) for queue in free):
         _receive(*free[0], owner, seconds=seconds, priority=priority, is_canary=is_canary)
 
 
@@ -66,8 +75,8 @@ def _receive(
         if seconds:
             source = prefix + channel._q_for_pri(name, priority)
             pipe.blmove(source, prefix + lists[0] if is_canary else source, seconds, "RIGHT", "RIGHT")
-        most = channel.qos.can_consume_max_estimate()
-        pipe.eval(_TAKE, len(keys), *keys, most, owner + uuid4().hex, time.time(), dumps(name))
+        limit = channel.qos.can_consume_max_estimate()
+        pipe.eval(_TAKE, len(keys), *keys, limit, owner + uuid4().hex, time.time(), dumps(name))
         taken: Sequence[tuple[bytes, bytes]] = pipe.execute()[-1]
         for tag, text in taken:
             try:
@@ -79,5 +88,5 @@ def _receive(
             except (ValueError, LookupError, TypeError):
                 client.lpush(name + UNREADABLE, text)
                 channel.qos.ack(tag.decode())
-                logger.warning("what is no message was moved to the list %s%s", name, UNREADABLE)
+                logger.warning("Moved an unreadable message to list %s%s", name, UNREADABLE)
     return len(taken)

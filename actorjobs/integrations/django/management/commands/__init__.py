@@ -1,0 +1,1 @@
+"""The commands that actorjobs adds to `manage.py`."""

@@ -1,4 +1,4 @@
-"""`manage.py actorjobs worker`, `dashboard` and all other commands of `actorjobs`, for the runtime of this project."""
+"""Run `actorjobs` commands for a Django project through `manage.py actorjobs`."""
 
 from __future__ import annotations
 
@@ -17,40 +17,50 @@ PROGRAM = (sys.executable, "-m", "actorjobs")
 
 
 class Command(BaseCommand):
-    """Becomes the command `actorjobs`, so that signals and exit codes are those of the worker."""
+    """A management command that delegates to the `actorjobs` command.
 
-    help = "All commands of actorjobs: worker, dashboard, runs list ... `manage.py actorjobs --help` lists them."
+    It replaces the current process, so the worker handles signals and sets the exit
+    code.
+    """
+
+    help = "Run an actorjobs command, such as worker or dashboard. List them with `manage.py actorjobs --help`."
 
     def run_from_argv(self, argv: Sequence[str]) -> None:
-        """`argv` is that of manage.py, which has followed its own options already."""
-        own = ArgumentParser(add_help=False, allow_abbrev=False)
-        own.add_argument("--settings")
-        own.add_argument("--pythonpath")
-        _, arguments = own.parse_known_args(argv[2:])
+        """Execute `actorjobs` without the options that `manage.py` has already applied."""
+        parser = ArgumentParser(add_help=False, allow_abbrev=False)
+        parser.add_argument("--settings")
+        parser.add_argument("--pythonpath")
+        _, arguments = parser.parse_known_args(argv[2:])
         sys.stdout.flush()
         os.execve(sys.executable, [*PROGRAM, *arguments], _environment())
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Options too are left to `actorjobs`."""
+        """Pass all arguments, including options, through to `actorjobs`."""
         parser.add_argument("args", nargs=REMAINDER)
 
     def handle(self, *args: str, **options: Any) -> None:
-        """For `call_command`. The command gets a process of its own, because a worker takes over its signals and ends
-        it. `CommandError` with the exit status if it fails."""
-        if hasattr(mail, "outbox"):  # set by Django's test environment
+        """Run the command in a subprocess, on behalf of `call_command`.
+
+        A worker takes over signal handling and exits its process, so it cannot share
+        the caller's process.
+
+        Raises:
+            CommandError: The command failed, or was called from a Django test.
+        """
+        if hasattr(mail, "outbox"):  # Django's test environment sets this attribute.
             raise CommandError(
-                "call_command('actorjobs') starts a process, which would use your real database and not that of the "
-                "tests: use actorjobs.integrations.django.runtime.runtime, or Django's ImmediateBackend"
+                "call_command('actorjobs') starts a subprocess, which would use your real database instead of the test "
+                "database. Use actorjobs.integrations.django.runtime.runtime or Django's ImmediateBackend."
             )
         sys.stdout.flush()
         stdout, stderr = (subprocess.PIPE if options.get(name) else None for name in ("stdout", "stderr"))
-        done = subprocess.run(
+        process = subprocess.run(
             [*PROGRAM, *args], env=_environment(), stdout=stdout, stderr=stderr, text=True, check=False
         )
-        self.stdout.write(done.stdout or "", ending="")
-        self.stderr.write(done.stderr or "", style_func=str, ending="")
-        if done.returncode:
-            raise CommandError(f"actorjobs has ended with status {done.returncode}", returncode=done.returncode)
+        self.stdout.write(process.stdout or "", ending="")
+        self.stderr.write(process.stderr or "", style_func=str, ending="")
+        if process.returncode:
+            raise CommandError(f"actorjobs exited with status {process.returncode}.", returncode=process.returncode)
 
 
 def _environment() -> dict[str, str]:
