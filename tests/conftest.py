@@ -47,11 +47,11 @@ MakeRuntime = Callable[..., aj.Runtime]
 DATABASES = ("postgres", "mariadb", "mysql")
 SERVERS = {name: os.environ.get(f"ACTORJOBS_TEST_{name.upper()}_URL") for name in (*DATABASES, "rabbitmq", "valkey")}
 PGBOUNCER = Path("/var/cache/actorjobs/newest/pgbouncer")
-NO_PGBOUNCER = "no PgBouncer to test with: run `scripts/newest pgbouncer true` as root on a Debian, then this again"
-NO_SERVER = 'no {} to test with: scripts/services up && eval "$(scripts/services env)", then run this again'
+NO_PGBOUNCER = "PgBouncer is not installed. Run `scripts/newest pgbouncer true` as root on Debian."
+NO_SERVER = 'No {} server is configured. Run: scripts/services up && eval "$(scripts/services env)"'
 CHROMIUM = os.environ.get("ACTORJOBS_TEST_BROWSER") or shutil.which("chromium")
-NO_BROWSER = "no browser to test with: install chromium, or set ACTORJOBS_TEST_BROWSER"
-ONLY_WHEN_ASKED = ("faults", "load", "repeats", "soak")
+NO_BROWSER = "No browser was found. Install Chromium, or set ACTORJOBS_TEST_BROWSER."
+OPT_IN_MARKERS = ("faults", "load", "repeats", "soak")
 ALWAYS_LONG = {
     "mysql",
     "valkey",
@@ -60,21 +60,23 @@ ALWAYS_LONG = {
     "ctl",
     "postgres_programs",
     "prometheus_programs",
-    "pgbouncer_program",
+    "pgbouncer_command",
 }
-"""Servers and server programs that the servers tier does not provide."""
+"""Servers and executables that the servers tier does not provide."""
 ONLY_CORE = {"mariadb"}
 """Servers on which only the tests marked `core` are quick. All others are long."""
 SERVER_NEEDS = {*SERVERS, *ALWAYS_LONG, "browser"}
 LONG_TIMEOUT_SECONDS = 600
 SHARES_NOTHING = {"system", "test_pages.py"}
-"""With `--dist loadgroup` the tests of a module run in one process, for which it starts its servers once. Only those in
-this folder and this file are spread."""
+"""Path components whose tests are distributed individually.
+
+With `--dist loadgroup`, any other module runs in one process and starts its servers once.
+"""
 OMITTED = pytest.StashKey[dict[str, int]]()
 
 TIME_BUDGETS = (
-    "actorjobs._engine.executor.LOOK_BACK_SECONDS",
-    "actorjobs._store.schedules.LONGEST_SECONDS",
+    "actorjobs._engine.executor.ATTEMPT_LOOKUP_TIMEOUT",
+    "actorjobs._store.schedules.MAX_PLANNING_SECONDS",
     "actorjobs._worker.heartbeat.WARN_AFTER_SECONDS",
     "actorjobs._worker.idle.BUSY_SECONDS",
 )
@@ -82,7 +84,7 @@ TIME_BUDGETS = (
 
 SHARED_MEMORY = Path("/dev/shm")
 SWITCHES = ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"]
-"""For Chromium."""
+"""Command-line switches for Chromium."""
 
 # By default, Hypothesis fails a test when an example is slow to generate or to run.
 settings.register_profile("untimed", max_examples=50, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -105,25 +107,25 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         _add_markers(item)
     yield
-    for mark in ONLY_WHEN_ASKED:
+    for mark in OPT_IN_MARKERS:
         if mark not in config.option.markexpr:
-            _leave_out(config, items, {item for item in items if item.get_closest_marker(mark)})
+            _deselect(config, items, {item for item in items if item.get_closest_marker(mark)})
     if os.environ.get("CI") == "true":
         return  # The fixture of a missing server fails the test.
-    left_out = config.stash.setdefault(OMITTED, {})
+    omitted = config.stash.setdefault(OMITTED, {})
     for need, reason in _find_missing_servers().items():
-        needy = {item for item in items if need in _needs(item)}
-        _leave_out(config, items, needy)
-        left_out[reason] = len(needy)
+        affected = {item for item in items if need in _needs(item)}
+        _deselect(config, items, affected)
+        omitted[reason] = len(affected)
     if hasattr(config, "workeroutput"):
-        config.workeroutput["left_out"] = left_out
+        config.workeroutput["omitted"] = omitted
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
     """Copy the counts from an xdist worker, because the controller collects no tests."""
-    if left_out := getattr(node, "workeroutput", {}).get("left_out"):
-        node.config.stash[OMITTED] = left_out
+    if omitted := getattr(node, "workeroutput", {}).get("omitted"):
+        node.config.stash[OMITTED] = omitted
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -144,13 +146,15 @@ def compiled_once() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def without_garbage(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Warnings of what a test leaves behind, such as an open connection, belong to that test. Python would give them
-    when it next looks for garbage, in the middle of another one. What was there before is set apart, so that only what
-    the test has made is looked at. (To look at everything took half of the time of all tests.)"""
+    """Collect garbage after each test, so that resource warnings point to their source.
+
+    Otherwise a leaked connection is reported during a later test. Existing objects are
+    frozen first, because scanning them took half of the suite's run time.
+    """
     gc.collect()
     gc.freeze()
     yield
-    request.node.funcargs.clear()  # pytest would keep the test's fixtures until the next test
+    request.node.funcargs.clear()  # pytest would keep the fixtures alive until the next test.
     gc.collect()
 
 
@@ -169,7 +173,7 @@ def _add_markers(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.server)
     # A test that is long only because of the server it runs on keeps the default timeout.
     markers = {marker.name for marker in item.iter_markers()}
-    if (markers & {"long", *ONLY_WHEN_ASKED} or needs & {"node", "cluster"}) and "timeout" not in markers:
+    if (markers & {"long", *OPT_IN_MARKERS} or needs & {"node", "cluster"}) and "timeout" not in markers:
         item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_SECONDS))
     if needs & ALWAYS_LONG or (needs & ONLY_CORE and not item.get_closest_marker("core")):
         item.add_marker(pytest.mark.long)
@@ -196,54 +200,54 @@ def _needs(item: pytest.Item) -> set[str]:
 
 def _find_missing_servers() -> dict[str, str]:
     """Return installation advice for each server or program that is unavailable."""
-    missing = {name: NO_SERVER.format(name) for name, address in SERVERS.items() if address is None}
+    missing = {name: NO_SERVER.format(name) for name, server_url in SERVERS.items() if server_url is None}
     if CHROMIUM is None:
         missing["browser"] = NO_BROWSER
     if find_programs() is None:
         missing["prometheus_programs"] = NO_PROMETHEUS
     if not PGBOUNCER.exists():
-        missing["pgbouncer_program"] = NO_PGBOUNCER
+        missing["pgbouncer_command"] = NO_PGBOUNCER
     return missing
 
 
-def _leave_out(config: pytest.Config, items: list[pytest.Item], some: set[pytest.Item]) -> None:
-    config.hook.pytest_deselected(items=some)
-    items[:] = [item for item in items if item not in some]
+def _deselect(config: pytest.Config, items: list[pytest.Item], deselected: set[pytest.Item]) -> None:
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = [item for item in items if item not in deselected]
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    for why, count in config.stash.get(OMITTED, {}).items():
+    for reason, count in config.stash.get(OMITTED, {}).items():
         if count:
-            terminalreporter.write_line(f"{count} tests LEFT OUT: {why}", yellow=True, bold=True)
+            terminalreporter.write_line(f"{count} DESELECTED: {reason}", yellow=True, bold=True)
 
 
 @pytest.fixture(scope="session")
-def quick_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Where a commit is fast, if there is such a place: these tests pull no plugs."""
+def fast_directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Yield a directory in shared memory, if available, where commits are fast."""
     if SHARED_MEMORY.is_dir() and os.access(SHARED_MEMORY, os.W_OK):
-        with tempfile.TemporaryDirectory(dir=SHARED_MEMORY, prefix="actorjobs-") as folder:
-            yield Path(folder)
+        with tempfile.TemporaryDirectory(dir=SHARED_MEMORY, prefix="actorjobs-") as directory:
+            yield Path(directory)
     else:
         yield tmp_path_factory.mktemp("quick")
 
 
 @pytest.fixture(scope="session")
-def sqlite_template(quick_folder: Path) -> Path:
-    """A file with the tables in it: copying it is faster than migrating a new one."""
-    return migrated_file(quick_folder / "template.db")
+def sqlite_template(fast_directory: Path) -> Path:
+    """Return a migrated database file, which is faster to copy than to recreate."""
+    return migrated_file(fast_directory / "template.db")
 
 
 @pytest.fixture
-def sqlite_url(sqlite_template: Path, quick_folder: Path) -> Iterator[str]:
-    """A fresh store in a file of the test's own."""
-    with tempfile.TemporaryDirectory(dir=quick_folder) as folder:
-        shutil.copy(sqlite_template, Path(folder) / "store.db")
-        yield f"sqlite:///{folder}/store.db"
+def sqlite_url(sqlite_template: Path, fast_directory: Path) -> Iterator[str]:
+    """Yield the URL of a fresh SQLite store."""
+    with tempfile.TemporaryDirectory(dir=fast_directory) as directory:
+        shutil.copy(sqlite_template, Path(directory) / "store.db")
+        yield f"sqlite:///{directory}/store.db"
 
 
 @pytest.fixture
 def runs_url(sqlite_template: Path, tmp_path: Path) -> str:
-    """A fresh store in the folder of the test, for those that look at its file or leave it to other processes."""
+    """Return the URL of a fresh store in `tmp_path`, for tests that access its file."""
     shutil.copy(sqlite_template, tmp_path / "runs.db")
     return f"sqlite:///{tmp_path}/runs.db"
 
@@ -261,7 +265,7 @@ def url(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def make_runtime(runs_url: str) -> MakeRuntime:
-    """Runtimes on one store of the test's own; what is not said is the default."""
+    """Return a factory for runtimes that share one fresh store."""
 
     def make(*jobs: Any, **options: Any) -> aj.Runtime:
         return aj.Runtime(**{"store": runs_url, "jobs": jobs, "grace": 2, **options})
@@ -275,17 +279,17 @@ async def stores() -> AsyncGenerator[Stores]:
         yield Stores(stack)
 
 
-def address_of(name: str) -> str:
-    address = SERVERS[name]
-    if address is None:
+def require_server_url(name: str) -> str:
+    server_url = SERVERS[name]
+    if server_url is None:
         pytest.fail(NO_SERVER.format(name))
-    return address
+    return server_url
 
 
 @pytest.fixture(scope="session")
 def postgres_server() -> str:
-    """The address of a PostgreSQL server on which databases may be made."""
-    return address_of("postgres")
+    """Return the URL of a PostgreSQL server on which tests can create databases."""
+    return require_server_url("postgres")
 
 
 @pytest.fixture(scope="session")
@@ -294,7 +298,7 @@ def postgres_database(postgres_server: str) -> Iterator[str]:
 
 
 def _database_on(server: str) -> Iterator[str]:
-    """A database of this test session, with the tables in it."""
+    """Yield the URL of a new, migrated database, and drop it afterwards."""
     url = asyncio.run(create_database(server))
     yield url
     asyncio.run(drop_database(server, url))
@@ -302,15 +306,15 @@ def _database_on(server: str) -> Iterator[str]:
 
 @pytest.fixture
 def postgres_url(postgres_database: str) -> str:
-    """The session's database, emptied."""
+    """Empty the session's database and return its URL."""
     asyncio.run(emptied(postgres_database))
     return postgres_database
 
 
 @pytest.fixture(scope="session", params=["mariadb", "mysql"])
 def mariadb_server(request: pytest.FixtureRequest) -> str:
-    """The address of a MariaDB, then of a MySQL server, on which databases may be made."""
-    return address_of(request.param)
+    """Return the URL of the MariaDB server, then of the MySQL server."""
+    return require_server_url(request.param)
 
 
 @pytest.fixture(scope="session")
@@ -320,15 +324,15 @@ def mariadb_database(mariadb_server: str) -> Iterator[str]:
 
 @pytest.fixture
 def mariadb_url(mariadb_database: str) -> str:
-    """The session's database, emptied."""
+    """Empty the session's database and return its URL."""
     asyncio.run(emptied(mariadb_database))
     return mariadb_database
 
 
 @pytest.fixture(scope="session", params=DATABASES)
 def any_server(request: pytest.FixtureRequest) -> str:
-    """The address of each database server in turn."""
-    return address_of(request.param)
+    """Return the URL of each database server in turn."""
+    return require_server_url(request.param)
 
 
 @pytest.fixture(scope="session")
@@ -338,15 +342,15 @@ def any_database(any_server: str) -> Iterator[str]:
 
 @pytest.fixture
 def any_url(any_database: str) -> str:
-    """The session's database, emptied."""
+    """Empty the session's database and return its URL."""
     asyncio.run(emptied(any_database))
     return any_database
 
 
-@pytest.fixture(scope="session", params=["sqlite", *(pytest.param(one, marks=pytest.mark.long) for one in DATABASES)])
+@pytest.fixture(scope="session", params=["sqlite", *(pytest.param(name, marks=pytest.mark.long) for name in DATABASES)])
 def every_server(request: pytest.FixtureRequest) -> str | None:
-    """The address of each database server in turn. None for SQLite."""
-    return None if request.param == "sqlite" else address_of(request.param)
+    """Return the URL of each database server in turn, or `None` for SQLite."""
+    return None if request.param == "sqlite" else require_server_url(request.param)
 
 
 @pytest.fixture(scope="session")
@@ -359,7 +363,7 @@ def every_database(every_server: str | None) -> Iterator[str | None]:
 
 @pytest.fixture
 def every_url(every_database: str | None, sqlite_url: str) -> str:
-    """A fresh store on SQLite, and in the long tests on each server."""
+    """Return the URL of an empty store on SQLite and, in the long tier, on each server."""
     if every_database is None:
         return sqlite_url
     asyncio.run(emptied(every_database))
@@ -368,19 +372,19 @@ def every_url(every_database: str | None, sqlite_url: str) -> str:
 
 @pytest.fixture(scope="session")
 def rabbitmq_server() -> str:
-    """The address of a RabbitMQ server on which anything may be made."""
-    return address_of("rabbitmq")
+    """Return the URL of a RabbitMQ server on which tests can declare anything."""
+    return require_server_url("rabbitmq")
 
 
 @pytest.fixture(scope="session")
 def valkey_server() -> str:
-    """The address of a Valkey or Redis server, of which the database 0 may be used."""
-    return address_of("valkey")
+    """Return the URL of a Valkey or Redis server whose database 0 tests can use."""
+    return require_server_url("valkey")
 
 
 @pytest.fixture(scope="session")
 def prometheus_programs() -> Programs:
-    """Prometheus and promtool."""
+    """Return the Prometheus and promtool executables."""
     programs = find_programs()
     if programs is None:
         pytest.fail(NO_PROMETHEUS)
@@ -388,8 +392,8 @@ def prometheus_programs() -> Programs:
 
 
 @pytest.fixture(scope="session")
-def pgbouncer_program() -> list[str]:
-    """The command that starts the newest PgBouncer."""
+def pgbouncer_command() -> list[str]:
+    """Return the command that starts the latest PgBouncer."""
     if not PGBOUNCER.exists():
         pytest.fail(NO_PGBOUNCER)
     return [str(Path(__file__).parents[1] / "scripts" / "newest"), "pgbouncer", "pgbouncer"]

@@ -1,1 +1,1 @@
-"""The management API."""
+"""Tests for the management API."""

@@ -1,4 +1,4 @@
-"""Bulk operations: `runtime.runs.cancel_many`, `replay_many`, `retry_many`, `reschedule_many`, `delete_many`."""
+"""Tests for bulk operations such as `runtime.runs.cancel_many`."""
 
 from __future__ import annotations
 
@@ -29,46 +29,47 @@ async def many(payload: Work) -> int:
     return payload.n
 
 
-async def dispatched(runtime: aj.Runtime, count: int, **options: Any) -> list[str]:
-    """New runs that wait; their ids."""
-    given = [runtime.envelope("test:many", {"n": 0}, **options) for _ in range(count)]
-    return [handle.id for handle in await runtime.dispatch_many(given)]
+async def dispatch_runs(runtime: aj.Runtime, count: int, **options: Any) -> list[str]:
+    """Dispatch `count` runs and return their IDs."""
+    envelopes = [runtime.envelope("test:many", {"n": 0}, **options) for _ in range(count)]
+    return [handle.id for handle in await runtime.dispatch_many(envelopes)]
 
 
 @pytest.fixture(autouse=True)
 def small_groups(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk, "GROUP_RUNS", 7)
-    monkeypatch.setattr(bulk, "FAILURES_KEPT", 3)
+    monkeypatch.setattr(bulk, "GROUP_SIZE", 7)
+    monkeypatch.setattr(bulk, "MAX_REPORTED_FAILURES", 3)
 
 
-async def test_a_whole_filter_is_canceled(make_runtime: MakeRuntime) -> None:
-    seen: list[tuple[int, int]] = []
-    told: list[str] = []
-    runtime = make_runtime(many, observers=[lambda seen: told.append(seen.event)])
+async def test_cancels_all_runs_that_match_a_filter(make_runtime: MakeRuntime) -> None:
+    progress: list[tuple[int, int]] = []
+    events: list[str] = []
+    runtime = make_runtime(many, observers=[lambda change: events.append(change.event)])
     async with runtime.client():
-        chosen = await dispatched(runtime, 20, tags=["import"])
-        others = await dispatched(runtime, 3)
-        dry = await runtime.runs.cancel_many(tag="import", dry_run=True)
-        assert dry == aj.BulkResult(matched=20)
-        done = await runtime.runs.cancel_many(
-            aj.RunFilter(tag="import"), reason="wrong file", by="ann", on_progress=lambda *step: seen.append(step)
+        selected = await dispatch_runs(runtime, 20, tags=["import"])
+        others = await dispatch_runs(runtime, 3)
+        preview = await runtime.runs.cancel_many(tag="import", dry_run=True)
+        assert preview == aj.BulkResult(matched=20)
+        result = await runtime.runs.cancel_many(
+            aj.RunFilter(tag="import"), reason="wrong file", by="ann", on_progress=lambda *step: progress.append(step)
         )
-        assert done == aj.BulkResult(matched=20, done=20)
-        assert seen == [(7, 20), (14, 20), (20, 20)]
+        assert result == aj.BulkResult(matched=20, done=20)
+        assert progress == [(7, 20), (14, 20), (20, 20)]
         assert await runtime.runs.cancel_many(tag="import") == aj.BulkResult(matched=0)
-        for run_id in chosen:
+        for run_id in selected:
             run = await runtime.runs.get(run_id)
             assert (run.state, run.reason) == (aj.RunState.CANCELED, "wrong file")
         assert {(await runtime.runs.get(run_id)).state for run_id in others} == {aj.RunState.QUEUED}
-    assert told.count("canceled") == 20
+    assert events.count("canceled") == 20
 
 
-async def test_what_is_over_is_deleted_and_what_waits_only_if_told(make_runtime: MakeRuntime) -> None:
+async def test_deletes_finished_runs_and_waiting_runs_only_on_request(make_runtime: MakeRuntime) -> None:
     async with make_runtime(many, queues={"many": 1}) as runtime:
-        over = [await many.dispatch(Work(n=0)) for _ in range(9)]
-        for handle in over:
+        finished = [await many.dispatch(Work(n=0)) for _ in range(9)]
+        for handle in finished:
             await handle.result(timeout=60)
-        running, waiting = await many.dispatch(Work(n=60)), await many.dispatch(Work(n=0))
+        running = await many.dispatch(Work(n=60))
+        waiting = await many.dispatch(Work(n=0))
         while (await running.run()).state is not aj.RunState.RUNNING:
             await asyncio.sleep(0.01)
         assert await runtime.runs.delete_many(queue="many") == aj.BulkResult(matched=9, done=9)
@@ -82,7 +83,7 @@ async def test_what_is_over_is_deleted_and_what_waits_only_if_told(make_runtime:
         await running.cancel()
 
 
-async def test_running_runs_are_asked_and_who_waits_is_told(make_runtime: MakeRuntime) -> None:
+async def test_cancels_running_runs_and_notifies_waiters(make_runtime: MakeRuntime) -> None:
     async with make_runtime(many, queues={"many": 2}) as runtime:
         handles = [await many.dispatch(Work(n=60)) for _ in range(4)]
         while (await runtime.runs.count_by_state())[aj.RunState.RUNNING] < 2:
@@ -93,42 +94,42 @@ async def test_running_runs_are_asked_and_who_waits_is_told(make_runtime: MakeRu
                 await handle.result(timeout=60)
 
 
-async def test_a_rate_and_a_limit_are_kept(make_runtime: MakeRuntime) -> None:
+async def test_respects_rate_and_limit(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(many)
     async with runtime.client():
-        await dispatched(runtime, 30)
-        began = time.monotonic()
+        await dispatch_runs(runtime, 30)
+        started_at = time.monotonic()
         assert (await runtime.runs.cancel_many(queue="many", rate=20, limit=14)).done == 14
-        assert time.monotonic() - began > 0.3
+        assert time.monotonic() - started_at > 0.3
         assert (await runtime.runs.count_by_state())[aj.RunState.CANCELED] == 14
         assert (await runtime.runs.cancel_many(queue="many", limit=5, dry_run=True)).matched == 5
-        async with asyncio.timeout(60):  # there is nothing left to pause for
+        async with asyncio.timeout(60):  # There is no pause after the last run.
             assert (await runtime.runs.cancel_many(queue="many", rate=0.01, limit=1)).done == 1
 
 
-async def test_dead_letters_are_replayed_and_not_the_replays(make_runtime: MakeRuntime) -> None:
+async def test_replays_dead_letters_but_not_their_replays(make_runtime: MakeRuntime) -> None:
     async with make_runtime(many) as runtime:
         dead = [await many.dispatch(Work(n=-1)) for _ in range(9)]
         for handle in dead:
             with pytest.raises(aj.RunFailed):
                 await handle.result(timeout=60)
-        done = await runtime.runs.replay_many(job="test:many", reason="again")
-        assert done == aj.BulkResult(matched=9, done=9)
+        result = await runtime.runs.replay_many(job="test:many", reason="again")
+        assert result == aj.BulkResult(matched=9, done=9)
         while (await runtime.runs.count_by_state())[aj.RunState.DEAD_LETTERED] < 18:
             await asyncio.sleep(0.02)
-        again = [run for run in await runtime.runs.list() if run.replay_of is not None]
-        assert sorted(str(run.replay_of) for run in again) == sorted(handle.id for handle in dead)
-        assert {run.meta["replay_reason"] for run in again} == {"again"}
-        # A second time it takes only the replays, which failed too.
+        replays = [run for run in await runtime.runs.list() if run.replay_of is not None]
+        assert sorted(str(run.replay_of) for run in replays) == sorted(handle.id for handle in dead)
+        assert {run.meta["replay_reason"] for run in replays} == {"again"}
+        # A second call selects only the replays, which have also failed.
         assert (await runtime.runs.replay_many(job="test:many", dry_run=True)).matched == 9
         assert (await runtime.runs.replay_many(job="test:many", replayed=True, dry_run=True)).matched == 9
         assert (await runtime.runs.retry_many(job="test:many", dry_run=True)).matched == 9
         assert (await runtime.runs.retry_many(job="test:many", replayed=True, dry_run=True)).matched == 9
 
 
-async def test_runs_are_reopened_and_woken(make_runtime: MakeRuntime) -> None:
+async def test_retried_runs_are_requeued_and_executed(make_runtime: MakeRuntime) -> None:
     async with make_runtime(many) as runtime:
-        ids = await dispatched(runtime, 9, delay=3600)
+        ids = await dispatch_runs(runtime, 9, delay=3600)
         await runtime.runs.cancel_many(job="test:many")
         assert (await runtime.runs.retry_many(state="canceled", by="ann")).done == 9
         for run_id in ids:
@@ -142,27 +143,28 @@ async def flaky(ctx: aj.JobContext, customer_id: int) -> int:
     return customer_id
 
 
-async def test_after_an_outage_the_next_tries_of_one_customer_start_at_once(make_runtime: MakeRuntime) -> None:
+async def test_reschedules_the_retries_of_one_customer_to_now(make_runtime: MakeRuntime) -> None:
     async with make_runtime(flaky) as runtime:
-        ours = [await flaky.dispatch(7) for _ in range(9)]
-        other, later = await flaky.dispatch(8), await flaky.options(delay=3600).dispatch(7)
-        follower = await flaky.options(after=ours[0].id).dispatch(7)
+        customer_runs = [await flaky.dispatch(7) for _ in range(9)]
+        other = await flaky.dispatch(8)
+        later = await flaky.options(delay=3600).dispatch(7)
+        dependent = await flaky.options(after=customer_runs[0].id).dispatch(7)
         await becomes(lambda: are_retrying(runtime, 10))
         await runtime.queues.pause("many")
         customer: Any = {"payload": {"customer_id": "7"}}
         assert await runtime.runs.reschedule_many(**customer, dry_run=True) == aj.BulkResult(matched=9)
         assert (await runtime.runs.reschedule_many(**customer, by="ann")).done == 9
-        assert (await runtime.runs.explain(ours[0].id)).status == "paused"
+        assert (await runtime.runs.explain(customer_runs[0].id)).status == "paused"
         await runtime.queues.resume("many")
-        for run in ours:
+        for run in customer_runs:
             assert await run.result(timeout=60) == 7
         assert ((await other.run()).state, (await later.run()).state) == ("retrying", "scheduled")
-        await becomes(lambda: are_retrying(runtime, 2))  # the follower has had its first try
+        await becomes(lambda: are_retrying(runtime, 2))  # The dependent run has had its first attempt.
         in_an_hour = datetime.now(UTC) + timedelta(hours=1)
         moved = await runtime.runs.reschedule_many(state=["retrying", "scheduled"], queue="many", run_at=in_an_hour)
         assert moved == aj.BulkResult(matched=3, done=3)
-        assert {(await run.run()).available_at for run in (other, later, follower)} == {in_an_hour}
-        with pytest.raises(aj.InvalidOption, match="cannot be done to running runs"):
+        assert {(await run.run()).available_at for run in (other, later, dependent)} == {in_an_hour}
+        with pytest.raises(aj.InvalidOption, match="does not apply to running runs"):
             await runtime.runs.reschedule_many(state="running")
 
 
@@ -170,46 +172,47 @@ async def are_retrying(runtime: aj.Runtime, number: int) -> bool:
     return (await runtime.runs.count_by_state())[aj.RunState.RETRYING] == number
 
 
-async def test_runs_that_wait_for_others_are_not_moved_with_the_rest(make_runtime: MakeRuntime) -> None:
+async def test_reschedule_skips_blocked_runs(make_runtime: MakeRuntime) -> None:
     async with make_runtime(many).client() as runtime:
         first = await many.dispatch(Work())
-        held = await many.options(after=first.id).dispatch(Work())
-        done = await runtime.runs.reschedule_many(job="test:many", state=["queued", "scheduled"])
-        assert done == aj.BulkResult(matched=2, done=1, skipped=1)
-        assert (await held.run()).is_blocked
+        blocked = await many.options(after=first.id).dispatch(Work())
+        result = await runtime.runs.reschedule_many(job="test:many", state=["queued", "scheduled"])
+        assert result == aj.BulkResult(matched=2, done=1, skipped=1)
+        assert (await blocked.run()).is_blocked
 
 
-async def test_a_unique_run_whose_place_is_taken_fails_with_the_reason(make_runtime: MakeRuntime) -> None:
+async def test_retry_fails_if_the_unique_key_is_held(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(many)
     async with runtime.client():
         for _ in range(5):
-            await runtime.runs.cancel((await dispatched(runtime, 1, unique=aj.Unique()))[0])
-        [holder] = await dispatched(runtime, 1, unique=aj.Unique())
-        done = await runtime.runs.retry_many(state="canceled")
-        assert (done.matched, done.done, done.skipped, len(done.failed)) == (5, 0, 0, 3)
-        assert all(holder in reason for _, reason in done.failed)
+            await runtime.runs.cancel((await dispatch_runs(runtime, 1, unique=aj.Unique()))[0])
+        [holder] = await dispatch_runs(runtime, 1, unique=aj.Unique())
+        result = await runtime.runs.retry_many(state="canceled")
+        assert (result.matched, result.done, result.skipped, len(result.failed)) == (5, 0, 0, 3)
+        assert all(holder in reason for _, reason in result.failed)
 
 
-async def test_runs_that_change_meanwhile_are_skipped(make_runtime: MakeRuntime) -> None:
-    runtime, other = make_runtime(many), make_runtime(many)
+async def test_skips_runs_that_change_concurrently(make_runtime: MakeRuntime) -> None:
+    runtime = make_runtime(many)
+    other = make_runtime(many)
     async with runtime.client(), other.client():
         with runtime.override():
-            ids = await dispatched(runtime, 10)
-        real = runtime.store.runs.cancel_many
+            ids = await dispatch_runs(runtime, 10)
+        cancel_many = runtime.store.runs.cancel_many
 
-        async def late(run_ids: Sequence[str], *words: Any) -> Any:
+        async def delete_first_then_cancel(run_ids: Sequence[str], *args: Any) -> Any:
             await other.runs.cancel(run_ids[0])
             await other.runs.delete(run_ids[0])
-            return await real(run_ids, *words)
+            return await cancel_many(run_ids, *args)
 
-        runtime.store.runs.cancel_many = late  # type: ignore[method-assign]
-        done = await runtime.runs.cancel_many(job="test:many")
-        assert done == aj.BulkResult(matched=10, done=8, skipped=2)
+        runtime.store.runs.cancel_many = delete_first_then_cancel  # type: ignore[method-assign]
+        result = await runtime.runs.cancel_many(job="test:many")
+        assert result == aj.BulkResult(matched=10, done=8, skipped=2)
         assert len(await other.runs.list(state="canceled")) == len(ids) - 2
 
 
 class OddOnly:
-    """Allows what concerns runs with an odd number."""
+    """A policy that only allows changes to runs with an odd number."""
 
     def allows(self, access: aj.Access) -> bool:
         if access.run is None or access.action == "read":
@@ -217,54 +220,54 @@ class OddOnly:
         return bool(access.run.meta["number"] % 2)
 
 
-async def test_the_policy_is_asked_for_each_run(make_runtime: MakeRuntime) -> None:
+async def test_policy_is_checked_per_run(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(many, policy=OddOnly())
     async with runtime.client():
         for number in range(9):
-            await dispatched(runtime, 1, meta={"number": number})
+            await dispatch_runs(runtime, 1, meta={"number": number})
         for dry in (True, False):
-            done = await runtime.runs.cancel_many(job="test:many", dry_run=dry)
-            assert (done.matched, done.done, done.skipped) == (9, 0 if dry else 4, 5)
-        left = await runtime.runs.list(state="queued")
-        assert all(run.meta["number"] % 2 == 0 for run in left)
+            result = await runtime.runs.cancel_many(job="test:many", dry_run=dry)
+            assert (result.matched, result.done, result.skipped) == (9, 0 if dry else 4, 5)
+        remaining = await runtime.runs.list(state="queued")
+        assert all(run.meta["number"] % 2 == 0 for run in remaining)
         with pytest.raises(aj.PolicyDenied):
             await runtime.runs.cancel_many(tenant="closed")
 
 
 @pytest.mark.parametrize(
-    ("given", "says"),
+    ("arguments", "expected"),
     [
         ({}, "every run"),
         ({"search": ""}, "every run"),
         ({"search": "", "job": "x"}, "search is empty"),
         ({"search": " \n", "job": "x"}, "search is empty"),
         ({"search": '""'}, "search is empty"),
-        ({"payload": {}}, "this would be done to every run"),
-        ({"state": "succeeded"}, "cannot be done to succeeded runs"),
-        ({"state": "done"}, "a state is one of"),
-        ({"job": 7}, "job is a string"),
-        ({"task": "x"}, "not chosen by 'task'"),
+        ({"payload": {}}, "would apply to every run"),
+        ({"state": "succeeded"}, "does not apply to succeeded runs"),
+        ({"state": "done"}, "state must be one of"),
+        ({"job": 7}, "job must be a string"),
+        ({"task": "x"}, "Unknown criterion 'task'"),
         ({"job": "x", "rate": 0}, "rate"),
         ({"job": "x", "rate": float("nan")}, "rate"),
         ({"job": "x", "rate": True}, "rate"),
         ({"job": "x", "rate": "2"}, "rate"),
         ({"job": "x", "limit": 0}, "limit"),
         ({"job": "x", "limit": 1.5}, "limit"),
-        ({"job": "x", "dry_run": 1}, "dry_run is True or False"),
-        ({"job": "x", "dry_run": None}, "dry_run is True or False"),
-        ({"everything": "no"}, "everything is True or False"),
-        ({"job": "x", "on_progress": 5}, "on_progress is a function"),
-        ({"job": "x", "reason": 5}, "reason is a string"),
-        ({"job": "x", "by": b"ann"}, "by is a string"),
+        ({"job": "x", "dry_run": 1}, "dry_run must be True or False"),
+        ({"job": "x", "dry_run": None}, "dry_run must be True or False"),
+        ({"everything": "no"}, "everything must be True or False"),
+        ({"job": "x", "on_progress": 5}, "on_progress must be a function"),
+        ({"job": "x", "reason": 5}, "reason must be a string"),
+        ({"job": "x", "by": b"ann"}, "by must be a string"),
         ({"since": datetime(2026, 1, 1)}, "time zone"),  # noqa: DTZ001
     ],
 )
-async def test_what_cannot_be_meant_is_refused(make_runtime: MakeRuntime, given: Any, says: str) -> None:
+async def test_rejects_invalid_arguments(make_runtime: MakeRuntime, arguments: Any, expected: str) -> None:
     runtime = make_runtime(many)
     async with runtime.client():
-        await dispatched(runtime, 2)
-        with pytest.raises(aj.InvalidOption, match=says):
-            await runtime.runs.cancel_many(**given)
+        await dispatch_runs(runtime, 2)
+        with pytest.raises(aj.InvalidOption, match=expected):
+            await runtime.runs.cancel_many(**arguments)
         with pytest.raises(aj.InvalidOption, match="not both"):
             await runtime.runs.cancel_many(aj.RunFilter(job="x"), job="x")
         with pytest.raises(aj.InvalidOption, match="RunFilter"):
@@ -274,61 +277,63 @@ async def test_what_cannot_be_meant_is_refused(make_runtime: MakeRuntime, given:
 
 
 @pytest.mark.parametrize(
-    ("method", "given", "says"),
+    ("method", "arguments", "expected"),
     [
-        ("cancel", {"reason": 5}, "reason is a string"),
-        ("cancel", {"by": 5}, "by is a string"),
-        ("retry", {"reason": 5}, "reason is a string"),
-        ("retry", {"by": 5}, "by is a string"),
-        ("replay", {"reason": 5}, "reason is a string"),
-        ("reschedule", {"run_at": datetime.now(UTC), "by": 5}, "by is a string"),
-        ("replay_many", {"job": "x", "reason": 5}, "reason is a string"),
-        ("retry_many", {"job": "x", "reason": 5}, "reason is a string"),
-        ("retry_many", {"job": "x", "by": 5}, "by is a string"),
-        ("reschedule_many", {"job": "x", "by": 5}, "by is a string"),
-        ("reschedule_many", {"job": "x", "run_at": "now"}, "run_at is a datetime"),
-        ("list", {"search_seconds": -1}, "search_seconds must be a number"),
-        ("list", {"cursor": 5}, "the cursor is not one"),
-        ("list", {"cursor": b"x"}, "the cursor is not one"),
-        ("list", {"cursor": "x"}, "the cursor is not one"),
+        ("cancel", {"reason": 5}, "reason must be a string"),
+        ("cancel", {"by": 5}, "by must be a string"),
+        ("retry", {"reason": 5}, "reason must be a string"),
+        ("retry", {"by": 5}, "by must be a string"),
+        ("replay", {"reason": 5}, "reason must be a string"),
+        ("reschedule", {"run_at": datetime.now(UTC), "by": 5}, "by must be a string"),
+        ("replay_many", {"job": "x", "reason": 5}, "reason must be a string"),
+        ("retry_many", {"job": "x", "reason": 5}, "reason must be a string"),
+        ("retry_many", {"job": "x", "by": 5}, "by must be a string"),
+        ("reschedule_many", {"job": "x", "by": 5}, "by must be a string"),
+        ("reschedule_many", {"job": "x", "run_at": "now"}, "run_at must be a datetime"),
+        ("list", {"search_seconds": -1}, "Expected search_seconds to be a number"),
+        ("list", {"cursor": 5}, "Invalid cursor"),
+        ("list", {"cursor": b"x"}, "Invalid cursor"),
+        ("list", {"cursor": "x"}, "Invalid cursor"),
     ],
 )
-async def test_words_are_strings(make_runtime: MakeRuntime, method: str, given: Any, says: str) -> None:
+async def test_rejects_arguments_of_the_wrong_type(
+    make_runtime: MakeRuntime, method: str, arguments: Any, expected: str
+) -> None:
     runtime = make_runtime(many)
     async with runtime.client():
-        [run_id] = await dispatched(runtime, 1)
+        [run_id] = await dispatch_runs(runtime, 1)
         before = await runtime.runs.get(run_id)
-        whose = () if method == "list" or method.endswith("_many") else (run_id,)
-        with pytest.raises(aj.InvalidOption, match=says):
-            await getattr(runtime.runs, method)(*whose, **given)
-        with pytest.raises(aj.InvalidOption, match="reason is a string"):
+        positional = () if method == "list" or method.endswith("_many") else (run_id,)
+        with pytest.raises(aj.InvalidOption, match=expected):
+            await getattr(runtime.runs, method)(*positional, **arguments)
+        with pytest.raises(aj.InvalidOption, match="reason must be a string"):
             await runtime.queues.pause("many", reason=5)  # type: ignore[arg-type]
         assert (await runtime.runs.get(run_id), len(await runtime.runs.list())) == (before, 1)
         assert not any(queue.is_paused for queue in await runtime.queues.list())
 
 
-async def test_the_reason_of_a_replay_is_kept_short(make_runtime: MakeRuntime) -> None:
+async def test_replay_reason_is_truncated(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(many)
     async with runtime.client():
-        [run_id] = await dispatched(runtime, 1, meta={"kept": 1})
-        again = await (await runtime.runs.replay(run_id, reason="\0" + "x" * 20_000)).run()
+        [run_id] = await dispatch_runs(runtime, 1, meta={"kept": 1})
+        replay = await (await runtime.runs.replay(run_id, reason="\0" + "x" * 20_000)).run()
         canceled = await runtime.runs.cancel(run_id, reason="\0" + "x" * 20_000)
-    assert again.meta == {"kept": 1, "replay_reason": canceled.reason}
-    assert len(again.meta["replay_reason"].encode()) <= 8192
+    assert replay.meta == {"kept": 1, "replay_reason": canceled.reason}
+    assert len(replay.meta["replay_reason"].encode()) <= 8192
 
 
-async def test_since_and_until_bound_it(make_runtime: MakeRuntime) -> None:
+async def test_since_and_until_bound_the_selection(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(many)
     async with runtime.client():
-        await dispatched(runtime, 2)
+        await dispatch_runs(runtime, 2)
         between = datetime.now(UTC)
-        await dispatched(runtime, 3)
+        await dispatch_runs(runtime, 3)
         hour = timedelta(hours=1)
         assert (await runtime.runs.cancel_many(since=between - hour, until=between, dry_run=True)).matched == 2
         assert (await runtime.runs.cancel_many(since=between, until=between + hour)).done == 3
 
 
-async def test_nothing_there_is_nothing_done(make_runtime: MakeRuntime) -> None:
+async def test_empty_store_matches_nothing(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(many)
     async with runtime.client():
         assert await runtime.runs.cancel_many(everything=True) == aj.BulkResult(matched=0)

@@ -1,4 +1,4 @@
-"""Explaining, following and checking what is in the store, through a runtime that works."""
+"""Tests for `explain`, `tail` and `check_pending` on a live runtime."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from pydantic import BaseModel, field_validator
 
 import actorjobs as aj
 from actorjobs._admin.diagnostics import doctor
-from actorjobs._store.search import pagination as pages
-from actorjobs._worker.maintenance import stuck_handlers as slot_watch
+from actorjobs._store.search import pagination
+from actorjobs._worker.maintenance import stuck_handlers
 from tests.conftest import MakeRuntime
 from tests.support.waiting import until
 
@@ -28,40 +28,40 @@ async def wait(payload: Work) -> int:
     return payload.n
 
 
-async def test_a_busy_queue_is_explained(make_runtime: MakeRuntime) -> None:
+async def test_explains_a_busy_queue(make_runtime: MakeRuntime) -> None:
     async with make_runtime(wait, queues={"waiting": 1}) as runtime:
         first = await wait.dispatch(Work(n=60))
         while (await first.run()).state is not aj.RunState.RUNNING:
             await asyncio.sleep(0.01)
-        rest = [await wait.dispatch(Work()) for _ in range(3)]
+        queued = [await wait.dispatch(Work()) for _ in range(3)]
         running = await runtime.runs.explain(first.id)
-        assert (running.status, "in attempt 1" in running.reasons[0]) == ("running", True)
-        waiting = await runtime.runs.explain(rest[-1].id)
+        assert (running.status, "(attempt 1)" in running.reasons[0]) == ("running", True)
+        waiting = await runtime.runs.explain(queued[-1].id)
         assert waiting.status == "busy"
-        assert waiting.reasons[0].startswith("All 1 slots of queue waiting on 1 living worker are taken.")
-        assert waiting.reasons[1].endswith(f"{first.id} (test:wait).")
-        assert waiting.reasons[2].startswith("2 due runs of its queue go first")
+        assert waiting.reasons[0].startswith("Queue waiting is using 1 of 1 slot on 1 active worker.")
+        assert waiting.reasons[1].startswith(f"Run {first.id} (test:wait) has held its slot the longest")
+        assert waiting.reasons[2].startswith("2 due runs will start first")
         await runtime.queues.pause("waiting", reason="later")
-        assert (await runtime.runs.explain(rest[0].id)).status == "paused"
+        assert (await runtime.runs.explain(queued[0].id)).status == "paused"
         await runtime.runs.cancel_many(queue="waiting")
-        assert (await runtime.runs.explain(rest[0].id)).status == "canceled"
+        assert (await runtime.runs.explain(queued[0].id)).status == "canceled"
 
 
 @aj.job("test:one", queue="waiting", limits=aj.Concurrency(1, key="one"))
-async def one_at_once() -> None:
+async def exclusive() -> None:
     await asyncio.sleep(60)
 
 
-async def test_a_page_of_runs_has_the_verdicts_of_each(make_runtime: MakeRuntime) -> None:
+async def test_statuses_match_explain_for_a_page_of_runs(make_runtime: MakeRuntime) -> None:
     unknown = aj.JobRef("test:unknown", Work, None)
-    async with make_runtime(one_at_once, wait, queues={"waiting": 2, "off": 1}) as runtime:
-        running = await one_at_once.dispatch()
+    async with make_runtime(exclusive, wait, queues={"waiting": 2, "off": 1}) as runtime:
+        running = await exclusive.dispatch()
         while (await running.run()).state is not aj.RunState.RUNNING:
             await asyncio.sleep(0.01)
         await runtime.queues.pause("off")
         expected = {
             running.id: "running",
-            (await one_at_once.dispatch()).id: "limited",
+            (await exclusive.dispatch()).id: "limited",
             (await wait.options(queue="off").dispatch(Work())).id: "paused",
             (await wait.options(queue="off", delay=3600).dispatch(Work())).id: "not due",
             (await wait.options(after=running).dispatch(Work())).id: "blocked",
@@ -88,67 +88,70 @@ def hang_in_thread(ctx: aj.JobContext) -> None:
 released = asyncio.Event()
 
 
-async def test_handlers_that_hold_all_slots_for_long_are_named(
+async def test_reports_stuck_handlers_that_hold_all_slots(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(slot_watch, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(slot_watch, "LONG_SECONDS", 0.3)
+    monkeypatch.setattr(stuck_handlers, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(stuck_handlers, "LONG_SECONDS", 0.3)
     monkeypatch.setattr(doctor, "LATE_SECONDS", 0.3)
     async with make_runtime(wait, hang, hang_in_thread, queues={"waiting": 2}) as runtime:
         hanging = [await hang.dispatch(), await hang_in_thread.dispatch()]
         await until(lambda: runtime.statistics()["waiting"].busy == 2)
         await asyncio.sleep(0.6)
-        assert not caplog.records  # nothing waits for the slots
+        assert not caplog.records  # No run is waiting for a slot yet.
         waiting = await wait.dispatch(Work())
         await until(lambda: len(caplog.records) == 2)
-        await asyncio.sleep(0.3)  # now it is late
+        await asyncio.sleep(0.3)  # Let the waiting run become late.
         [first, second] = [record.getMessage() for record in caplog.records]
         explained = await runtime.runs.explain(waiting.id)
-        [advice] = [one.advice for one in await runtime.diagnose() if "are due for" in one.message]
+        [advice] = [finding.advice for finding in await runtime.diagnose() if "have been due for" in finding.message]
         for handle in hanging:
             await handle.cancel()
         await waiting.result(timeout=60)
-    assert f"run {hanging[0].id} (test:hang) has been running for" in first
+    assert f"Run {hanging[0].id} (test:hang) has been running for" in first
     assert "await released.wait()" in first
-    assert f"run {hanging[1].id} (test:hang-in-thread) has been running for" in second
+    assert f"Run {hanging[1].id} (test:hang-in-thread) has been running for" in second
     assert "time.sleep(0.01)" in second
-    assert explained.reasons[1].endswith(f"{hanging[0].id} (test:hang).")
+    assert explained.reasons[1].startswith(f"Run {hanging[0].id} (test:hang) has held its slot the longest")
     assert hanging[0].id in advice
 
 
-async def test_late_runs_are_found_behind_very_many_others(
-    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_finds_late_runs_behind_many_others(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"FEW": 0, "SCAN_SECONDS": 0.0, "FIRST_WINDOW": 1}.items():
-        monkeypatch.setattr(pages, name, value)
+        monkeypatch.setattr(pagination, name, value)
     monkeypatch.setattr(doctor, "LATE_SECONDS", 0.0)
     async with make_runtime(wait).client() as runtime:
-        over, _ = await wait.dispatch(Work()), await wait.dispatch(Work())
-        await over.cancel()
-        assert [one for one in await runtime.diagnose() if "1 wait" in one.message and "was accepted" in one.message]
+        canceled = await wait.dispatch(Work())
+        await wait.dispatch(Work())
+        await canceled.cancel()
+        assert [
+            finding
+            for finding in await runtime.diagnose()
+            if "1 waiting" in finding.message and "was dispatched" in finding.message
+        ]
 
 
-async def test_a_tail_tells_each_step_once_and_in_order(make_runtime: MakeRuntime) -> None:
-    watcher = make_runtime()
-    async with make_runtime(wait) as runtime, watcher.client():
+async def test_tail_yields_each_change_once_and_in_order(make_runtime: MakeRuntime) -> None:
+    client = make_runtime()
+    async with make_runtime(wait) as runtime, client.client():
         with runtime.override():
             assert await (await wait.dispatch(Work(n=0))).result(timeout=60) == 0
             before = (await wait.dispatch(Work())).id
-            await watcher.runs.wait(before, timeout=60)
-        steps: list[tuple[str, str]] = []
+            await client.runs.wait(before, timeout=60)
+        changes: list[tuple[str, str]] = []
         ids: list[str] = []
 
         async def follow() -> None:
-            tail: Any = watcher.runs.tail(job="test:w*")
+            tail: Any = client.runs.tail(job="test:w*")
             async with aclosing(tail):
                 async for change in tail:
-                    steps.append((change.run_id, change.entry.event))
-                    if [run_id in ids for run_id, step in steps if step == "succeeded"].count(True) == 3:
+                    changes.append((change.run_id, change.entry.event))
+                    if [run_id in ids for run_id, event in changes if event == "succeeded"].count(True) == 3:
                         return
 
         following = asyncio.create_task(follow())
         with runtime.override():
-            while not steps:  # it has not begun yet
+            while not changes:  # The tail has not started yet.
                 await (await wait.dispatch(Work())).result(timeout=60)
                 await asyncio.sleep(0.3)
             for _ in range(3):
@@ -156,17 +159,17 @@ async def test_a_tail_tells_each_step_once_and_in_order(make_runtime: MakeRuntim
                 await asyncio.sleep(0.3)
         await asyncio.wait_for(following, 60)
     for run_id in ids:
-        assert [event for one, event in steps if one == run_id] == ["accepted", "started", "succeeded"]
-    assert before not in {one for one, _ in steps}
+        assert [event for changed_id, event in changes if changed_id == run_id] == ["accepted", "started", "succeeded"]
+    assert before not in {changed_id for changed_id, _ in changes}
 
 
-class NobodyReads:
+class DenyReads:
     def allows(self, access: aj.Access) -> bool:
         return access.action == "enqueue" or access.run is None
 
 
-async def test_the_policy_hides_runs_from_a_tail_and_explains_nothing(make_runtime: MakeRuntime) -> None:
-    runtime = make_runtime(wait, policy=NobodyReads())
+async def test_policy_hides_runs_from_tail_and_explain(make_runtime: MakeRuntime) -> None:
+    runtime = make_runtime(wait, policy=DenyReads())
     async with runtime.client():
         handle = await wait.dispatch(Work())
         with pytest.raises(aj.PolicyDenied):
@@ -186,23 +189,23 @@ class Odd(BaseModel):
         raise RuntimeError(f"canary {value}")
 
 
-async def in_text() -> str:
+async def return_text() -> str:
     return "secret"
 
 
-async def in_numbers() -> int:
+async def return_number() -> int:
     return 7
 
 
-async def test_recorded_steps_that_this_code_could_not_read(make_runtime: MakeRuntime) -> None:
+async def test_check_pending_reports_incompatible_recorded_steps(make_runtime: MakeRuntime) -> None:
     @aj.job("test:pay", queue="waiting")
     async def older(ctx: aj.JobContext) -> None:
-        await ctx.step("charge", in_text)
+        await ctx.step("charge", return_text)
         await ctx.wait_for("approval", str)
 
     @aj.job("test:pay", queue="waiting")
     async def newer(ctx: aj.JobContext) -> None:
-        await ctx.step("charge", in_numbers)
+        await ctx.step("charge", return_number)
         await ctx.step("log", lambda: None)
 
     async with make_runtime(older) as runtime:
@@ -212,21 +215,13 @@ async def test_recorded_steps_that_this_code_could_not_read(make_runtime: MakeRu
                 await asyncio.sleep(0.01)
         assert (await runtime.check_pending()).incompatible == ()
     async with make_runtime(newer).client() as runtime:
-        [find_incompatibility] = (await runtime.check_pending()).incompatible
-        assert (
-            find_incompatibility.job,
-            find_incompatibility.runs,
-            "charge" in find_incompatibility.reason,
-            "secret" in find_incompatibility.reason,
-        ) == (
-            "test:pay",
-            1,
-            True,
-            False,
-        )
+        [group] = (await runtime.check_pending()).incompatible
+        assert (group.job, group.runs) == ("test:pay", 1)
+        assert "charge" in group.reason
+        assert "secret" not in group.reason
 
 
-async def test_what_this_code_could_not_perform(make_runtime: MakeRuntime) -> None:
+async def test_check_pending_reports_incompatible_payloads(make_runtime: MakeRuntime) -> None:
     @aj.job("test:wait", queue="waiting", version=3)
     async def newer(payload: Work) -> None: ...
 
@@ -236,17 +231,18 @@ async def test_what_this_code_could_not_perform(make_runtime: MakeRuntime) -> No
     @aj.job("test:odd", queue="waiting")
     async def raising(payload: Odd) -> None: ...
 
-    new, old = make_runtime(newer, odd), make_runtime(wait, raising)
+    new = make_runtime(newer, odd)
+    old = make_runtime(wait, raising)
     async with new.client():
         await newer.dispatch(Work())
         await odd.dispatch(Work(n=7))
-        done = await odd.dispatch(Work())
-        await done.cancel()
+        canceled = await odd.dispatch(Work())
+        await canceled.cancel()
         report = await new.check_pending()
         assert (report.checked, report.incompatible) == (2, ())
     async with old.client():
         report = await old.check_pending()
-    assert [(m.job, m.version, m.reason, m.runs) for m in report.incompatible] == [
-        ("test:odd", 1, "payload: a validator raised RuntimeError", 1),
-        ("test:wait", 3, "newer version: this code knows it up to 1", 1),
+    assert [(group.job, group.version, group.reason, group.runs) for group in report.incompatible] == [
+        ("test:odd", 1, "A validator for payload raised RuntimeError.", 1),
+        ("test:wait", 3, "newer version: this code supports up to version 1", 1),
     ]

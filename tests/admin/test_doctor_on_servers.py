@@ -1,4 +1,4 @@
-"""What `doctor` says about a database server."""
+"""Tests for the `doctor` checks of database servers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 import actorjobs as aj
 from actorjobs._admin.diagnostics import doctor
-from actorjobs._store.backends.postgres import server_info as server_info
+from actorjobs._store.backends.postgres import server_info
 from actorjobs._store.sql import diagnostics
 from tests.conftest import MakeRuntime
 from tests.store.databases import admin_engine
@@ -25,7 +25,7 @@ async def nothing() -> None: ...
 
 
 @pytest.fixture(autouse=True)
-def soon(monkeypatch: pytest.MonkeyPatch) -> None:
+def zero_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "OLD_TRANSACTION_SECONDS", 0.0)
     monkeypatch.setattr(server_info, "MANY_TRANSACTIONS", 0)
 
@@ -37,100 +37,110 @@ async def engine(any_url: str) -> AsyncGenerator[AsyncEngine]:
     await engine.dispose()
 
 
-async def told_of(runtime: aj.Runtime, session: int, check: str = "old transaction") -> list[doctor.Finding]:
-    """What is found about the transactions of this session. Those of other tests are found too."""
-    await asyncio.sleep(0.15)  # InnoDB renews what it tells only if nobody has asked for a tenth of a second
-    found = [one for one in await runtime.diagnose() if one.check == check]
-    return [one for one in found if f" {session} (" in one.message]
+async def session_findings(runtime: aj.Runtime, session: int, check: str = "old transaction") -> list[doctor.Finding]:
+    """Return the findings about one session, ignoring the sessions of other tests."""
+    await asyncio.sleep(0.15)  # InnoDB refreshes its transaction list only after 0.1 s without a read.
+    findings = [finding for finding in await runtime.diagnose() if finding.check == check]
+    return [finding for finding in findings if f" {session} (" in finding.message]
 
 
-async def test_a_forgotten_transaction_is_named_and_how_to_end_it(
+async def test_reports_an_idle_transaction_with_a_working_remedy(
     any_url: str, engine: AsyncEngine, make_runtime: MakeRuntime
 ) -> None:
-    own = "pg_backend_pid()" if engine.dialect.name == "postgresql" else "connection_id()"
-    query = text(f"SELECT {own}, count(*) FROM actorjobs_runs WHERE payload = 'canary'")
+    session_id_sql = "pg_backend_pid()" if engine.dialect.name == "postgresql" else "connection_id()"
+    query = text(f"SELECT {session_id_sql}, count(*) FROM actorjobs_runs WHERE payload = 'canary'")
     async with make_runtime(nothing, store=any_url).client() as runtime, engine.connect() as forgotten:
         session = (await forgotten.execute(query)).one()[0]
 
         async def is_idle() -> bool:
-            return any("idle in transaction), open for " in one.message for one in await told_of(runtime, session))
+            return any(
+                "idle in transaction), open for " in finding.message
+                for finding in await session_findings(runtime, session)
+            )
 
         async def is_gone() -> bool:
-            return not await told_of(runtime, session)
+            return not await session_findings(runtime, session)
 
         try:
             await becomes(is_idle)
-            [finding] = await told_of(runtime, session)
+            [finding] = await session_findings(runtime, session)
             assert (finding.level, "canary" in str(finding)) == ("warning", False)
             async with engine.connect() as other:
                 await other.execute(text(finding.advice.partition(": ")[2]))
             await becomes(is_gone)
         finally:
-            await forgotten.invalidate()  # its end would fail, and hide what went wrong
+            await forgotten.invalidate()  # A rollback would fail and mask the original error.
 
 
-async def test_a_session_that_holds_locks_is_named(
+async def test_reports_a_session_that_holds_locks(
     any_url: str, engine: AsyncEngine, make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(diagnostics, "LOCKED_SECONDS", 0)
-    own = "pg_backend_pid()" if engine.dialect.name == "postgresql" else "connection_id()"
+    session_id_sql = "pg_backend_pid()" if engine.dialect.name == "postgresql" else "connection_id()"
     async with make_runtime(nothing, store=any_url).client() as runtime:
         run = await nothing.dispatch()
         await runtime.store.schedules.put(aj.Schedule("hourly", job=nothing, every=3600))
         async with engine.begin() as frozen:
-            session = (await frozen.execute(text(f"SELECT {own}, count(*) FROM actorjobs_schedules"))).one()[0]
-            assert not await told_of(runtime, session, "locks")
+            session = (await frozen.execute(text(f"SELECT {session_id_sql}, count(*) FROM actorjobs_schedules"))).one()[
+                0
+            ]
+            assert not await session_findings(runtime, session, "locks")
             await frozen.execute(text("SELECT 1 FROM actorjobs_schedules FOR UPDATE"))
-            await becomes(lambda: told_of(runtime, session, "locks"))
+            await becomes(lambda: session_findings(runtime, session, "locks"))
         async with engine.begin() as frozen:
-            session = (await frozen.execute(text(f"SELECT {own} FROM actorjobs_runs FOR UPDATE"))).one()[0]
+            session = (await frozen.execute(text(f"SELECT {session_id_sql} FROM actorjobs_runs FOR UPDATE"))).one()[0]
             waiting = asyncio.create_task(answered(lambda: runtime.runs.cancel(run.id)))
-            await becomes(lambda: told_of(runtime, session, "locks"))
+            await becomes(lambda: session_findings(runtime, session, "locks"))
         await waiting
 
 
-async def test_a_fleet_that_may_open_more_connections_than_the_server_takes(
+async def test_warns_if_workers_need_more_connections_than_the_server_allows(
     any_url: str, make_runtime: MakeRuntime
 ) -> None:
     async with make_runtime(nothing, store=f"{any_url}?pool_size=1000") as runtime:
 
-        async def is_told() -> bool:
-            [finding] = [one for one in await runtime.diagnose() if one.check == "connections"]
-            return finding.level == "warning" and finding.message.endswith(
-                "the living workers need 333 when they are busy"
-            )
+        async def is_reported() -> bool:
+            [finding] = [finding for finding in await runtime.diagnose() if finding.check == "connections"]
+            return finding.level == "warning" and finding.message.endswith("active workers need 333 at full load")
 
-        await becomes(is_told)
+        await becomes(is_reported)
 
 
-async def test_a_user_who_may_not_see_the_sessions_of_others_hears_nothing_of_them(
+async def test_unprivileged_user_gets_no_findings_about_other_sessions(
     any_url: str, engine: AsyncEngine, make_runtime: MakeRuntime
 ) -> None:
-    name, address = f"aj{os.urandom(6).hex()}", make_url(any_url)
+    name = f"aj{os.urandom(6).hex()}"
+    url = make_url(any_url)
     if engine.dialect.name == "postgresql":
-        own, user, tables = "pg_backend_pid()", name, "ALL TABLES IN SCHEMA public"
-        made, gone = f"CREATE ROLE {name} LOGIN PASSWORD 'a-password'", (f"DROP OWNED BY {name}", f"DROP ROLE {name}")
+        session_id_sql = "pg_backend_pid()"
+        user = name
+        tables = "ALL TABLES IN SCHEMA public"
+        create = f"CREATE ROLE {name} LOGIN PASSWORD 'a-password'"
+        cleanup = (f"DROP OWNED BY {name}", f"DROP ROLE {name}")
     else:
-        own, user, tables = "connection_id()", f"{name}@'%'", f"{address.database}.*"
-        made, gone = f"CREATE USER {user} IDENTIFIED BY 'a-password'", (f"DROP USER {user}",)
+        session_id_sql = "connection_id()"
+        user = f"{name}@'%'"
+        tables = f"{url.database}.*"
+        create = f"CREATE USER {user} IDENTIFIED BY 'a-password'"
+        cleanup = (f"DROP USER {user}",)
     async with engine.begin() as admin:
-        await admin.execute(text(made))
+        await admin.execute(text(create))
         await admin.execute(text(f"GRANT SELECT ON {tables} TO {user}"))
-    restricted = address.set(username=name, password="a-password").render_as_string(hide_password=False)
+    restricted = url.set(username=name, password="a-password").render_as_string(hide_password=False)
     try:
         async with (
             make_runtime(nothing, store=any_url).client() as runtime,
             make_runtime(nothing, store=restricted).client() as reader,
             engine.connect() as forgotten,
         ):
-            session = (await forgotten.execute(text(f"SELECT {own}, count(*) FROM actorjobs_runs"))).one()[0]
-            await becomes(lambda: told_of(runtime, session))
+            session = (await forgotten.execute(text(f"SELECT {session_id_sql}, count(*) FROM actorjobs_runs"))).one()[0]
+            await becomes(lambda: session_findings(runtime, session))
             findings = await reader.diagnose()
-            assert not [one for one in findings if one.check in ("old transaction", "server")]
-            assert [one.check for one in findings].count("connections") == 1
+            assert not [finding for finding in findings if finding.check in ("old transaction", "server")]
+            assert [finding.check for finding in findings].count("connections") == 1
     finally:
         async with engine.begin() as admin:
-            for statement in gone:
+            for statement in cleanup:
                 await admin.execute(text(statement))
 
 
@@ -143,10 +153,11 @@ async def test_stale_sequences_are_reported_with_a_working_repair(postgres_url: 
                     await connection.execute(text(statement))
 
         async def findings() -> list[doctor.Finding]:
-            return [one for one in await runtime.diagnose() if one.check == "sequences"]
+            return [finding for finding in await runtime.diagnose() if finding.check == "sequences"]
 
         reset = "SELECT setval(oid, 1, false) FROM pg_class WHERE relkind = 'S'"
-        first, second = await nothing.dispatch(), await nothing.dispatch()
+        first = await nothing.dispatch()
+        second = await nothing.dispatch()
         await execute(reset)
         await runtime.runs.cancel(first.id)
         assert await findings() == []

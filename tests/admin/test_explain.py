@@ -1,4 +1,4 @@
-"""Why a run is not running: every reason, from facts made up for it."""
+"""Tests for every reason that `explain` can give, using synthetic snapshots."""
 
 from __future__ import annotations
 
@@ -32,29 +32,29 @@ def ago(seconds: float) -> datetime:
     return NOW - timedelta(seconds=seconds)
 
 
-def worker(name: str = "w1", *, beat: float = 2.0, is_dead: bool = False, **metadata: Any) -> WorkerInfo:
-    given: dict[str, Any] = {"jobs": {"mail:send": 1}, "queues": {"mail": 10}} | metadata
+def worker(name: str = "w1", *, heartbeat: float = 2.0, is_dead: bool = False, **metadata: Any) -> WorkerInfo:
+    fields: dict[str, Any] = {"jobs": {"mail:send": 1}, "queues": {"mail": 10}} | metadata
     return WorkerInfo(
         id=name,
         host="h",
         boot_id="b",
         pid=1,
-        last_heartbeat_at=ago(beat),
+        last_heartbeat_at=ago(heartbeat),
         is_dead=is_dead,
-        metadata=WorkerMetadata(**given),
+        metadata=WorkerMetadata(**fields),
     )
 
 
-def judged(run: Run, *workers: WorkerInfo, ahead: int = 0, **queue: Any) -> tuple[str, str]:
+def explain_run(run: Run, *workers: WorkerInfo, ahead: int = 0, **queue: Any) -> tuple[str, str]:
     mail = QueueInfo(name="mail", **queue)
-    known = RunSnapshot(now=NOW, workers=workers, queues={"mail": mail}, ahead=ahead)
-    found = explain(run, known)
-    assert found.status == get_status(run, known)
-    assert all(reason[0].isupper() or reason[0].isdigit() or reason[0] in "`a" for reason in found.reasons)
-    return found.status, "\n".join(found.reasons)
+    snapshot = RunSnapshot(now=NOW, workers=workers, queues={"mail": mail}, ahead=ahead)
+    explanation = explain(run, snapshot)
+    assert explanation.status == get_status(run, snapshot)
+    assert all(reason[0].isupper() or reason[0].isdigit() or reason[0] in "`a" for reason in explanation.reasons)
+    return explanation.status, "\n".join(explanation.reasons)
 
 
-async def test_a_silent_worker_does_not_count_as_living(stores: Stores, sqlite_url: str) -> None:
+async def test_unresponsive_worker_is_not_active(stores: Stores, sqlite_url: str) -> None:
     clock = VirtualClock(NOW)
     store = await stores.opened(sqlite_url, clock=clock)
     await store.workers.register(worker())
@@ -67,7 +67,7 @@ async def test_a_silent_worker_does_not_count_as_living(stores: Stores, sqlite_u
     assert statuses == ["queued", "no worker"]
 
 
-async def test_a_run_that_tells_its_progress_does_not_hang(stores: Stores, sqlite_url: str) -> None:
+async def test_run_that_reports_progress_is_not_stuck(stores: Stores, sqlite_url: str) -> None:
     clock = VirtualClock(NOW)
     store = await stores.opened(sqlite_url, clock=clock)
     await store.workers.register(worker())
@@ -76,122 +76,136 @@ async def test_a_run_that_tells_its_progress_does_not_hang(stores: Stores, sqlit
     [claim] = await take(store, "w1", limit=1)
     assert claim.run_id == running
 
-    async def may_hang() -> bool:
+    async def may_be_stuck() -> bool:
         assert await store.workers.heartbeat("w1") is not None
-        [late] = [one for one in await diagnose(store, {}) if "are due for" in one.message]
-        return "may hang" in late.advice
+        [late] = [finding for finding in await diagnose(store, {}) if "have been due for" in finding.message]
+        return "may be stuck" in late.advice
 
     await clock.advance(seconds=120)
-    assert await may_hang()
+    assert await may_be_stuck()
     assert await noted(store, claim.fence, "progress", '{"fraction":0.5}')
-    assert not await may_hang()
+    assert not await may_be_stuck()
     await clock.advance(seconds=120)
-    assert await may_hang()
+    assert await may_be_stuck()
 
 
-async def test_facts_about_many_runs_cost_as_much_as_about_one(stores: Stores, sqlite_url: str) -> None:
+async def test_snapshot_query_count_is_independent_of_run_count(stores: Stores, sqlite_url: str) -> None:
     store = await stores.opened(sqlite_url)
     await store.limits.set("tenant=acme", lambda _: Rule(concurrency=0))
     for run_id in await accepted(store, *(envelope(queue=f"queue-{n}") for n in range(5))):
         await write_limit(store, run_id, "tenant=acme")
     runs = (await store.runs.list(EVERYTHING, limit=100, cursor=None)).runs
-    asked: list[int] = []
-    for some in (runs[:1], runs):
-        with statements() as found:
-            assert (await load_snapshot(store, some)).exhausted_limits(some[-1])
-        asked.append(len(found))
-    assert asked == [7, 7]
+    query_counts: list[int] = []
+    for subset in (runs[:1], runs):
+        with statements() as executed:
+            assert (await load_snapshot(store, subset)).exhausted_limits(subset[-1])
+        query_counts.append(len(executed))
+    assert query_counts == [7, 7]
 
 
 @pytest.mark.parametrize(
-    ("changes", "queue", "workers", "status", "says"),
+    ("changes", "queue", "workers", "status", "expected"),
     [
-        ({}, {}, [], "no worker", "No living worker serves queue mail; 0 workers live"),
-        ({}, {}, [worker(is_dead=True)], "no worker", "0 workers live"),
-        ({}, {}, [worker(queues={"other": 1})], "no worker", "1 worker live"),
+        ({}, {}, [], "no worker", "No active worker is consuming queue mail (0 active workers in total)"),
+        ({}, {}, [worker(is_dead=True)], "no worker", "0 active workers in total"),
+        ({}, {}, [worker(queues={"other": 1})], "no worker", "1 active worker in total"),
         ({"available_at": ago(-90)}, {}, [worker()], "not due", "due in 1 min"),
-        ({"available_at": ago(-7200), "state": RunState.RETRYING, "failures": 2}, {}, [], "not due", "2 h after 2 f"),
-        ({"expires_at": ago(5)}, {}, [worker()], "expired", "had to start before 2026-05-01 11:59:55 UTC"),
+        (
+            {"available_at": ago(-7200), "state": RunState.RETRYING, "failures": 2},
+            {},
+            [],
+            "not due",
+            "It has failed 2 times. The next attempt is due in 2 h, at",
+        ),
+        ({"expires_at": ago(5)}, {}, [worker()], "expired", "did not start by 2026-05-01 11:59:55 UTC"),
         ({"expires_at": ago(-5)}, {}, [worker()], "queued", "expires in 5.0 s"),
         ({"expires_at": ago(-5)}, {}, [], "no worker", "expires in 5.0 s"),
         ({}, {"is_paused": True, "reason": "db down"}, [worker()], "paused", "is paused: db down"),
-        ({}, {"is_paused": True}, [], "paused", "no reason was given"),
-        ({}, {}, [worker(jobs={"other": 1})], "unknown job", "No worker of queue mail knows the job mail:send"),
+        ({}, {"is_paused": True}, [], "paused", "no reason given"),
+        ({}, {}, [worker(jobs={"other": 1})], "unknown job", "No worker on queue mail has the job mail:send"),
         (
             {"version": 3},
             {},
             [worker(), worker("w2", jobs={"mail:send": 2})],
             "newer version",
-            "know mail:send in 1, 2",
+            "have version 1 or 2 of mail:send",
         ),
         (
             {},
             {},
             [worker(unavailable_queues={"mail": "actor fails"})],
             "unavailable",
-            "held by every worker that could take it: actor fails",
+            "unavailable on every eligible worker: actor fails",
         ),
         ({}, {}, [worker(unavailable_queues={"mail": "x"}), worker("w2")], "queued", "0 of 20 slots"),
-        ({}, {}, [worker(unavailable_queues={"mail": "x"}), worker("w2", jobs={})], "unavailable", "could take it: x"),
+        (
+            {},
+            {},
+            [worker(unavailable_queues={"mail": "x"}), worker("w2", jobs={})],
+            "unavailable",
+            "every eligible worker: x",
+        ),
         (
             {},
             {},
             [worker(jobs={}, startup_errors={"job mail:send": "no module"})],
             "unavailable",
-            "perform mail:send: no module",
+            "can run mail:send: no module",
         ),
         ({"lost_attempts": 3}, {}, [worker()], "poison candidate", "lost 3 times in a row"),
-        ({}, {"running": 10}, [worker()], "busy", "All 10 slots of queue mail on 1 living worker are taken."),
+        ({}, {"running": 10}, [worker()], "busy", "Queue mail is using 10 of 10 slots on 1 active worker."),
         ({}, {"running": 3}, [worker()], "queued", "3 of 10 slots"),
     ],
 )
-def test_why_a_run_waits(run: Run, changes: Any, queue: Any, workers: list[WorkerInfo], status: str, says: str) -> None:
-    found, reasons = judged(replace(run, **changes), *workers, **queue)
-    assert (found, says in reasons) == (status, True), (found, reasons)
+def test_explains_a_waiting_run(
+    run: Run, changes: Any, queue: Any, workers: list[WorkerInfo], status: str, expected: str
+) -> None:
+    actual, reasons = explain_run(replace(run, **changes), *workers, **queue)
+    assert (actual, expected in reasons) == (status, True), (actual, reasons)
 
 
-def test_all_reasons_are_told_the_first_one_first(run: Run) -> None:
-    status, reasons = judged(replace(run, available_at=ago(-9)), is_paused=True)
+def test_lists_all_reasons_in_order(run: Run) -> None:
+    status, reasons = explain_run(replace(run, available_at=ago(-9)), is_paused=True)
     assert status == "not due"
     assert [line.split()[0] for line in reasons.splitlines()] == ["It", "Queue", "No"]
 
 
-def test_the_place_in_line(run: Run) -> None:
-    assert "7 due runs of its queue go first" in judged(run, worker(), running=10, ahead=7)[1]
-    assert f"At least {MAX_RUNS_AHEAD} due runs" in judged(run, worker(), running=10, ahead=MAX_RUNS_AHEAD)[1]
-    assert judged(run, worker(), running=5, ahead=5)[0] == "queued"
-    assert judged(run, worker(), running=10, ahead=0)[0] == "busy"
+def test_reports_the_position_in_the_queue(run: Run) -> None:
+    assert "7 due runs will start first" in explain_run(run, worker(), running=10, ahead=7)[1]
+    assert f"At least {MAX_RUNS_AHEAD} due runs" in explain_run(run, worker(), running=10, ahead=MAX_RUNS_AHEAD)[1]
+    assert explain_run(run, worker(), running=5, ahead=5)[0] == "queued"
+    assert explain_run(run, worker(), running=10, ahead=0)[0] == "busy"
 
 
 @pytest.mark.parametrize(
-    ("changes", "workers", "status", "says"),
+    ("changes", "workers", "status", "expected"),
     [
-        ({}, [worker()], "running", "running for 30 s, in attempt 1, on worker w1"),
+        ({}, [worker()], "running", "running for 30 s (attempt 1) on worker w1"),
         ({}, [worker()], "running", "renewed the lease 2.0 s ago"),
         ({}, [worker(heartbeat=21)], "running", "not renewed the lease for 21 s"),
-        ({"cancel_requested_at": ago(4)}, [worker()], "canceling", "asked to end 4.0 s ago"),
-        ({}, [worker(is_dead=True)], "lost", "which has died or is silent"),
-        ({}, [worker(is_dead=True), worker("w2")], "lost", "1 living worker will take it back"),
+        ({"cancel_requested_at": ago(4)}, [worker()], "canceling", "Cancellation was requested 4.0 s ago"),
+        ({}, [worker(is_dead=True)], "lost", "which has died or is not responding"),
+        ({}, [worker(is_dead=True), worker("w2")], "lost", "rescued within seconds (1 active worker)"),
         ({}, [], "lost", "doctor --repair"),
     ],
 )
-def test_where_a_run_runs(run: Run, changes: Any, workers: list[WorkerInfo], status: str, says: str) -> None:
+def test_explains_a_running_run(run: Run, changes: Any, workers: list[WorkerInfo], status: str, expected: str) -> None:
     running = replace(
         run, **{"state": RunState.RUNNING, "attempt": 1, "claimed_at": ago(30), "claimed_by": "w1"} | changes
     )
-    found, reasons = judged(running, *workers)
-    assert (found, says in reasons) == (status, True), (found, reasons)
+    actual, reasons = explain_run(running, *workers)
+    assert (actual, expected in reasons) == (status, True), (actual, reasons)
 
 
 @pytest.mark.parametrize(
-    ("state", "changes", "says"),
+    ("state", "changes", "expected"),
     [
-        (RunState.SUCCEEDED, {"completed_at": ago(1)}, "It succeeded at 2026-05-01 11:59:59 UTC, after 2 attempts."),
-        (RunState.DEAD_LETTERED, {"reason": "exhausted", "max_attempts": 2}, "it has failed 2 times"),
+        (RunState.SUCCEEDED, {"completed_at": ago(1)}, "Succeeded at 2026-05-01 11:59:59 UTC after 2 attempts."),
+        (RunState.DEAD_LETTERED, {"reason": "exhausted", "max_attempts": 2}, "it failed 2 times"),
         (
             RunState.DEAD_LETTERED,
             {"reason": "exhausted", "max_attempts": 1, "failures": 1, "errors": (ErrorInfo(name="E", message=""),) * 2},
-            "it has failed 1 time since its last step",
+            "it failed once since its last step",
         ),
         (RunState.DEAD_LETTERED, {"reason": "poison"}, "its worker died"),
         (
@@ -200,29 +214,29 @@ def test_where_a_run_runs(run: Run, changes: Any, workers: list[WorkerInfo], sta
             "E in attempt 2: no",
         ),
         (RunState.CANCELED, {"reason": "wrong file"}, "Reason: wrong file"),
-        (RunState.EXPIRED, {"expires_at": ago(9)}, "had to start before 2026-05-01 11:59:51 UTC"),
+        (RunState.EXPIRED, {"expires_at": ago(9)}, "had not started by 2026-05-01 11:59:51 UTC"),
     ],
 )
-def test_how_a_run_ended(run: Run, state: RunState, changes: Any, says: str) -> None:
-    status, reasons = judged(replace(run, state=state, attempt=2, **changes))
-    assert (status, says in reasons) == (state.value, True), reasons
+def test_explains_a_finished_run(run: Run, state: RunState, changes: Any, expected: str) -> None:
+    status, reasons = explain_run(replace(run, state=state, attempt=2, **changes))
+    assert (status, expected in reasons) == (state.value, True), reasons
     assert ("runs retry" in reasons) == (state is not RunState.SUCCEEDED)
 
 
-async def test_no_start_is_promised_while_a_limit_is_paused(run: Run) -> None:
+async def test_gives_no_start_estimate_while_a_limit_is_paused(run: Run) -> None:
     rule = Rule(concurrency=1, is_paused=True)
     tenant = LimitUsage(
         key="tenant=acme", rule=rule, is_full=True, available_at=None, running=0, waiting=1, is_set=True
     )
-    known = RunSnapshot(now=NOW, workers=[worker()], limits={tenant.key: tenant}, typical=3.0)
-    reasons = explain(replace(run, limits=(tenant.key,)), known).reasons
-    assert "tenant=acme is paused by an operator." in reasons
+    snapshot = RunSnapshot(now=NOW, workers=[worker()], limits={tenant.key: tenant}, median_duration=3.0)
+    reasons = explain(replace(run, limits=(tenant.key,)), snapshot).reasons
+    assert "tenant=acme was paused by an operator." in reasons
     assert not any("should start" in reason for reason in reasons)
 
 
-def test_of_a_replaced_run_the_new_one_is_named(run: Run) -> None:
+def test_replayed_run_names_its_replacement(run: Run) -> None:
     dead = replace(run, state=RunState.DEAD_LETTERED)
-    assert "runs retry" in judged(dead)[1]
-    told = judged(replace(dead, replayed_as="another"))[1]
-    assert "Run another has taken over its work" in told
-    assert "runs retry" not in told
+    assert "runs retry" in explain_run(dead)[1]
+    reasons = explain_run(replace(dead, replayed_as="another"))[1]
+    assert "superseded by run another" in reasons
+    assert "runs retry" not in reasons

@@ -1,4 +1,4 @@
-"""Overdue schedules in `doctor` and in the metrics."""
+"""Tests for overdue schedules in `doctor` and in metrics."""
 
 from __future__ import annotations
 
@@ -15,14 +15,16 @@ from tests.telemetry.support.measured import Measured
 async def report() -> None: ...
 
 
-async def test_doctor_names_only_overdue_schedules(every_url: str, make_runtime: MakeRuntime) -> None:
+async def test_doctor_reports_only_overdue_schedules(every_url: str, make_runtime: MakeRuntime) -> None:
     async with make_runtime(report, store=every_url).client() as runtime:
-        store, now = runtime.store, await runtime.store.now()
-        past, future = now - timedelta(minutes=7), now + timedelta(hours=1)
+        store = runtime.store
+        now = await runtime.store.now()
+        past = now - timedelta(minutes=7)
+        future = now + timedelta(hours=1)
         for name, due_at in {"late": past, "held": future, "paused": None}.items():
             await runtime.schedules.put(aj.Schedule(name, job=report, every=3600))
             await write_schedule(store, name, next_at=past, due_at=due_at)
-        [finding] = [one for one in await runtime.diagnose() if one.check == "schedules"]
+        [finding] = [finding for finding in await runtime.diagnose() if finding.check == "schedules"]
         assert finding.level == "error"
         assert finding.message.startswith("late is overdue by ")
 
@@ -30,7 +32,7 @@ async def test_doctor_names_only_overdue_schedules(every_url: str, make_runtime:
         assert {*await store.schedules.overdue()} == {"late", "held"}
 
 
-async def test_a_worker_reports_a_schedule_of_another_application(make_runtime: MakeRuntime) -> None:
+async def test_worker_reports_an_overdue_schedule_of_another_application(make_runtime: MakeRuntime) -> None:
     measured = Measured()
     async with make_runtime(meter_provider=measured.provider).client() as runtime:
         await runtime.store.schedules.declare(build_declaration([aj.Schedule("late", job=report, every=3600)]))

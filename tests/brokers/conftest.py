@@ -14,24 +14,24 @@ from tests.brokers.topologies import forget  # noqa: E402
 
 @pytest.fixture
 async def namespace(rabbitmq_server: str) -> AsyncGenerator[str]:
-    """A namespace of the test's own on the shared server; nothing is left of it."""
+    """Yield a unique namespace on the shared server, and delete it afterwards."""
     name = f"brokers-{uuid4().hex[:12]}"
     yield name
     await forget(rabbitmq_server, name)
 
 
 @pytest.fixture
-async def link(rabbitmq_server: str) -> AsyncGenerator[Connection]:
-    """A connection past the product."""
-    async with connect_first(parse_broker_url(rabbitmq_server), name="test:link") as link:
-        yield link
+async def connection(rabbitmq_server: str) -> AsyncGenerator[Connection]:
+    """Yield a connection that is independent of any runtime."""
+    async with connect_first(parse_broker_url(rabbitmq_server), name="test:connection") as connection:
+        yield connection
 
 
 @pytest.fixture
-async def topology(link: Connection, namespace: str) -> Topology:
-    """What one queue `work` needs, declared."""
+async def topology(connection: Connection, namespace: str) -> Topology:
+    """Declare the topology for a single queue named `work`."""
     topology = Topology(namespace)
     declarer = Declarer(topology)
-    await declarer.ladder(link)
-    await declarer.queue(link, "work")
+    await declarer.ladder(connection)
+    await declarer.queue(connection, "work")
     return topology

@@ -1,4 +1,4 @@
-"""Jobs for workers on the shared server, and a way past the runtime to its notifier."""
+"""Jobs and helpers for tests that run workers on RabbitMQ."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from actorjobs._brokers.rabbitmq import RabbitNotifier
 
 
 @dataclass
-class Limiter:
-    """Handlers wait in front of it."""
+class Latch:
+    """Application state that blocks handlers until the test opens it."""
 
     started: list[str] = field(default_factory=list[str])
     is_open: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 @aj.job("brokers:wait", queue="work")
-async def wait(ctx: aj.JobContext[Limiter]) -> str:
-    """Begin, and wait until the gate is open."""
+async def wait(ctx: aj.JobContext[Latch]) -> str:
+    """Record the start, then wait until the latch opens."""
     ctx.app.started.append(ctx.run_id)
     await ctx.app.is_open.wait()
     return "done"
@@ -40,5 +40,5 @@ def notifier_of(runtime: aj.Runtime) -> RabbitNotifier:
 
 
 def is_listening(runtime: aj.Runtime) -> bool:
-    """Whether it consumes from its queues in RabbitMQ."""
+    """Return whether the runtime is consuming from its RabbitMQ queues."""
     return "broker consume" not in runtime.health

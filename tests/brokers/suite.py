@@ -1,11 +1,11 @@
-"""The conformance suite of brokers: whatever delivers, on whatever store, a run gets the same treatment.
+"""The broker conformance suite, which every broker and store pair must pass.
 
     class TestMyPair(BrokerSuite):
         @pytest.fixture
         def pair(self, my_store_url, my_broker_url) -> Pair:
             return Pair(store=my_store_url, broker=my_broker_url)
 
-Everything goes through `Runtime`, in real time. Needs pytest and pytest-asyncio.
+The tests use only `Runtime` and run in real time. They require pytest and pytest-asyncio.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ SOON = 0.3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pair:
-    """A store and the broker that delivers from it."""
+    """A store and the broker to test with it."""
 
     store: str
     broker: str
@@ -44,49 +44,49 @@ class Pair:
 
 
 class Work(BaseModel):
-    """What a handler of the suite is to do."""
+    """Instructions for the suite's handler."""
 
     fail: int = 0
     snooze: int = 0
-    last: float = 0.0
+    duration: float = 0.0
     hangs: bool = False
-    """The first attempt does, until it is ended."""
+    """Whether the first attempt blocks until it is canceled."""
 
 
 @dataclass
 class Seen:
-    """What handlers were seen to do, past the runtime."""
+    """Handler activity, recorded independently of the runtime."""
 
     starts: dict[str, list[datetime]] = field(default_factory=lambda: defaultdict(list))
-    at_once: int = 0
-    most_at_once: int = 0
+    running: int = 0
+    max_running: int = 0
 
 
 @job("suite:work", queue="work", retry=Retry(attempts=3, backoff=Fixed(0.4)))
 async def work(payload: Work, ctx: JobContext[Seen]) -> str:
-    """Do as the payload says, and be seen."""
+    """Record the attempt and follow the payload's instructions."""
     seen = ctx.app
     seen.starts[ctx.run_id].append(datetime.now(UTC))
-    seen.at_once += 1
-    seen.most_at_once = max(seen.most_at_once, seen.at_once)
+    seen.running += 1
+    seen.max_running = max(seen.max_running, seen.running)
     try:
-        if payload.last:
-            await asyncio.sleep(payload.last)
+        if payload.duration:
+            await asyncio.sleep(payload.duration)
         if payload.hangs and ctx.attempt == 1:
             await asyncio.Event().wait()
         if ctx.attempt <= payload.snooze:
             raise Snooze(0.3)
         if ctx.failures < payload.fail:
-            raise RuntimeError("as asked")
+            raise RuntimeError("Simulated failure.")
     finally:
-        seen.at_once -= 1
+        seen.running -= 1
     return f"attempt {ctx.attempt}"
 
 
 @job("suite:newer", queue="work")
 async def newer(payload: Work, ctx: JobContext[Seen]) -> str:
-    """A job that older workers do not know."""
-    return "known now"
+    """Stand in for a job that older workers do not have."""
+    return "registered"
 
 
 Open = Callable[..., Awaitable[Runtime]]
@@ -95,7 +95,7 @@ Open = Callable[..., Awaitable[Runtime]]
 @asynccontextmanager
 async def busy_worker(serve: Open, client: Runtime, seen: Seen) -> AsyncGenerator[None]:
     """Start a worker whose only slot is occupied until the block ends."""
-    await serve(at_once=1)
+    await serve(concurrency=1)
     blocker = await client.dispatch(work, Work(hangs=True))
     await until(lambda: blocker.id in seen.starts)
     yield
@@ -103,14 +103,14 @@ async def busy_worker(serve: Open, client: Runtime, seen: Seen) -> AsyncGenerato
 
 
 class BrokerSuite:
-    """Everything that a broker must do, whatever the store."""
+    """The behavior that a broker must provide on every store."""
 
     pytestmark = pytest.mark.asyncio
     JOBS: ClassVar[list[Any]] = [work]
 
     @pytest.fixture
     def pair(self) -> Pair:
-        raise NotImplementedError("a subclass says which store and broker")
+        raise NotImplementedError("Subclasses must provide the store and the broker.")
 
     @pytest.fixture
     def seen(self) -> Seen:
@@ -118,11 +118,11 @@ class BrokerSuite:
 
     @pytest_asyncio.fixture
     async def serve(self, pair: Pair, seen: Seen) -> AsyncGenerator[Open]:
-        """Opens a runtime with pools: a worker, as far as the others can tell."""
+        """Yield a function that opens a runtime with pools, which acts as a worker."""
         async with AsyncExitStack() as stack:
 
-            async def serve(*, jobs: list[Any] | None = None, at_once: int = 10, grace: float = 5.0) -> Runtime:
-                queues: dict[str, int | Queue] = {"work": at_once, "b": 5, "a.b": 5}
+            async def serve(*, jobs: list[Any] | None = None, concurrency: int = 10, grace: float = 5.0) -> Runtime:
+                queues: dict[str, int | Queue] = {"work": concurrency, "b": 5, "a.b": 5}
                 runtime = Runtime(
                     store=pair.store,
                     broker=pair.broker,
@@ -140,7 +140,7 @@ class BrokerSuite:
 
     @pytest_asyncio.fixture
     async def client(self, pair: Pair) -> AsyncGenerator[Runtime]:
-        """A process that only dispatches and manages."""
+        """Yield a client runtime, which performs no runs."""
         runtime = Runtime(
             store=pair.store,
             broker=pair.broker,
@@ -152,7 +152,7 @@ class BrokerSuite:
             yield runtime
 
     @pytest.mark.core
-    async def test_what_another_process_dispatches_is_performed_once(
+    async def test_run_dispatched_by_another_process_is_performed_once(
         self, serve: Open, client: Runtime, seen: Seen
     ) -> None:
         await serve()
@@ -162,18 +162,18 @@ class BrokerSuite:
         assert {await handle.result(timeout=60) for handle in handles} == {"attempt 1"}
         assert Counter(len(times) for times in seen.starts.values()) == {1: 200}
 
-    async def test_no_more_at_once_than_the_queue_allows(self, serve: Open, client: Runtime, seen: Seen) -> None:
-        await serve(at_once=3)
+    async def test_queue_concurrency_is_not_exceeded(self, serve: Open, client: Runtime, seen: Seen) -> None:
+        await serve(concurrency=3)
         hanging = [await client.dispatch(work, Work(hangs=True)) for _ in range(3)]
-        await until(lambda: seen.at_once == 3)
-        handles = [await client.dispatch(work, Work(last=0.05)) for _ in range(30)]
-        for one in hanging:
-            await one.cancel()
+        await until(lambda: seen.running == 3)
+        handles = [await client.dispatch(work, Work(duration=0.05)) for _ in range(30)]
+        for handle in hanging:
+            await handle.cancel()
         for handle in handles:
             await handle.result(timeout=60)
-        assert seen.most_at_once == 3
+        assert seen.max_running == 3
 
-    async def test_a_dispatch_is_noticed_without_polling(self, serve: Open, client: Runtime, seen: Seen) -> None:
+    async def test_dispatch_is_noticed_without_polling(self, serve: Open, client: Runtime, seen: Seen) -> None:
         worker = await serve()
         await (await client.dispatch(work, Work())).result(timeout=60)
         worker.broker._poll_seconds = math.inf
@@ -181,23 +181,23 @@ class BrokerSuite:
             await (await client.dispatch(work, Work())).result(timeout=60)
 
     @pytest.mark.core
-    async def test_failures_are_retried_and_never_early(self, serve: Open, client: Runtime, seen: Seen) -> None:
+    async def test_failures_are_retried_no_earlier_than_their_backoff(
+        self, serve: Open, client: Runtime, seen: Seen
+    ) -> None:
         await serve()
         handle = await client.dispatch(work, Work(fail=2))
-        lost = await client.dispatch(work, Work(fail=9))
+        doomed = await client.dispatch(work, Work(fail=9))
         assert await handle.result(timeout=60) == "attempt 3"
         attempts = await client.runs.attempts(handle.id)
-        assert [one.outcome for one in attempts] == [Outcome.FAILED, Outcome.FAILED, Outcome.SUCCEEDED]
+        assert [attempt.outcome for attempt in attempts] == [Outcome.FAILED, Outcome.FAILED, Outcome.SUCCEEDED]
         for before, after in pairwise(attempts):
             assert before.ended_at is not None
             assert after.started_at is not None
             waited = (after.started_at - before.ended_at).total_seconds()
             assert waited >= 0.4
-        assert (await client.runs.wait(lost.id, timeout=60)).state is RunState.DEAD_LETTERED
+        assert (await client.runs.wait(doomed.id, timeout=60)).state is RunState.DEAD_LETTERED
 
-    async def test_delays_are_kept_and_none_waits_behind_another(
-        self, serve: Open, client: Runtime, seen: Seen
-    ) -> None:
+    async def test_short_delays_do_not_wait_behind_a_long_delay(self, serve: Open, client: Runtime, seen: Seen) -> None:
         await serve()
         first_delay = 600
         first = await client.dispatch(work, Work(), delay=first_delay)
@@ -211,7 +211,7 @@ class BrokerSuite:
             assert abs((run.available_at - run.inserted_at).total_seconds() - delay) < 0.001
         assert (await first.run()).state is RunState.SCHEDULED
 
-    async def test_a_moment_may_be_given_and_moved(self, serve: Open, client: Runtime, seen: Seen) -> None:
+    async def test_scheduled_run_can_be_moved_earlier_or_later(self, serve: Open, client: Runtime, seen: Seen) -> None:
         async with busy_worker(serve, client, seen):
             sooner = await client.dispatch(work, Work(), delay=600)
             later = await client.dispatch(work, Work(), run_at=datetime.now(UTC) + timedelta(seconds=SOON))
@@ -223,7 +223,7 @@ class BrokerSuite:
         await client.runs.reschedule(later.id, datetime.now(UTC))
         assert await later.result(timeout=60) == "attempt 1"
 
-    async def test_what_is_canceled_while_it_waits_never_starts(self, serve: Open, client: Runtime, seen: Seen) -> None:
+    async def test_run_canceled_while_waiting_never_starts(self, serve: Open, client: Runtime, seen: Seen) -> None:
         async with busy_worker(serve, client, seen):
             handle = await client.dispatch(work, Work(), delay=SOON)
             assert (await handle.cancel()).state is RunState.CANCELED
@@ -233,17 +233,15 @@ class BrokerSuite:
         await client.runs.retry(handle.id)
         assert await handle.result(timeout=60) == "attempt 1"
 
-    async def test_what_runs_elsewhere_is_canceled(self, serve: Open, client: Runtime, seen: Seen) -> None:
+    async def test_run_on_another_worker_is_canceled(self, serve: Open, client: Runtime, seen: Seen) -> None:
         await serve()
         handle = await client.dispatch(work, Work(hangs=True))
         await until(lambda: handle.id in seen.starts)
-        await handle.cancel(reason="enough")
+        await handle.cancel(reason="no longer needed")
         run = await client.runs.wait(handle.id, timeout=60)
-        assert (run.state, run.reason) == (RunState.CANCELED, "enough")
+        assert (run.state, run.reason) == (RunState.CANCELED, "no longer needed")
 
-    async def test_a_paused_queue_starts_nothing_until_it_is_resumed(
-        self, serve: Open, client: Runtime, seen: Seen
-    ) -> None:
+    async def test_paused_queue_starts_no_runs_until_resumed(self, serve: Open, client: Runtime, seen: Seen) -> None:
         worker = await serve()
         await client.queues.pause("work", reason="maintenance")
         await until(lambda: worker.statistics()["work"].is_paused)
@@ -255,21 +253,21 @@ class BrokerSuite:
         assert [await handle.result(timeout=60) for handle in handles] == ["attempt 1"] * 5
         assert expiring.id not in seen.starts
 
-    async def test_a_queue_is_scaled(self, serve: Open, client: Runtime, seen: Seen) -> None:
-        await serve(at_once=1)
+    async def test_scaling_a_queue_raises_its_concurrency(self, serve: Open, client: Runtime, seen: Seen) -> None:
+        await serve(concurrency=1)
         await client.queues.scale("work", 4)
         handles = [await client.dispatch(work, Work(hangs=True)) for _ in range(5)]
-        await until(lambda: seen.at_once == 4)
+        await until(lambda: seen.running == 4)
         for handle in handles:
             await handle.cancel()
 
-    async def test_a_snooze_uses_no_attempt(self, serve: Open, client: Runtime, seen: Seen) -> None:
+    async def test_snooze_does_not_count_as_a_failure(self, serve: Open, client: Runtime, seen: Seen) -> None:
         await serve()
         handle = await client.dispatch(work, Work(snooze=2))
         assert await handle.result(timeout=60) == "attempt 3"
         assert (await handle.run()).failures == 0
 
-    async def test_what_a_stopping_worker_hands_back_goes_on_elsewhere(
+    async def test_run_released_at_shutdown_continues_on_another_worker(
         self, serve: Open, client: Runtime, seen: Seen
     ) -> None:
         first = await serve(grace=0.0)
@@ -280,14 +278,12 @@ class BrokerSuite:
         assert (run.state, run.failures) == (RunState.QUEUED, 0)
         await serve()
         assert await handle.result(timeout=60) == "attempt 2"
-        assert [one.outcome for one in await client.runs.attempts(handle.id)] == [
+        assert [attempt.outcome for attempt in await client.runs.attempts(handle.id)] == [
             Outcome.INTERRUPTED,
             Outcome.SUCCEEDED,
         ]
 
-    async def test_a_job_that_no_worker_knows_is_kept_for_one_that_does(
-        self, serve: Open, client: Runtime, seen: Seen
-    ) -> None:
+    async def test_unknown_job_waits_for_a_worker_that_has_it(self, serve: Open, client: Runtime, seen: Seen) -> None:
         older = await serve()
         handle = await client.dispatch(newer, Work())
         plain = await client.dispatch(work, Work())
@@ -297,9 +293,9 @@ class BrokerSuite:
         assert run.attempt == 0
         await older.close()
         await serve(jobs=[work, newer])
-        assert await handle.result(timeout=60) == "known now"
+        assert await handle.result(timeout=60) == "registered"
 
-    async def test_names_of_queues_that_end_alike_are_not_mixed_up(
+    async def test_queues_with_the_same_suffix_are_kept_separate(
         self, serve: Open, client: Runtime, seen: Seen
     ) -> None:
         await serve()
@@ -312,32 +308,32 @@ class BrokerSuite:
             await handle.result(timeout=60)
         assert Counter(len(times) for times in seen.starts.values()) == {1: 4}
 
-    async def test_a_key_names_one_run_however_often_it_is_dispatched(
+    async def test_concurrent_dispatches_with_one_idempotency_key_create_one_run(
         self, serve: Open, client: Runtime, seen: Seen
     ) -> None:
         await serve()
         handles = await asyncio.gather(
-            *(client.dispatch(work, Work(), idempotency_key="the one", delay=0.2) for _ in range(20))
+            *(client.dispatch(work, Work(), idempotency_key="order-1", delay=0.2) for _ in range(20))
         )
         assert len({handle.id for handle in handles}) == 1
         assert await handles[0].result(timeout=60) == "attempt 1"
         assert len(seen.starts[handles[0].id]) == 1
 
-    async def test_a_dispatch_in_a_transaction_is_performed_once_that_commits(
+    async def test_transactional_dispatch_is_performed_only_after_commit(
         self, serve: Open, client: Runtime, seen: Seen
     ) -> None:
         await serve()
         async with client.store.engine.connect() as connection:
             await connection.begin()
-            kept = await client.dispatch(work, Work(), tx=connection)
+            committed = await client.dispatch(work, Work(), tx=connection)
             await asyncio.sleep(0.2)
-            assert kept.id not in seen.starts
+            assert committed.id not in seen.starts
             await connection.commit()
             await connection.begin()
-            gone = await client.dispatch(work, Work(), tx=connection)
+            rolled_back = await client.dispatch(work, Work(), tx=connection)
             await connection.rollback()
-        assert await kept.result(timeout=60) == "attempt 1"
-        assert gone.id not in seen.starts
+        assert await committed.result(timeout=60) == "attempt 1"
+        assert rolled_back.id not in seen.starts
 
     async def test_dead_letters_are_retried_and_finished_runs_replayed(
         self, serve: Open, client: Runtime, seen: Seen
@@ -348,11 +344,13 @@ class BrokerSuite:
         assert (await client.runs.wait(dead.id, timeout=60)).state is RunState.DEAD_LETTERED
         await done.result(timeout=60)
         await client.runs.retry(dead.id)
-        again = await client.runs.replay(done.id)
+        replayed = await client.runs.replay(done.id)
         assert await dead.result(timeout=60) == "attempt 4"
-        assert await again.result(timeout=60) == "attempt 1"
+        assert await replayed.result(timeout=60) == "attempt 1"
 
-    async def test_work_waits_for_a_worker(self, serve: Open, client: Runtime, seen: Seen) -> None:
+    async def test_runs_dispatched_before_a_worker_starts_are_performed(
+        self, serve: Open, client: Runtime, seen: Seen
+    ) -> None:
         handles = [await client.dispatch(work, Work()) for _ in range(10)]
         later = await client.dispatch(work, Work(), delay=0.3)
         await asyncio.sleep(0.5)
@@ -360,7 +358,7 @@ class BrokerSuite:
         for handle in [*handles, later]:
             assert await handle.result(timeout=60) == "attempt 1"
 
-    async def test_an_unknown_name_is_dispatched_all_the_same(self, serve: Open, client: Runtime, seen: Seen) -> None:
+    async def test_job_is_dispatched_by_reference(self, serve: Open, client: Runtime, seen: Seen) -> None:
         await serve()
         ref: JobRef[Work, str] = JobRef("suite:work", Work, str, queue="work")
         handle: RunHandle[str] = await client.dispatch(ref, Work())

@@ -1,4 +1,4 @@
-"""The ladder as a calculation: a small machine that binds, routes and waits as the broker would."""
+"""The delay ladder, tested against a model of RabbitMQ's routing."""
 
 from __future__ import annotations
 
@@ -9,73 +9,77 @@ from hypothesis import strategies as st
 from actorjobs._brokers.rabbitmq import Topology
 from actorjobs._brokers.rabbitmq.topology import LEVELS, UNIT_SECONDS, Binding, BrokerQueue, delay_to_units, ttl_ms
 
-LONGEST = (1 << LEVELS) - 1
+MAX_UNITS = (1 << LEVELS) - 1
 
 
 def matches(pattern: str, key: str) -> bool:
-    """Whether a topic exchange passes this key on: `*` is one word, `#` at the end any number of them."""
-    wanted, words = pattern.split("."), key.split(".")
-    if wanted[-1] == "#":
-        wanted.pop()
-        words = words[: len(wanted)] if len(words) >= len(wanted) else []
-    return len(wanted) == len(words) and all(w in ("*", word) for w, word in zip(wanted, words, strict=True))
+    """Match a topic pattern, where `*` is one word and a final `#` is zero or more."""
+    expected = pattern.split(".")
+    words = key.split(".")
+    if expected[-1] == "#":
+        expected.pop()
+        words = words[: len(expected)] if len(words) >= len(expected) else []
+    return len(expected) == len(words) and all(
+        token in ("*", word) for token, word in zip(expected, words, strict=True)
+    )
 
 
 class Ladder:
-    """Where a message goes, and how long that takes."""
+    """A model of where a message is routed and how long it is delayed."""
 
     def __init__(self, *queues: str) -> None:
         self.topology = topology = Topology("test")
-        parts = [*topology.ladder(), *(part for queue in queues for part in topology.queue(queue))]
-        self.bindings = [part for part in parts if isinstance(part, Binding)]
-        self.queues = {part.name: part for part in parts if isinstance(part, BrokerQueue)}
+        resources = [*topology.ladder(), *(resource for queue in queues for resource in topology.queue(queue))]
+        self.bindings = [resource for resource in resources if isinstance(resource, Binding)]
+        self.queues = {resource.name: resource for resource in resources if isinstance(resource, BrokerQueue)}
 
     def send(self, units: int, queue: str) -> tuple[list[str], int]:
-        """Where a notification comes out in the end, and after how many milliseconds."""
-        return self._through(*self.topology.route(queue, units))
+        """Return a notification's destination queues and its delay in milliseconds."""
+        return self._route(*self.topology.route(queue, units))
 
-    def _through(self, exchange: str, key: str) -> tuple[list[str], int]:
-        ends: list[str] = []
+    def _route(self, exchange: str, key: str) -> tuple[list[str], int]:
+        destinations: list[str] = []
         milliseconds = 0
-        for binding in self._from(exchange, key):
+        for binding in self._matching_bindings(exchange, key):
             if not binding.targets_queue:
-                found, waited = self._through(binding.target, key)
+                reached, waited = self._route(binding.target, key)
             elif "x-message-ttl" in self.queues[binding.target].arguments:
                 arguments = self.queues[binding.target].arguments
-                found, waited = self._through(arguments["x-dead-letter-exchange"], key)
+                reached, waited = self._route(arguments["x-dead-letter-exchange"], key)
                 waited += arguments["x-message-ttl"]
             else:
-                found, waited = [binding.target], 0
-            ends += found
+                reached = [binding.target]
+                waited = 0
+            destinations += reached
             milliseconds += waited
-        return ends, milliseconds
+        return destinations, milliseconds
 
-    def _from(self, exchange: str, key: str) -> list[Binding]:
-        return [one for one in self.bindings if one.source == exchange and matches(one.key, key)]
+    def _matching_bindings(self, exchange: str, key: str) -> list[Binding]:
+        return [binding for binding in self.bindings if binding.source == exchange and matches(binding.key, key)]
 
 
-@given(st.integers(1, LONGEST), st.sampled_from(["b", "a.b", "x.a.b"]))
-def test_a_notification_arrives_once_at_its_queue_after_its_delay(units: int, queue: str) -> None:
+@given(st.integers(1, MAX_UNITS), st.sampled_from(["b", "a.b", "x.a.b"]))
+def test_notification_reaches_its_queue_once_after_its_delay(units: int, queue: str) -> None:
     ladder = Ladder("b", "a.b", "x.a.b")
     assert ladder.send(units, queue) == ([ladder.topology.work_queue(queue)], units * ttl_ms(0))
 
 
-def test_a_notification_for_a_queue_that_is_not_there_arrives_nowhere() -> None:
+def test_notification_for_an_undeclared_queue_is_dropped() -> None:
     assert Ladder("b").send(5, "a")[0] == []
 
 
 @given(st.floats(0, 1600))
-def test_a_notification_arrives_early_by_two_tenths_of_a_second_at_most(seconds: float) -> None:
+def test_notification_is_at_most_200_ms_early(seconds: float) -> None:
     early = seconds - delay_to_units(seconds) * UNIT_SECONDS
     assert -1e-6 <= early <= 0.2 + 1e-6
 
 
-@pytest.mark.parametrize(("seconds", "units"), [(-1.0, 0), (0.0, 0), (0.19, 0), (0.25, 1), (1.0, 9), (1e9, LONGEST)])
-def test_a_delay_in_units(seconds: float, units: int) -> None:
+@pytest.mark.parametrize(("seconds", "units"), [(-1.0, 0), (0.0, 0), (0.19, 0), (0.25, 1), (1.0, 9), (1e9, MAX_UNITS)])
+def test_delay_is_converted_to_units(seconds: float, units: int) -> None:
     assert delay_to_units(seconds) == units
 
 
-def test_no_two_namespaces_or_queues_share_a_name() -> None:
+def test_broker_queue_names_do_not_collide() -> None:
     names = [
         Topology(namespace).work_queue(queue) for namespace in ("a", "a.q", "a.q.b") for queue in ("b", "q.b", "q.q.b")
     ]
@@ -84,5 +88,7 @@ def test_no_two_namespaces_or_queues_share_a_name() -> None:
 
 
 def test_each_queue_is_a_quorum_queue() -> None:
-    parts = [*Topology("x").ladder(), *Topology("x").queue("q")]
-    assert {part.arguments["x-queue-type"] for part in parts if isinstance(part, BrokerQueue)} == {"quorum"}
+    resources = [*Topology("x").ladder(), *Topology("x").queue("q")]
+    assert {resource.arguments["x-queue-type"] for resource in resources if isinstance(resource, BrokerQueue)} == {
+        "quorum"
+    }

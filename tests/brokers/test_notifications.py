@@ -1,4 +1,4 @@
-"""RabbitMQ tells workers that a queue has work: watched from outside, on a server of the tests' own."""
+"""Work notifications, observed on a private RabbitMQ node."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Topology, connect_first, parse_broker_url
 from actorjobs._brokers.rabbitmq.connection import ChannelRejected, call_driver
 from actorjobs._brokers.rabbitmq.topology import LEVELS
-from tests.brokers.pools import Limiter, notifier_of, quick, wait
+from tests.brokers.pools import Latch, notifier_of, quick, wait
 from tests.support.rabbitmq.conftest import node, node_of_module
 from tests.support.rabbitmq.nodes import Node
 from tests.support.waiting import becomes, until
@@ -22,15 +22,15 @@ __all__ = ["node", "node_of_module"]
 
 
 @aj.job("brokers:flaky", queue="work", retry=aj.Retry(attempts=3, backoff=aj.Fixed(3)))
-async def flaky(ctx: aj.JobContext[Limiter]) -> str:
+async def flaky(ctx: aj.JobContext[Latch]) -> str:
     if ctx.failures == 0:
         raise RuntimeError("not yet")
-    return "in the end"
+    return "recovered"
 
 
 @pytest.fixture
-def gate() -> Limiter:
-    return Limiter()
+def latch() -> Latch:
+    return Latch()
 
 
 @pytest.fixture
@@ -40,73 +40,79 @@ def topology() -> Topology:
 
 @pytest.fixture
 def work(topology: Topology) -> str:
-    """The name in RabbitMQ of the queue `work`."""
+    """Return the RabbitMQ name of the queue `work`."""
     return topology.work_queue("work")
 
 
 @pytest.fixture
-def options(sqlite_url: str, node: Node, gate: Limiter, topology: Topology) -> dict[str, Any]:
+def options(sqlite_url: str, node: Node, latch: Latch, topology: Topology) -> dict[str, Any]:
     jobs: list[Any] = [wait, quick, flaky]
-    own: dict[str, Any] = {"queues": {"work": 2}, "context": lambda: nullcontext(gate), "grace": 0}
-    return {"store": sqlite_url, "broker": node.url, "namespace": topology.prefix.split(":")[1], "jobs": jobs, **own}
+    pool_options: dict[str, Any] = {"queues": {"work": 2}, "context": lambda: nullcontext(latch), "grace": 0}
+    return {
+        "store": sqlite_url,
+        "broker": node.url,
+        "namespace": topology.prefix.split(":")[1],
+        "jobs": jobs,
+        **pool_options,
+    }
 
 
-async def ready(node: Node, *names: str) -> int:
-    """How many messages wait in these queues."""
-    async with connect_first(parse_broker_url(node.url), name="test:count") as link:
-        found = 0
+async def count_ready(node: Node, *names: str) -> int:
+    """Return the number of ready messages in the queues."""
+    async with connect_first(parse_broker_url(node.url), name="test:count") as connection:
+        total = 0
         for name in names:
-            channel = await link.channel()
-            with suppress(ChannelRejected):  # there is no such queue
-                found += (await call_driver(channel.queue_declare(name, passive=True))).message_count or 0
-        return found
+            channel = await connection.channel()
+            with suppress(ChannelRejected):  # The queue does not exist.
+                total += (await call_driver(channel.queue_declare(name, passive=True))).message_count or 0
+        return total
 
 
 async def prefetches(node: Node, queue: str) -> list[int]:
-    """The prefetch of each consumer of the queue."""
+    """Return the prefetch count of each of the queue's consumers."""
     lines = (await node.ctl("list_consumers", "queue_name", "prefetch_count")).splitlines()
     return [int(line.split()[1]) for line in lines if line.startswith(queue)]
 
 
 async def delete(node: Node, queue: str) -> None:
-    async with connect_first(parse_broker_url(node.url), name="test:delete") as link:
-        await call_driver((await link.channel()).queue_delete(queue))
+    async with connect_first(parse_broker_url(node.url), name="test:delete") as connection:
+        await call_driver((await connection.channel()).queue_delete(queue))
 
 
-async def test_a_dispatch_arrives_in_its_queue_and_the_pool_consumes_it(
-    node: Node, options: dict[str, Any], gate: Limiter, work: str
+async def test_dispatch_publishes_a_notification_that_the_pool_consumes(
+    node: Node, options: dict[str, Any], latch: Latch, work: str
 ) -> None:
     async with aj.Runtime(**options).client() as client:
         handle = await client.dispatch(wait)
-        await becomes(lambda: holds(node, work, 1))
+        await becomes(lambda: has_message_count(node, work, 1))
         async with aj.Runtime(**options) as worker:
-            await until(lambda: gate.started == [handle.id])
-            await becomes(lambda: holds(node, work, 0))
+            await until(lambda: latch.started == [handle.id])
+            await becomes(lambda: has_message_count(node, work, 0))
             assert await prefetches(node, work) == [2]
             await client.dispatch(wait)
-            await until(lambda: len(gate.started) == 2)
-            await becomes(
-                lambda: has_consumers(node, work, [])
-            )  # both slots are taken: messages wait for other workers
-            returned = await ready(node, work)  # the second run may have been found before its message was read
+            await until(lambda: len(latch.started) == 2)
+            # Both slots are busy, so the pool leaves notifications to other workers.
+            await becomes(lambda: has_consumers(node, work, []))
+            # The second run may have been claimed before its message was read.
+            returned = await count_ready(node, work)
             await client.dispatch(quick)
-            await becomes(lambda: holds(node, work, returned + 1))
-            gate.is_open.set()
+            await becomes(lambda: has_message_count(node, work, returned + 1))
+            latch.is_open.set()
             await handle.result(timeout=60)
             await becomes(lambda: has_consumers(node, work, [2]))
-            await becomes(lambda: holds(node, work, 0))
+            await becomes(lambda: has_message_count(node, work, 0))
             assert not worker.health
 
 
-async def holds(node: Node, queue: str, count: int) -> bool:
-    return await ready(node, queue) == count
+async def has_message_count(node: Node, queue: str, count: int) -> bool:
+    return await count_ready(node, queue) == count
 
 
 async def has_consumers(node: Node, queue: str, expected: list[int]) -> bool:
     return await prefetches(node, queue) == expected
 
 
-async def test_a_failed_attempt_waits_in_a_dead_letter_queue_and_comes_back(
+async def test_retry_notification_passes_through_the_delay_queues(
     node: Node, options: dict[str, Any], topology: Topology
 ) -> None:
     ladder = [topology.delay(level) for level in range(LEVELS)]
@@ -114,21 +120,19 @@ async def test_a_failed_attempt_waits_in_a_dead_letter_queue_and_comes_back(
         handle = await worker.dispatch(flaky)
 
         async def is_delayed() -> bool:
-            return await ready(node, *ladder) > 0
+            return await count_ready(node, *ladder) > 0
 
         await becomes(is_delayed)
         before = notifier_of(worker).stats.notifications["received"]
         assert (await handle.run()).state is aj.RunState.RETRYING
         await until(lambda: notifier_of(worker).stats.notifications["received"] > before)
-        assert await handle.result(timeout=60) == "in the end"
+        assert await handle.result(timeout=60) == "recovered"
 
 
-async def test_runs_go_on_while_rabbitmq_is_away_and_use_it_when_it_is_back(
-    node: Node, options: dict[str, Any]
-) -> None:
+async def test_runs_continue_during_an_outage_and_notifications_resume(node: Node, options: dict[str, Any]) -> None:
     async with aj.Runtime(**options) as worker, aj.Runtime(**options).client() as client:
         await (await client.dispatch(quick)).result(timeout=60)
-        await asyncio.sleep(2)  # RabbitMQ 3.10 loses a quorum queue that was declared just before the node is killed
+        await asyncio.sleep(2)  # RabbitMQ 3.10 loses a quorum queue that is declared just before a kill.
         node.kill()
         await until(lambda: "broker consume" in worker.health)
         for _ in range(5):
@@ -141,7 +145,7 @@ async def test_runs_go_on_while_rabbitmq_is_away_and_use_it_when_it_is_back(
 
 
 @pytest.mark.parametrize("how", ["purged", "deleted", "wiped"])
-async def test_nothing_is_lost_with_the_messages(
+async def test_losing_notifications_loses_no_runs(
     node: Node, options: dict[str, Any], how: str, topology: Topology, work: str
 ) -> None:
     async with aj.Runtime(**options).client() as client:
@@ -158,46 +162,44 @@ async def test_nothing_is_lost_with_the_messages(
             for handle in handles:
                 assert await handle.result(timeout=60) == "done"
             await until(lambda: not worker.health)
-            if how == "deleted":  # also while it is consumed
+            if how == "deleted":  # Delete it again while it has a consumer.
                 await delete(node, work)
                 await (await client.dispatch(quick)).result(timeout=60)
                 await becomes(lambda: has_consumers(node, work, [2]))
 
 
 async def has_messages(node: Node, queue: str) -> bool:
-    return await ready(node, queue) > 0
+    return await count_ready(node, queue) > 0
 
 
-async def test_a_message_that_is_not_ours_is_acknowledged_and_counted(
+async def test_foreign_message_is_acknowledged_and_counted(
     node: Node, options: dict[str, Any], caplog: pytest.LogCaptureFixture, work: str
 ) -> None:
     async with aj.Runtime(**options) as worker:
-        async with connect_first(parse_broker_url(node.url), name="test:foreign") as link:
-            await call_driver((await link.channel()).basic_publish(b"\x00\xff", routing_key=work))
+        async with connect_first(parse_broker_url(node.url), name="test:foreign") as connection:
+            await call_driver((await connection.channel()).basic_publish(b"\x00\xff", routing_key=work))
         await until(lambda: notifier_of(worker).stats.notifications["foreign"] == 1)
-        await becomes(lambda: holds(node, work, 0))
-        assert "not ours" in caplog.text
+        await becomes(lambda: has_message_count(node, work, 0))
+        assert "not an actorjobs notification" in caplog.text
         assert await (await worker.dispatch(quick)).result(timeout=60) == "done"
 
 
-async def test_urgent_runs_start_first(node: Node, options: dict[str, Any], gate: Limiter) -> None:
-    """Whatever has waited in RabbitMQ, and for how long: the store decides."""
+async def test_higher_priority_runs_start_first(node: Node, options: dict[str, Any], latch: Latch) -> None:
+    """The store determines the order, regardless of the order of notifications."""
     async with aj.Runtime(**options | {"queues": {"work": 1}}) as worker:
         blocking = await worker.dispatch(wait)
-        await until(lambda: gate.started == [blocking.id])
+        await until(lambda: latch.started == [blocking.id])
         priorities = [0, 4, 9, 2, 7]
         handles = {priority: await worker.dispatch(wait.options(priority=priority)) for priority in priorities}
         handles[8] = await worker.dispatch(wait.options(priority=8, delay=0.5))
         await asyncio.sleep(1)
-        gate.is_open.set()
+        latch.is_open.set()
         for handle in handles.values():
             await handle.result(timeout=60)
-    assert gate.started[1:] == [handles[priority].id for priority in sorted(handles, reverse=True)]
+    assert latch.started[1:] == [handles[priority].id for priority in sorted(handles, reverse=True)]
 
 
-async def test_a_transaction_of_the_callers_notifies_after_its_commit(
-    node: Node, options: dict[str, Any], work: str
-) -> None:
+async def test_user_transaction_notifies_after_commit(node: Node, options: dict[str, Any], work: str) -> None:
     from sqlalchemy.ext.asyncio import AsyncSession
 
     async with aj.Runtime(**options).client() as client:

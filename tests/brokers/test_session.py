@@ -1,4 +1,4 @@
-"""Sessions: how a connection is tried again, which failures end a worker, and that closing leaves nothing behind."""
+"""Broker sessions: reconnection, fatal startup errors and cleanup."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from tests.brokers.pools import is_listening, notifier_of, quick
 from tests.support.rabbitmq.proxy import Proxy
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
-NOBODY = "amqp://somebody:s3cr3t-w0rd@127.0.0.1:1/"
+UNREACHABLE = "amqp://user:s3cr3t-w0rd@127.0.0.1:1/"
 
 
-class Impatient(SystemClock):
-    """Sleeps a moment only, and remembers what was asked for."""
+class FastClock(SystemClock):
+    """A clock that records each sleep and returns immediately."""
 
     def __init__(self) -> None:
         self.slept: list[float] = []
@@ -37,14 +37,14 @@ class Impatient(SystemClock):
         await asyncio.sleep(0)
 
 
-async def stay(link: Connection) -> None:
+async def block_forever(connection: Connection) -> None:
     await asyncio.Event().wait()
 
 
-def session(url: str, work: Work = stay, *, clock: SystemClock | None = None, seed: int = 1) -> Session:
+def make_session(url: str, work: Work = block_forever, *, clock: SystemClock | None = None, seed: int = 1) -> Session:
     return Session(
         role="test",
-        address=parse_broker_url(url),
+        url=parse_broker_url(url),
         name="test",
         work=work,
         clock=clock or SystemClock(),
@@ -63,127 +63,126 @@ def options(sqlite_url: str, namespace: str) -> dict[str, Any]:
     return {"store": sqlite_url, "namespace": namespace, "jobs": [quick], "queues": {"work": 2}, "grace": 1.0}
 
 
-def others() -> set[str]:
+def other_tasks() -> set[str]:
     return {task.get_name() for task in asyncio.all_tasks() if task is not asyncio.current_task()}
 
 
-def nothing_is_left(before: set[str]) -> bool:
-    """No task of ours outlives a close."""
-    return not [name for name in others() - before if "actorjobs" in name]
+def no_tasks_leaked(before: set[str]) -> bool:
+    """Return whether every actorjobs task created since `before` has finished."""
+    return not [name for name in other_tasks() - before if "actorjobs" in name]
 
 
-# --- how it is tried again -------------------------------------------------------------------------------------------
+# --- reconnecting ----------------------------------------------------------------------------------------------------
 
 
-async def test_pauses_double_up_to_a_bound_and_no_two_are_alike() -> None:
-    found: list[list[float]] = []
+async def test_backoff_doubles_up_to_a_limit_with_jitter() -> None:
+    delays: list[list[float]] = []
     for seed in (1, 2):
-        clock = Impatient()
-        one = session(NOBODY, clock=clock, seed=seed)
-        one.start()
+        clock = FastClock()
+        session = make_session(UNREACHABLE, clock=clock, seed=seed)
+        session.start()
         await until(lambda clock=clock: len(clock.slept) >= 20)
-        await one.stop()
-        for number, pause in enumerate(clock.slept):
-            longest = min(MAX_BACKOFF, INITIAL_BACKOFF * 2**number)
-            assert longest / 4 <= pause <= longest
-        found.append(clock.slept[:20])
-    assert not set(found[0]) & set(found[1])
-    assert max(found[0] + found[1]) > MAX_BACKOFF / 2
+        await session.stop()
+        for number, delay in enumerate(clock.slept):
+            limit = min(MAX_BACKOFF, INITIAL_BACKOFF * 2**number)
+            assert limit / 4 <= delay <= limit
+        delays.append(clock.slept[:20])
+    assert not set(delays[0]) & set(delays[1])
+    assert max(delays[0] + delays[1]) > MAX_BACKOFF / 2
 
 
-async def test_a_host_that_answers_is_found_among_dead_ones(rabbitmq_server: str) -> None:
+async def test_connects_to_the_only_reachable_host(rabbitmq_server: str) -> None:
     login, _, host = rabbitmq_server.rpartition("@")
     for seed in range(5):
-        one = session(f"{login}@127.0.0.1:1,127.0.0.1:2,{host}", seed=seed)
-        one.start()
-        await until(lambda one=one: one.connection is not None)
-        assert one.connections == 1
-        await one.stop()
+        session = make_session(f"{login}@127.0.0.1:1,127.0.0.1:2,{host}", seed=seed)
+        session.start()
+        await until(lambda session=session: session.connection is not None)
+        assert session.connections == 1
+        await session.stop()
 
 
-async def test_a_first_attempt_that_is_still_made_is_no_problem_yet(rabbitmq_server: str) -> None:
-    async def work(link: Connection) -> None:
-        one.ready()
-        await stay(link)
+async def test_pending_first_attempt_is_not_a_health_error(rabbitmq_server: str) -> None:
+    async def work(connection: Connection) -> None:
+        session.ready()
+        await block_forever(connection)
 
-    one = session(rabbitmq_server, work)
-    assert one.health is None
-    assert "not connected" in repr(one)
-    one.start()
-    await one.wait_for_first_attempt()
-    assert one.health is None
-    assert "not connected" not in repr(one)
-    await one.stop()
+    session = make_session(rabbitmq_server, work)
+    assert session.health is None
+    assert "not connected" in repr(session)
+    session.start()
+    await session.wait_for_first_attempt()
+    assert session.health is None
+    assert "not connected" not in repr(session)
+    await session.stop()
 
 
-async def test_a_refusal_names_every_host_and_no_password() -> None:
-    one = session("amqp://u:s3cr3t-w0rd@127.0.0.1:1,127.0.0.1:2/")
-    one.start()
-    await one.wait_for_first_attempt()
-    health = one.health or ""
+async def test_connection_error_names_every_host_but_not_the_password() -> None:
+    session = make_session("amqp://u:s3cr3t-w0rd@127.0.0.1:1,127.0.0.1:2/")
+    session.start()
+    await session.wait_for_first_attempt()
+    health = session.health or ""
     assert "127.0.0.1:1" in health
     assert "127.0.0.1:2" in health
-    assert "s3cr3t" not in health + repr(one)
-    await one.stop()
+    assert "s3cr3t" not in health + repr(session)
+    await session.stop()
 
 
-async def test_work_is_done_anew_on_each_connection(proxy: Proxy) -> None:
+async def test_work_restarts_on_each_connection(proxy: Proxy) -> None:
     seen: list[Connection] = []
 
-    async def work(link: Connection) -> None:
-        seen.append(link)
-        one.ready()
+    async def work(connection: Connection) -> None:
+        seen.append(connection)
+        session.ready()
         await asyncio.Event().wait()
 
-    one = session(proxy.url, work)
-    one.start()
+    session = make_session(proxy.url, work)
+    session.start()
     for number in (1, 2, 3):
-        await until(lambda number=number: len(seen) == number and one.health is None)
+        await until(lambda number=number: len(seen) == number and session.health is None)
         proxy.reset()
-        await until(lambda: one.health is not None)
-    await one.stop()
+        await until(lambda: session.health is not None)
+    await session.stop()
     assert len(set(map(id, seen))) == len(seen)
 
 
-async def test_work_that_fails_ends_its_connection_and_no_more(
-    rabbitmq_server: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    tries = 0
+async def test_failing_work_causes_a_reconnect(rabbitmq_server: str, caplog: pytest.LogCaptureFixture) -> None:
+    calls = 0
 
-    async def work(_link: Connection) -> None:
-        nonlocal tries
-        tries += 1
-        if tries < 3:
-            raise ZeroDivisionError("a slip")
-        one.ready()
+    async def work(_connection: Connection) -> None:
+        nonlocal calls
+        calls += 1
+        if calls < 3:
+            raise ZeroDivisionError("a bug")
+        session.ready()
         await asyncio.Event().wait()
 
-    one = session(rabbitmq_server, work, clock=Impatient())
-    one.start()
-    await until(lambda: tries == 3)
-    assert caplog.text.count("ZeroDivisionError: a slip") >= 2
-    await one.stop()
+    session = make_session(rabbitmq_server, work, clock=FastClock())
+    session.start()
+    await until(lambda: calls == 3)
+    assert caplog.text.count("ZeroDivisionError: a bug") >= 2
+    await session.stop()
 
 
-async def test_a_stop_while_a_connection_is_just_closing_is_not_lost(
+async def test_stop_succeeds_while_a_connection_is_closing(
     rabbitmq_server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    is_closing, close = asyncio.Event(), Connection.close
+    is_closing = asyncio.Event()
+    close = Connection.close
 
-    async def closing(link: Connection) -> None:
+    async def closing(connection: Connection) -> None:
         is_closing.set()
-        await close(link)
+        await close(connection)
 
-    async def fail(_link: Connection) -> None:
-        raise BrokerUnavailable("at once")
+    async def fail(_connection: Connection) -> None:
+        raise BrokerUnavailable("Simulated failure.")
 
     monkeypatch.setattr(Connection, "close", closing)
     for _ in range(3):
         is_closing.clear()
-        one = session(rabbitmq_server, fail, clock=Impatient())
-        one.start()
+        session = make_session(rabbitmq_server, fail, clock=FastClock())
+        session.start()
         await is_closing.wait()
-        await asyncio.wait_for(one.stop(), TIMEOUT_SECONDS)
+        await asyncio.wait_for(session.stop(), TIMEOUT_SECONDS)
 
 
 # --- starting a worker -----------------------------------------------------------------------------------------------
@@ -195,26 +194,24 @@ def with_password(url: str, password: str) -> str:
     return parts._replace(netloc=f"{quote(parts.username or 'guest')}:{password}@{host}").geturl()
 
 
-async def test_a_wrong_password_refuses_to_start_and_leaves_nothing(
+async def test_wrong_password_fails_startup_without_leaking_tasks(
     rabbitmq_server: str, options: dict[str, Any]
 ) -> None:
-    before = others()
+    before = other_tasks()
     runtime = aj.Runtime(broker=with_password(rabbitmq_server, "s3cr3t-w0rd"), **options)
-    with pytest.raises(BrokerUnavailable, match="does not let user") as refused:
+    with pytest.raises(BrokerUnavailable, match="Authentication failed for user") as caught:
         await runtime.open()
-    assert "s3cr3t" not in str(refused.value)
-    assert nothing_is_left(before)
+    assert "s3cr3t" not in str(caught.value)
+    assert no_tasks_leaked(before)
 
 
-async def test_a_virtual_host_that_is_not_there_refuses_to_start(rabbitmq_server: str, options: dict[str, Any]) -> None:
+async def test_missing_virtual_host_fails_startup(rabbitmq_server: str, options: dict[str, Any]) -> None:
     runtime = aj.Runtime(broker=urlsplit(rabbitmq_server)._replace(path="/not-there").geturl(), **options)
     with pytest.raises(BrokerUnavailable, match="not-there"):
         await runtime.open()
 
 
-async def test_a_broker_that_is_down_lets_a_worker_start_which_consumes_once_it_is_there(
-    proxy: Proxy, options: dict[str, Any]
-) -> None:
+async def test_worker_starts_without_the_broker_and_connects_later(proxy: Proxy, options: dict[str, Any]) -> None:
     proxy.refuse()
     async with aj.Runtime(broker=proxy.url, **options) as worker:
         assert {"broker publish", "broker consume"} <= set(worker.health)
@@ -239,8 +236,8 @@ async def test_a_broker_that_is_down_lets_a_worker_start_which_consumes_once_it_
         pytest.param("gone silent", marks=pytest.mark.long),
     ],
 )
-async def test_closing_leaves_no_task_behind(state: str, proxy: Proxy, options: dict[str, Any]) -> None:
-    before = others()
+async def test_closing_leaks_no_tasks(state: str, proxy: Proxy, options: dict[str, Any]) -> None:
+    before = other_tasks()
     if state == "refused":
         proxy.refuse()
     if state == "silent":
@@ -268,22 +265,22 @@ async def test_closing_leaves_no_task_behind(state: str, proxy: Proxy, options: 
     if state == "gone silent":
         proxy.black_hole()
     await runtime.close()
-    assert nothing_is_left(before)
+    assert no_tasks_leaked(before)
 
 
-async def test_a_client_that_ends_at_once_leaves_no_task_behind(rabbitmq_server: str, options: dict[str, Any]) -> None:
-    before = others()
+async def test_short_lived_client_flushes_and_leaks_no_tasks(rabbitmq_server: str, options: dict[str, Any]) -> None:
+    before = other_tasks()
     async with aj.Runtime(broker=rabbitmq_server, **options).client() as client:
         await client.dispatch(quick)
         notifier = notifier_of(client)
     assert notifier.stats.notifications["published"] == 1
-    assert nothing_is_left(before)
+    assert no_tasks_leaked(before)
 
 
 # --- the password ----------------------------------------------------------------------------------------------------
 
 
-async def test_the_password_is_in_no_line_of_the_log_and_in_no_repr(
+async def test_password_appears_in_no_log_line_or_repr(
     rabbitmq_server: str, proxy: Proxy, options: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     password = urlsplit(rabbitmq_server).password or ""
@@ -295,41 +292,41 @@ async def test_the_password_is_in_no_line_of_the_log_and_in_no_repr(
             proxy.refuse()
             proxy.reset()
             await until(lambda: "broker consume" in worker.health)
-            said = [repr(one) for one in (worker, notifier, notifier._consuming, notifier.address)]
-            said += [str(notifier.address), *worker.health.values()]
-        refused = aj.Runtime(broker=with_password(rabbitmq_server, "s3cr3t-w0rd"), **options)
+            texts = [repr(item) for item in (worker, notifier, notifier._consuming, notifier.url)]
+            texts += [str(notifier.url), *worker.health.values()]
+        rejected = aj.Runtime(broker=with_password(rabbitmq_server, "s3cr3t-w0rd"), **options)
         with pytest.raises(BrokerUnavailable) as error:
-            await refused.open()
-    said += [str(error.value), *(logging.Formatter().format(one) for one in caplog.records)]
-    assert not [line for line in said if password in line or "s3cr3t" in line]
+            await rejected.open()
+    texts += [str(error.value), *(logging.Formatter().format(record) for record in caplog.records)]
+    assert not [line for line in texts if password in line or "s3cr3t" in line]
 
 
-async def test_a_fleet_does_not_come_back_all_at_once() -> None:
-    """Forty processes lose their broker in one moment, and it is back after five seconds."""
-    came: list[float] = []
+async def test_reconnects_are_spread_out_across_a_fleet() -> None:
+    """Forty processes lose the broker simultaneously, and it returns after five seconds."""
+    reconnects: list[float] = []
     for seed in range(40):
-        clock = Impatient()
-        one = session(NOBODY, clock=clock, seed=seed)
-        one.start()
+        clock = FastClock()
+        session = make_session(UNREACHABLE, clock=clock, seed=seed)
+        session.start()
         await until(lambda clock=clock: sum(clock.slept) > 5)
-        await one.stop()
-        came.append(next(at for at in accumulate(clock.slept) if at > 5))
-    busiest = max(sum(at <= other < at + 0.25 for other in came) for at in came)
+        await session.stop()
+        reconnects.append(next(at for at in accumulate(clock.slept) if at > 5))
+    busiest = max(sum(at <= other < at + 0.25 for other in reconnects) for at in reconnects)
     assert busiest <= 15
-    assert max(came) - min(came) > 1.0
+    assert max(reconnects) - min(reconnects) > 1.0
 
 
-async def test_an_application_may_use_the_connection_too(rabbitmq_server: str, options: dict[str, Any]) -> None:
+async def test_application_can_share_the_connection(rabbitmq_server: str, options: dict[str, Any]) -> None:
     async with aj.Runtime(broker=rabbitmq_server, **options) as runtime:
         await until(lambda: runtime.broker.connection is not None)
         channel = await runtime.broker.connection.channel()
         queue = await channel.declare_queue(exclusive=True)
         for number in range(20):
             run = await runtime.dispatch(quick)
-            await channel.default_exchange.publish(aio_pika.Message(b"of mine"), routing_key=queue.name)
+            await channel.default_exchange.publish(aio_pika.Message(b"custom"), routing_key=queue.name)
             await run.result(timeout=60)
             message = await queue.get(timeout=60)
-            assert message.body == b"of mine", number
+            assert message.body == b"custom", number
             await message.ack()
         await channel.close()
         run = await runtime.dispatch(quick)

@@ -1,4 +1,4 @@
-"""The conformance suite over every pair of a broker and a store."""
+"""The broker conformance suite, run on every broker and store pair."""
 
 from __future__ import annotations
 

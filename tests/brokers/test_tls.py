@@ -1,4 +1,4 @@
-"""TLS: the broker's certificate is checked unless the address says not to."""
+"""TLS connections, which verify the broker's certificate unless the URL opts out."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iterator[Node]:
-    """Its certificate is good for 127.0.0.1, not for localhost."""
+    """Yield a node whose certificate is valid for 127.0.0.1 but not for localhost."""
     node = Node(tmp_path_factory.mktemp("node"), certified=authority.issue("127.0.0.1"))
     try:
         asyncio.run(node.start())
@@ -38,19 +38,19 @@ def node(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iter
         node.close()
 
 
-async def version_at(url: str) -> str:
-    async with connect_first(parse_broker_url(url), name="test:tls") as link:
-        return link.version
+async def fetch_version(url: str) -> str:
+    async with connect_first(parse_broker_url(url), name="test:tls") as connection:
+        return connection.version
 
 
-async def refusal(url: str) -> str:
-    with pytest.raises(BrokerUnavailable) as refused:
-        await version_at(url)
-    return str(refused.value)
+async def connection_error(url: str) -> str:
+    with pytest.raises(BrokerUnavailable) as caught:
+        await fetch_version(url)
+    return str(caught.value)
 
 
-async def test_a_server_of_the_given_authority_is_trusted(node: Node, authority: Authority) -> None:
-    assert "." in await version_at(node.tls_url(cafile=str(authority.file)))
+async def test_server_signed_by_the_configured_authority_is_trusted(node: Node, authority: Authority) -> None:
+    assert "." in await fetch_version(node.tls_url(cafile=str(authority.file)))
 
 
 async def test_jobs_are_performed_over_tls(node: Node, authority: Authority, sqlite_url: str) -> None:
@@ -61,39 +61,39 @@ async def test_jobs_are_performed_over_tls(node: Node, authority: Authority, sql
         assert not worker.health
 
 
-async def test_an_authority_that_is_not_known_is_refused(node: Node, tmp_path: Path) -> None:
-    for given in ({}, {"cafile": str(Authority(tmp_path).file)}):
-        said = await refusal(node.tls_url(**given))
-        assert "CERTIFICATE_VERIFY_FAILED" in said
-        assert "certificate" in said
-        assert f"127.0.0.1:{node.tls_url().rpartition(':')[2].partition('/')[0]}" in said
+async def test_rejects_unknown_authority(node: Node, tmp_path: Path) -> None:
+    for options in ({}, {"cafile": str(Authority(tmp_path).file)}):
+        message = await connection_error(node.tls_url(**options))
+        assert "CERTIFICATE_VERIFY_FAILED" in message
+        assert "certificate" in message
+        assert f"127.0.0.1:{node.tls_url().rpartition(':')[2].partition('/')[0]}" in message
 
 
-async def test_a_certificate_for_another_name_is_refused(node: Node, authority: Authority) -> None:
-    said = await refusal(node.tls_url("localhost", cafile=str(authority.file)))
-    assert "localhost" in said
-    assert "Hostname mismatch" in said
+async def test_rejects_certificate_for_another_host(node: Node, authority: Authority) -> None:
+    message = await connection_error(node.tls_url("localhost", cafile=str(authority.file)))
+    assert "localhost" in message
+    assert "Hostname mismatch" in message
 
 
-async def test_checking_can_be_given_up_in_so_many_words(node: Node) -> None:
-    assert await version_at(node.tls_url(no_verify_ssl="1"))
-    assert await version_at(node.tls_url("localhost", no_verify_ssl="1"))
+async def test_no_verify_ssl_disables_verification(node: Node) -> None:
+    assert await fetch_version(node.tls_url(no_verify_ssl="1"))
+    assert await fetch_version(node.tls_url("localhost", no_verify_ssl="1"))
 
 
-async def test_checking_is_not_given_up_by_a_zero(node: Node) -> None:
-    assert "CERTIFICATE_VERIFY_FAILED" in await refusal(node.tls_url(no_verify_ssl="0"))
+async def test_no_verify_ssl_zero_keeps_verification(node: Node) -> None:
+    assert "CERTIFICATE_VERIFY_FAILED" in await connection_error(node.tls_url(no_verify_ssl="0"))
 
 
-async def test_a_worker_says_why_it_cannot_trust_its_broker(node: Node, sqlite_url: str) -> None:
+async def test_worker_reports_certificate_errors(node: Node, sqlite_url: str) -> None:
     with pytest.raises(BrokerUnavailable, match="CERTIFICATE_VERIFY_FAILED"):
         async with aj.Runtime(broker=node.tls_url(), store=sqlite_url, jobs=[quick]):
             pass
 
 
-async def test_a_file_that_is_not_there_is_named(node: Node) -> None:
-    assert "/not/there.crt" in await refusal(node.tls_url(cafile="/not/there.crt"))
+async def test_missing_ca_file_is_named(node: Node) -> None:
+    assert "/not/there.crt" in await connection_error(node.tls_url(cafile="/not/there.crt"))
 
 
-async def test_a_server_without_tls_is_said_to_have_none(node: Node) -> None:
+async def test_plaintext_server_gives_an_ssl_error(node: Node) -> None:
     plain = node.url.replace("amqp://", "amqps://")
-    assert "SSL" in await refusal(plain + "?no_verify_ssl=1")
+    assert "SSL" in await connection_error(plain + "?no_verify_ssl=1")

@@ -1,4 +1,4 @@
-"""The topology on a real server: made, held against what is there, used as it is or refused."""
+"""Declaring, verifying and deleting the topology on a real server."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from uuid import uuid4
 
 import pytest
 
-from actorjobs._brokers.rabbitmq import Declarer, Topology, connect_first, describe_part, parse_broker_url
+from actorjobs._brokers.rabbitmq import Declarer, Topology, connect_first, describe_resource, parse_broker_url
 from actorjobs._brokers.rabbitmq.connection import ChannelRejected, Connection, call_driver
 from actorjobs._brokers.rabbitmq.topology import Binding, BrokerQueue
 from actorjobs.errors import TopologyMismatch
@@ -15,9 +15,9 @@ from tests.brokers.topologies import forget
 
 
 @pytest.fixture
-async def link(rabbitmq_server: str) -> AsyncIterator[Connection]:
-    async with connect_first(parse_broker_url(rabbitmq_server), name="test:topology") as link:
-        yield link
+async def connection(rabbitmq_server: str) -> AsyncIterator[Connection]:
+    async with connect_first(parse_broker_url(rabbitmq_server), name="test:topology") as connection:
+        yield connection
 
 
 @pytest.fixture
@@ -27,83 +27,88 @@ async def topology(rabbitmq_server: str) -> AsyncIterator[Topology]:
     await forget(rabbitmq_server, namespace)
 
 
-async def test_it_is_made_once_and_then_found(link: Connection, topology: Topology) -> None:
+async def test_declaration_is_idempotent(connection: Connection, topology: Topology) -> None:
     declarer = Declarer(topology, on_mismatch="error")
     for _ in range(2):
-        await declarer.ladder(link)
-        await declarer.queue(link, "work")
-    assert await declarer.verify(link, ["work"]) == []
+        await declarer.ladder(connection)
+        await declarer.queue(connection, "work")
+    assert await declarer.verify(connection, ["work"]) == []
 
 
-async def test_what_is_missing_is_named_and_not_made(link: Connection, topology: Topology) -> None:
-    missing = await Declarer(topology).verify(link, ["work"])
-    parts = [part for part in (*topology.ladder(), *topology.queue("work")) if not isinstance(part, Binding)]
+async def test_verify_reports_missing_resources_without_creating_them(
+    connection: Connection, topology: Topology
+) -> None:
+    missing = await Declarer(topology).verify(connection, ["work"])
+    resources = [
+        resource for resource in (*topology.ladder(), *topology.queue("work")) if not isinstance(resource, Binding)
+    ]
     assert {difference.kind for difference in missing} == {"missing"}
-    assert len(missing) == len(parts)
+    assert len(missing) == len(resources)
     assert str(missing[0]) == f"exchange {topology.delay_out} is missing"
-    assert len(await Declarer(topology).verify(link, ["work"])) == len(parts)
+    assert len(await Declarer(topology).verify(connection, ["work"])) == len(resources)
 
 
-async def test_a_difference_names_the_argument_and_both_values(link: Connection, topology: Topology) -> None:
-    await _wrong_queue(link, topology)
-    await Declarer(topology).ladder(link)
-    [difference] = await Declarer(topology).verify(link, ["work"])
+async def test_difference_names_the_argument_and_both_values(connection: Connection, topology: Topology) -> None:
+    await _declare_mismatched_queue(connection, topology)
+    await Declarer(topology).ladder(connection)
+    [difference] = await Declarer(topology).verify(connection, ["work"])
     assert (difference.argument, difference.expected, difference.actual) == ("x-max-length", "1000", "5")
     name = topology.work_queue("work")
-    assert str(difference) == f"queue {name}: x-max-length is 5 there and should be 1000"
+    assert str(difference) == f"queue {name}: expected x-max-length to be 1000, got 5"
 
 
-async def test_a_different_queue_is_used_with_a_warning_or_refused(
-    link: Connection, topology: Topology, caplog: pytest.LogCaptureFixture
+async def test_mismatched_queue_is_used_with_a_warning_or_rejected(
+    connection: Connection, topology: Topology, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await _wrong_queue(link, topology)
+    await _declare_mismatched_queue(connection, topology)
     lenient = Declarer(topology, on_mismatch="use")
-    await lenient.ladder(link)
-    await lenient.queue(link, "work")
-    assert "x-max-length is 5 there and should be 1000; it is used as it is" in caplog.text
-    with pytest.raises(TopologyMismatch, match=r"x-max-length is 5.*delete it"):
-        await Declarer(topology, on_mismatch="error").queue(link, "work")
+    await lenient.ladder(connection)
+    await lenient.queue(connection, "work")
+    name = topology.work_queue("work")
+    assert f"despite a mismatch: queue {name}: expected x-max-length to be 1000, got 5" in caplog.text
+    with pytest.raises(TopologyMismatch, match=r"x-max-length to be 1000, got 5\. Delete it"):
+        await Declarer(topology, on_mismatch="error").queue(connection, "work")
 
 
-async def test_deleted_parts_are_gone(link: Connection, topology: Topology) -> None:
+async def test_delete_removes_all_resources(connection: Connection, topology: Topology) -> None:
     declarer = Declarer(topology)
-    await declarer.ladder(link)
-    await declarer.queue(link, "work")
-    assert await declarer.verify(link, ["work"]) == []
-    await declarer.delete(link, ["work"])
-    assert {one.kind for one in await declarer.verify(link, ["work"])} == {"missing"}
-    await declarer.delete(link, ["work"])  # a second time, nothing happens
+    await declarer.ladder(connection)
+    await declarer.queue(connection, "work")
+    assert await declarer.verify(connection, ["work"]) == []
+    await declarer.delete(connection, ["work"])
+    assert {difference.kind for difference in await declarer.verify(connection, ["work"])} == {"missing"}
+    await declarer.delete(connection, ["work"])  # Deleting is idempotent.
 
 
-async def test_who_may_not_declare_looks_only(link: Connection, topology: Topology) -> None:
-    looker = Declarer(topology, declare_missing=False)
-    with pytest.raises(TopologyMismatch, match=r"is missing; .*topology apply"):
-        await looker.ladder(link)
-    await Declarer(topology).ladder(link)
-    await Declarer(topology).queue(link, "work")
-    await looker.ladder(link)
-    await looker.queue(link, "work")
+async def test_passive_declarer_only_checks_resources(connection: Connection, topology: Topology) -> None:
+    passive = Declarer(topology, declare_missing=False)
+    with pytest.raises(TopologyMismatch, match=r"is missing\. .*topology apply"):
+        await passive.ladder(connection)
+    await Declarer(topology).ladder(connection)
+    await Declarer(topology).queue(connection, "work")
+    await passive.ladder(connection)
+    await passive.queue(connection, "work")
 
 
-async def test_a_refusal_leaves_the_connection_alone(link: Connection) -> None:
-    channel = await link.channel()
+async def test_channel_rejection_keeps_the_connection_open(connection: Connection) -> None:
+    channel = await connection.channel()
     with pytest.raises(ChannelRejected):
         await call_driver(channel.queue_declare(f"no-such-{uuid4()}", passive=True))
-    assert not link.is_lost
-    assert (await link.channel()).number
+    assert not connection.is_lost
+    assert (await connection.channel()).number
 
 
-async def _wrong_queue(link: Connection, topology: Topology) -> None:
-    """The work queue with another maximum length."""
-    await Declarer(topology).ladder(link)
+async def _declare_mismatched_queue(connection: Connection, topology: Topology) -> None:
+    """Declare the work queue with a different maximum length."""
+    await Declarer(topology).ladder(connection)
     queue = topology.queue("work")[0]
     assert isinstance(queue, BrokerQueue)
-    channel = await link.channel()
+    channel = await connection.channel()
     arguments = {**queue.arguments, "x-max-length": 5}
     await call_driver(channel.queue_declare(queue.name, durable=True, arguments=arguments))
 
 
-def test_it_can_be_shown_without_a_server() -> None:
-    lines = [describe_part(part) for part in Topology("shop").queue("emails")]
+def test_resources_are_described_without_a_server() -> None:
+    lines = [describe_resource(resource) for resource in Topology("shop").queue("emails")]
     assert lines[0].startswith("queue aj.v1:shop:q.emails {'x-queue-type': 'quorum'")
     assert lines[1].startswith("binding aj.v1:shop:delay.out -> queue aj.v1:shop:q.emails [*.*.")

@@ -1,4 +1,4 @@
-"""Topologies of tests: each has a namespace of its own on the one server, and leaves nothing there."""
+"""Cleanup for the namespaces that tests create on the shared RabbitMQ server."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ QUEUES = ("work", "b", "a.b")
 
 
 async def forget(url: str, namespace: str, queues: Iterable[str] = QUEUES) -> None:
-    """Delete whatever that namespace has on the server."""
+    """Delete the namespace's queues and exchanges."""
     topology = Topology(namespace)
-    async with connect_first(parse_broker_url(url), name="test:forget") as link:
-        channel = await link.channel()
-        for part in (*topology.ladder(), *(part for queue in queues for part in topology.queue(queue))):
-            if isinstance(part, BrokerQueue):
-                await call_driver(channel.queue_delete(part.name))
-            elif not isinstance(part, Binding):
-                await call_driver(channel.exchange_delete(part.name))
+    async with connect_first(parse_broker_url(url), name="test:forget") as connection:
+        channel = await connection.channel()
+        for resource in (*topology.ladder(), *(resource for queue in queues for resource in topology.queue(queue))):
+            if isinstance(resource, BrokerQueue):
+                await call_driver(channel.queue_delete(resource.name))
+            elif not isinstance(resource, Binding):
+                await call_driver(channel.exchange_delete(resource.name))

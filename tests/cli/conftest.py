@@ -44,14 +44,14 @@ APP = """
 def wait_until_stopping(worker: subprocess.Popen[str]) -> None:
     """Read the worker's output until it reports that it has received a stop signal."""
     assert worker.stdout is not None
-    assert any("stopping: running work has" in line for line in worker.stdout)
+    assert any("Shutting down: grace period is" in line for line in worker.stdout)
 
 
 class Shell:
-    """Runs `actorjobs` in processes of its own, as a user does, in a folder of the test."""
+    """A runner that starts `actorjobs` as a subprocess in the test's directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith("ACTORJOBS_")} | {
             "COLUMNS": "200",
             "ACTORJOBS_APP": "shop:runtime",
@@ -61,7 +61,7 @@ class Shell:
     def __call__(self, *arguments: str, timeout: float = 60, **variables: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             self.command(*arguments),
-            cwd=self.folder,
+            cwd=self.directory,
             env=self.environment | variables,
             capture_output=True,
             text=True,
@@ -74,15 +74,15 @@ class Shell:
         return [sys.executable, "-m", "actorjobs", *arguments]
 
     def json(self, *arguments: str) -> Any:
-        done = self(*arguments, "--json")
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)
+        result = self(*arguments, "--json")
+        assert result.returncode == 0, result.stderr
+        return json.loads(result.stdout)
 
     def start(self, *arguments: str, **variables: str) -> subprocess.Popen[str]:
-        """Killed at the end of the test, if it still runs then."""
+        """Start a command in the background. It is killed at the end of the test."""
         process = subprocess.Popen(
             self.command(*arguments),
-            cwd=self.folder,
+            cwd=self.directory,
             env=self.environment | variables,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -110,36 +110,36 @@ get_command_cached = functools.cache(typer.main.get_command)
 """Typer rebuilds the command tree on each call, which takes longer than most commands."""
 
 
-class Here:
-    """Runs `actorjobs` in the process of the test, which is much faster, with the same folder as `shell`."""
+class Cli:
+    """A fast in-process runner for `actorjobs` that shares the directory of `shell`."""
 
     def __init__(self, capsys: pytest.CaptureFixture[str]) -> None:
         self._capsys = capsys
 
     def __call__(self, *arguments: str) -> tuple[int, str, str]:
-        """The exit status, the output and the errors."""
+        """Run a command and return its exit status, stdout and stderr."""
         self._capsys.readouterr()
-        with pytest.raises(SystemExit) as ended:
+        with pytest.raises(SystemExit) as raised:
             main(arguments)
         output = self._capsys.readouterr()
-        return int(ended.value.code or 0), output.out, output.err
+        return int(raised.value.code or 0), output.out, output.err
 
     def json(self, *arguments: str, status: int = 0) -> Any:
-        found, output, errors = self(*arguments, "--json")
-        assert found == status, errors
+        exit_status, output, errors = self(*arguments, "--json")
+        assert exit_status == status, errors
         return json.loads(output)
 
 
 @pytest.fixture
-def here(shell: Shell, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Here:
+def cli(shell: Shell, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Cli:
     monkeypatch.setattr(typer.main, "get_command", get_command_cached)
-    monkeypatch.chdir(shell.folder)
-    monkeypatch.syspath_prepend(str(shell.folder))
-    for module in ("shop", "other"):  # those of the tests before
+    monkeypatch.chdir(shell.directory)
+    monkeypatch.syspath_prepend(str(shell.directory))
+    for module in ("shop", "other"):  # Earlier tests may have imported these.
         monkeypatch.delitem(sys.modules, module, raising=False)
     for name in os.environ:
         if name.startswith("ACTORJOBS_"):
             monkeypatch.delenv(name)
     monkeypatch.setenv("ACTORJOBS_APP", "shop:runtime")
     monkeypatch.setenv("COLUMNS", "200")
-    return Here(capsys)
+    return Cli(capsys)

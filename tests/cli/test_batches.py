@@ -1,4 +1,4 @@
-"""Batches and chains on the command line, performed by a worker that ends when nothing is due."""
+"""Tests for batches and chains on the command line, executed by a burst worker."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._model.run import new_id
-from tests.cli.conftest import Here, Shell
+from tests.cli.conftest import Cli, Shell
 
 
 class Mail(BaseModel):
@@ -19,42 +19,48 @@ class Mail(BaseModel):
 welcome = aj.JobRef("mail:welcome", Mail, str, queue="emails")
 
 
-async def fill() -> tuple[str, str]:
-    """A batch with a dead letter, and a chain behind another one."""
+async def dispatch_batch_and_chain() -> tuple[str, str]:
+    """Dispatch a batch and a chain that each contain a run that will be dead-lettered."""
     async with aj.Runtime().client() as runtime:
-        done = welcome.envelope(Mail(email="done"))
-        async with runtime.batch("import", then=done, catch=done) as batch:
+        callback = welcome.envelope(Mail(email="done"))
+        async with runtime.batch("import", then=callback, catch=callback) as batch:
             for email in ("ada", "bad"):
                 await batch.dispatch(welcome, Mail(email=email))
-        steps = (welcome.step(Mail(email="eve")), welcome.step(), welcome.step(Mail(email="bad")), welcome.step())
-        return batch.id, (await aj.chain(*steps).dispatch()).id
+        links = (welcome.step(Mail(email="eve")), welcome.step(), welcome.step(Mail(email="bad")), welcome.step())
+        return batch.id, (await aj.chain(*links).dispatch()).id
 
 
 @pytest.mark.long
-def test_a_burst_performs_what_waits_for_others_and_the_rest_is_steered(shell: Shell, here: Here) -> None:
-    batch, last = asyncio.run(fill())
-    for _ in range(2):  # the retry of a dead letter may not be due when the first one ends
+def test_burst_worker_runs_dependents_and_batches_can_be_managed(shell: Shell, cli: Cli) -> None:
+    batch, last = asyncio.run(dispatch_batch_and_chain())
+    for _ in range(2):  # The failing run's retry may not be due before the first worker exits.
         assert shell("worker", "--burst").returncode == 0
-    [shown] = here.json("batches", "list", "--name", "import")
-    assert (shown["id"], shown["state"], shown["done"], shown["failed"], shown["total"]) == (batch, "failed", 1, 1, 2)
-    found = here.json("batches", "show", batch)
-    assert [run["state"] for run in found["callbacks"]] == ["succeeded"]
-    [dead] = found["dead_lettered"]
-    assert [run["id"] for run in here.json("runs", "list", "--batch", batch, "--state", "dead_lettered")["runs"]] == [
+    [listed] = cli.json("batches", "list", "--name", "import")
+    assert (listed["id"], listed["state"], listed["done"], listed["failed"], listed["total"]) == (
+        batch,
+        "failed",
+        1,
+        1,
+        2,
+    )
+    details = cli.json("batches", "show", batch)
+    assert [run["state"] for run in details["callbacks"]] == ["succeeded"]
+    [dead] = details["dead_lettered"]
+    assert [run["id"] for run in cli.json("runs", "list", "--batch", batch, "--state", "dead_lettered")["runs"]] == [
         dead["id"]
     ]
-    [waits] = [one for one in here.json("doctor")["findings"] if one["check"] == "dependencies"]
-    assert waits["message"].startswith("1 runs wait for ")
-    status, output, _ = here("runs", "explain", last)
-    assert (status, "which is dead_lettered: retry that one, or cancel this one" in output) == (0, True)
-    [canceled] = here.json("batches", "cancel", batch, "--reason", "enough")
+    [dependencies] = [finding for finding in cli.json("doctor")["findings"] if finding["check"] == "dependencies"]
+    assert dependencies["message"].startswith("1 run blocked by ")
+    status, output, _ = cli("runs", "explain", last)
+    assert (status, "which was dead-lettered. Retry the dependency or cancel this run." in output) == (0, True)
+    [canceled] = cli.json("batches", "cancel", batch, "--reason", "enough")
     assert canceled["state"] == "failed"
-    assert here.json("batches", "retry", batch)[0]["state"] == "running"
-    assert here("batches", "show", "nonsense")[0] == 1
+    assert cli.json("batches", "retry", batch)[0]["state"] == "running"
+    assert cli("batches", "show", "nonsense")[0] == 1
 
 
-async def many_batches() -> None:
-    """One of the tenant acme, and a thousand newer ones."""
+async def create_many_batches() -> None:
+    """Create a batch for the tenant acme, followed by a thousand other batches."""
     async with aj.Runtime().client() as runtime:
         async with runtime.batch("import", tenant="acme", then=welcome.envelope(Mail(email="acme"))) as batch:
             await batch.dispatch(welcome.options(delay=3600), Mail(email="ada"))
@@ -62,15 +68,15 @@ async def many_batches() -> None:
 
 
 async def sweep() -> tuple[int, int]:
-    """How many batches and runs are left after the next steps of all batches."""
+    """Advance all batches, then count acme's batches and all runs."""
     async with aj.Runtime().client() as runtime:
         await runtime.store.dependencies.sweep()
         return await runtime.store.batches.count("acme"), len(await runtime.runs.list())
 
 
-def test_the_oldest_batch_of_a_purged_tenant_calls_nobody(here: Here) -> None:
-    asyncio.run(many_batches())
-    assert "0 schedules and 1 batches" in here("tenants", "purge", "acme", "--dry-run")[2]
+def test_purging_a_tenant_dispatches_no_callback_of_its_oldest_batch(cli: Cli) -> None:
+    asyncio.run(create_many_batches())
+    assert "0 schedules and 1 batch." in cli("tenants", "purge", "acme", "--dry-run")[2]
     assert asyncio.run(sweep()) == (1, 1)
-    assert here("tenants", "purge", "acme", "--yes")[0] == 0
+    assert cli("tenants", "purge", "acme", "--yes")[0] == 0
     assert asyncio.run(sweep()) == (0, 0)

@@ -1,4 +1,4 @@
-"""The command line, as a user calls it."""
+"""End-to-end tests of the command line."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ import pytest
 
 from actorjobs import __version__
 from actorjobs._store.schema.tables import HEAD
-from tests.cli.conftest import Here, Shell, wait_until_stopping
+from tests.cli.conftest import Cli, Shell, wait_until_stopping
 from tests.support.ports import free_port
 from tests.support.processes import children_of, is_alive
 from tests.support.waiting import TIMEOUT_SECONDS
@@ -30,98 +30,99 @@ from tests.support.waiting import TIMEOUT_SECONDS
 def wait_for(check: Callable[[], object], seconds: float = TIMEOUT_SECONDS) -> None:
     deadline = time.monotonic() + seconds
     while not check():
-        assert time.monotonic() < deadline, "it did not happen in time"
+        assert time.monotonic() < deadline, "Timed out waiting for the condition."
         time.sleep(0.05)
 
 
-def lives(pid: str) -> bool:
+def is_running(pid: str) -> bool:
     try:
         return Path("/proc", pid, "stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     except OSError:
         return False
 
 
-def test_dispatch_work_and_look(shell: Shell, here: Here) -> None:
-    first = here.json("dispatch", "mail:welcome", '{"email": "ada"}', "--key", "k1")
-    again = here.json("dispatch", "mail:welcome", '{"email": "ada"}', "--key", "k1")
-    assert (again["id"], first["existing"], again["existing"]) == (first["id"], False, True)
-    bad = here.json("dispatch", "mail:welcome", '{"email": "bad"}')
-    worked = shell("worker", "--burst")
-    assert worked.returncode == 0, worked.stderr
-    assert re.search(r"performed (2 runs, 1|3 runs, 2) of them failed", worked.stderr)  # the second try may be due
-    shown = here.json("runs", "show", first["id"])
+def test_dispatch_execute_inspect_and_change_runs(shell: Shell, cli: Cli) -> None:
+    first = cli.json("dispatch", "mail:welcome", '{"email": "ada"}', "--key", "k1")
+    duplicate = cli.json("dispatch", "mail:welcome", '{"email": "ada"}', "--key", "k1")
+    assert (duplicate["id"], first["existing"], duplicate["existing"]) == (first["id"], False, True)
+    bad = cli.json("dispatch", "mail:welcome", '{"email": "bad"}')
+    worker = shell("worker", "--burst")
+    assert worker.returncode == 0, worker.stderr
+    # The second attempt may already be due.
+    assert re.search(r"Processed (2 runs \(1|3 runs \(2) failed\)", worker.stderr)
+    shown = cli.json("runs", "show", first["id"])
     assert (shown["run"]["state"], shown["run"]["result"]) == ("succeeded", "ada")
     assert [entry["event"] for entry in shown["history"]] == ["accepted", "started", "succeeded"]
-    wait_for(lambda: here.json("runs", "count")["dead_lettered"] or shell("worker", "--burst").returncode)
-    status, table, _ = here("runs", "show", bad["id"])
+    wait_for(lambda: cli.json("runs", "count")["dead_lettered"] or shell("worker", "--burst").returncode)
+    status, table, _ = cli("runs", "show", bad["id"])
     assert status == 0
     assert "[red]no[/red]" in table
     assert "\x1b" not in table
-    listed = here.json("runs", "list", "--state", "dead_lettered", "--since", "1h")
+    listed = cli.json("runs", "list", "--state", "dead_lettered", "--since", "1h")
     assert [run["id"] for run in listed["runs"]] == [bad["id"]]
-    assert here.json("runs", "retry", bad["id"])["state"] == "queued"
-    assert here.json("runs", "cancel", bad["id"], "--reason", "enough")["reason"] == "enough"
-    replayed = here.json("runs", "replay", bad["id"], "--payload", '{"email": "fine"}')
+    assert cli.json("runs", "retry", bad["id"])["state"] == "queued"
+    assert cli.json("runs", "cancel", bad["id"], "--reason", "enough")["reason"] == "enough"
+    replayed = cli.json("runs", "replay", bad["id"], "--payload", '{"email": "fine"}')
     assert replayed["replay_of"] == bad["id"]
-    assert here.json("runs", "reschedule", replayed["id"], "--at", "2099-01-31T12:00Z")["state"] == "scheduled"
-    assert here.json("runs", "delete", replayed["id"]) == {"deleted": replayed["id"]}
-    assert here("runs", "show", replayed["id"])[0] == 1
+    assert cli.json("runs", "reschedule", replayed["id"], "--at", "2099-01-31T12:00Z")["state"] == "scheduled"
+    assert cli.json("runs", "delete", replayed["id"]) == {"deleted": replayed["id"]}
+    assert cli("runs", "show", replayed["id"])[0] == 1
 
 
-def test_a_change_is_reported_in_one_line(here: Here) -> None:
-    run_id = here.json("dispatch", "mail:welcome", '{"email": "ada"}')["id"]
-    assert here("runs", "cancel", run_id)[1] == f"run {run_id} is canceled\n"
-    assert here("runs", "retry", run_id)[1] == f"run {run_id} is queued\n"
+def test_change_is_reported_in_one_line(cli: Cli) -> None:
+    run_id = cli.json("dispatch", "mail:welcome", '{"email": "ada"}')["id"]
+    assert cli("runs", "cancel", run_id)[1] == f"Run {run_id} was canceled.\n"
+    assert cli("runs", "retry", run_id)[1] == f"Run {run_id} is queued.\n"
     due = "2099-01-31T12:00:00+00:00"
-    assert here("runs", "reschedule", run_id, "--at", due)[1] == f"run {run_id} is scheduled, due {due}\n"
-    in_an_hour = datetime.fromisoformat(here.json("runs", "reschedule", run_id, "--at", "1h")["available_at"])
+    assert cli("runs", "reschedule", run_id, "--at", due)[1] == f"Run {run_id} is scheduled, due {due}.\n"
+    in_an_hour = datetime.fromisoformat(cli.json("runs", "reschedule", run_id, "--at", "1h")["available_at"])
     assert timedelta(minutes=59) < in_an_hour - datetime.now(UTC) <= timedelta(hours=1)
-    here("runs", "cancel", run_id)
-    assert here("runs", "replay", run_id)[1].endswith(f" replays {run_id}\n")
-    assert here("runs", "delete", run_id)[1] == f"run {run_id} is deleted\n"
+    cli("runs", "cancel", run_id)
+    assert cli("runs", "replay", run_id)[1].endswith(f" is a replay of {run_id}.\n")
+    assert cli("runs", "delete", run_id)[1] == f"Deleted run {run_id}.\n"
 
 
-def test_a_file_is_dispatched_and_its_bad_lines_are_named(shell: Shell, here: Here) -> None:
+def test_dispatch_from_file_reports_invalid_lines(shell: Shell, cli: Cli) -> None:
     lines = ['{"email": "a"}', "not json", "", '{"email": 1}', '{"email": "b"}', '{"email": "x", "email": "y"}']
-    (shell.folder / "mails.jsonl").write_text("\n".join(lines), encoding="utf-8")
-    status, output, errors = here("dispatch", "mail:welcome", "--file", "mails.jsonl")
+    (shell.directory / "emails.jsonl").write_text("\n".join(lines), encoding="utf-8")
+    status, output, errors = cli("dispatch", "mail:welcome", "--file", "emails.jsonl")
     assert status == 2
-    assert "2 runs accepted, 3 lines refused" in output
-    assert [line.split(":")[0] for line in errors.split("\n") if line] == ["line 2", "line 4", "line 6"]
-    assert here.json("runs", "count")["queued"] == 2
+    assert "2 runs accepted, 3 lines rejected" in output
+    assert [line.split(":")[0] for line in errors.split("\n") if line] == ["Line 2", "Line 4", "Line 6"]
+    assert cli.json("runs", "count")["queued"] == 2
 
 
 @pytest.mark.long
-def test_queues(shell: Shell, here: Here) -> None:
-    assert here.json("queues", "pause", "emails", "--reason", "down")[0]["is_paused"] is True
-    here("dispatch", "mail:welcome", '{"email": "ada"}')
+def test_queues_can_be_paused_scaled_and_purged(shell: Shell, cli: Cli) -> None:
+    assert cli.json("queues", "pause", "emails", "--reason", "down")[0]["is_paused"] is True
+    cli("dispatch", "mail:welcome", '{"email": "ada"}')
     assert shell("worker", "--burst").returncode == 0
-    assert here.json("runs", "count")["queued"] == 1
-    [queue] = [q for q in here.json("queues", "list") if q["name"] == "emails"]
+    assert cli.json("runs", "count")["queued"] == 1
+    [queue] = [queue for queue in cli.json("queues", "list") if queue["name"] == "emails"]
     assert (queue["waiting"], queue["reason"]) == (1, "down")
-    assert here.json("queues", "resume", "emails")[0]["is_paused"] is False
-    assert here.json("queues", "scale", "emails", "3")[0]["concurrency"] == 3
-    assert here.json("queues", "scale", "emails", "--reset")[0]["concurrency"] is None
+    assert cli.json("queues", "resume", "emails")[0]["is_paused"] is False
+    assert cli.json("queues", "scale", "emails", "3")[0]["concurrency"] == 3
+    assert cli.json("queues", "scale", "emails", "--reset")[0]["concurrency"] is None
     assert shell("worker", "--burst", "-Q", "slow:1").returncode == 0
-    assert here.json("runs", "count")["queued"] == 1
+    assert cli.json("runs", "count")["queued"] == 1
     assert shell("worker", "--burst", "-Q", "emails:1").returncode == 0
-    assert here.json("runs", "count")["succeeded"] == 1
-    here("dispatch", "mail:welcome", '{"email": "ada"}', "--delay", "60")
-    assert here("queues", "purge", "emails")[0] == 2  # nobody is there to confirm it
-    assert here.json("queues", "purge", "emails", "--dry-run")["matched"] == 1
-    assert here.json("queues", "purge", "emails", "--yes")["done"] == 1
-    assert here.json("runs", "delete", "--queue", "emails", "--yes")["done"] == 1
-    assert here.json("runs", "list")["runs"] == []
+    assert cli.json("runs", "count")["succeeded"] == 1
+    cli("dispatch", "mail:welcome", '{"email": "ada"}', "--delay", "60")
+    assert cli("queues", "purge", "emails")[0] == 2  # There is no terminal to confirm on.
+    assert cli.json("queues", "purge", "emails", "--dry-run")["matched"] == 1
+    assert cli.json("queues", "purge", "emails", "--yes")["done"] == 1
+    assert cli.json("runs", "delete", "--queue", "emails", "--yes")["done"] == 1
+    assert cli.json("runs", "list")["runs"] == []
 
 
-def test_a_new_store_in_the_wrong_folder_is_noticed(here: Here) -> None:
-    assert "made the new store sqlite:///" in here("runs", "list")[2]
-    assert here("runs", "list")[2] == ""
+def test_warns_when_it_creates_a_new_store(cli: Cli) -> None:
+    assert "Created a new store at sqlite:///" in cli("runs", "list")[2]
+    assert cli("runs", "list")[2] == ""
 
 
 @pytest.mark.long
-def test_a_burst_says_why_runs_are_left(shell: Shell) -> None:
-    (shell.folder / "held.py").write_text(
+def test_burst_worker_reports_why_runs_are_left(shell: Shell) -> None:
+    (shell.directory / "held.py").write_text(
         """
 import actorjobs as aj
 
@@ -137,105 +138,105 @@ runtime = aj.Runtime(jobs=[send], queues={"mail": aj.Queue(concurrency=1, actor=
         encoding="utf-8",
     )
     assert shell("dispatch", "mail:send", "{}", "--app", "held:runtime").returncode == 0
-    done = shell("worker", "held:runtime", "--burst", timeout=300)
-    assert "1 due runs are left in queue mail: an actor cannot start: OSError: no mail server" in done.stderr
+    result = shell("worker", "held:runtime", "--burst", timeout=300)
+    assert "1 due run left in queue mail: An actor failed to start: OSError: no mail server" in result.stderr
 
 
-def test_the_version(here: Here) -> None:
-    assert here("--version")[:2] == (0, f"actorjobs {__version__}\n")
+def test_prints_the_version(cli: Cli) -> None:
+    assert cli("--version")[:2] == (0, f"actorjobs {__version__}\n")
 
 
 @pytest.mark.long
-def test_a_shell_completes_commands(shell: Shell) -> None:
-    asked = {"_ACTORJOBS_COMPLETE": "complete_bash", "COMP_WORDS": "actorjobs runs l", "COMP_CWORD": "2"}
-    assert shell(**asked).stdout.split() == ["list"]
+def test_shell_completion_suggests_commands(shell: Shell) -> None:
+    variables = {"_ACTORJOBS_COMPLETE": "complete_bash", "COMP_WORDS": "actorjobs runs l", "COMP_CWORD": "2"}
+    assert shell(**variables).stdout.split() == ["list"]
 
 
-def test_the_schema(here: Here) -> None:
-    assert here("db", "check")[0] == 1
-    assert here("db", "upgrade")[:2] == (0, f"sqlite:///{Path.cwd()}/actorjobs.db: schema {HEAD}, as needed\n")
-    assert here("db", "check")[0] == 0
-    assert here.json("db", "current") == {
+def test_db_commands_check_upgrade_and_print_the_schema(cli: Cli) -> None:
+    assert cli("db", "check")[0] == 1
+    assert cli("db", "upgrade")[:2] == (0, f"sqlite:///{Path.cwd()}/actorjobs.db: schema is up to date ({HEAD})\n")
+    assert cli("db", "check")[0] == 0
+    assert cli.json("db", "current") == {
         "version": HEAD,
         "needed": HEAD,
         "store": f"sqlite:///{Path.cwd()}/actorjobs.db",
     }
-    _, sql, errors = here("db", "sql", "--store", "postgresql://nobody:secret-canary@nowhere/x")
+    _, sql, errors = cli("db", "sql", "--store", "postgresql://user:secret-canary@nowhere/x")
     assert "CREATE TABLE actorjobs_runs" in sql
     assert "secret-canary" not in sql + errors
 
 
 @pytest.mark.parametrize(
-    ("arguments", "status", "says"),
+    ("arguments", "status", "expected"),
     [
-        (("worker", "nomodule:app"), 2, "no module 'nomodule'"),
-        (("worker", "shop:missing"), 2, "has no 'missing'"),
-        (("worker", "shop:not_a_runtime"), 2, "is of type int, not Runtime"),
+        (("worker", "nomodule:app"), 2, "Module 'nomodule' was not found"),
+        (("worker", "shop:missing"), 2, "has no attribute 'missing'"),
+        (("worker", "shop:not_a_runtime"), 2, "to be a Runtime, got int"),
         (("worker", "shop"), 2, "module:attribute"),
-        (("worker", "-Q", "emails:0"), 2, "-Q takes"),
-        (("worker", "-Q", "emails:٣"), 2, "-Q takes"),
-        (("worker", "-Q", ""), 2, "-Q takes"),
-        (("worker", "-Q", "emails,emails"), 2, "twice"),
-        (("worker", "-Q", "emial"), 2, "did you mean 'emails'"),
+        (("worker", "-Q", "emails:0"), 2, "Expected --queues to be NAME[:CONCURRENCY],..."),
+        (("worker", "-Q", "emails:٣"), 2, "Expected --queues to be NAME[:CONCURRENCY],..."),
+        (("worker", "-Q", ""), 2, "Expected --queues to be NAME[:CONCURRENCY],..."),
+        (("worker", "-Q", "emails,emails"), 2, "more than once"),
+        (("worker", "-Q", "emial"), 2, "Did you mean 'emails'"),
         (("worker", "--processes", "0"), 2, "processes"),
         (("worker", "--processes", "abc"), 2, "processes"),
         (("worker", "--health-port", "99999"), 2, "health-port"),
         (("worker", "--log-level", "loud"), 2, "log-level"),
-        (("worker", "--health-port", "65535", "--processes", "2"), 2, "no port for 2 processes"),
+        (("worker", "--health-port", "65535", "--processes", "2"), 2, "must be at most 65534 for 2 processes"),
         (("worker", "--metrics-port", "99999"), 2, "metrics-port"),
-        (("worker", "--metrics-port", "65535", "--processes", "2"), 2, "--metrics-port 65535 leaves no port"),
+        (("worker", "--metrics-port", "65535", "--processes", "2"), 2, "--metrics-port must be at most 65534"),
         (("runs", "list", "--since", "0001-01-01T00:00+14:00"), 2, "years"),
         (("runs", "list", "--until", "9999-12-31T23:59-14:00"), 2, "years"),
-        (("db", "sql", "--store", "postgresql://u@h:secret-canary/d"), 2, "not a URL"),
-        (("dispatch", "mail:welcom", "{}"), 2, "did you mean 'mail:welcome'"),
-        (("dispatch", "os.system", "{}"), 2, "no job 'os.system'"),
+        (("db", "sql", "--store", "postgresql://u@h:secret-canary/d"), 2, "Invalid database URL"),
+        (("dispatch", "mail:welcom", "{}"), 2, "Did you mean 'mail:welcome'"),
+        (("dispatch", "os.system", "{}"), 2, "Job 'os.system' is not registered"),
         (("dispatch", "mail:welcome"), 2, "payload"),
-        (("dispatch", "mail:welcome", "{"), 2, "not JSON"),
-        (("dispatch", "mail:welcome", '{"email": NaN}'), 2, "not JSON"),
+        (("dispatch", "mail:welcome", "{"), 2, "Invalid JSON"),
+        (("dispatch", "mail:welcome", '{"email": NaN}'), 2, "Invalid JSON"),
         (("dispatch", "mail:welcome", "{}"), 2, "email"),
-        (("dispatch", "mail:welcome", '{"email":"a"}', "--queue", "emials"), 2, "did you mean 'emails'"),
+        (("dispatch", "mail:welcome", '{"email":"a"}', "--queue", "emials"), 2, "Did you mean 'emails'"),
         (("dispatch", "mail:welcome", '{"email":"a"}', "--delay", "-1"), 2, "delay"),
         (("dispatch", "mail:welcome", '{"email":"a"}', "--delay", "nan"), 2, "delay"),
         (("dispatch", "mail:welcome", '{"email":"a"}', "--priority", "11"), 2, "priority"),
         (("dispatch", "mail:welcome", '{"email":"a"}', "--key", ""), 2, "key"),
         (("dispatch", "mail:welcome", "--file", "missing.jsonl"), 2, "missing.jsonl"),
         (("dispatch", "mail:welcome", "--file", "."), 2, "Is a directory"),
-        (("runs", "show", "no-such-run"), 1, "no run"),
-        (("runs", "show", "' OR 1=1 --"), 1, "no run"),
+        (("runs", "show", "no-such-run"), 1, "Run 'no-such-run' does not exist"),
+        (("runs", "show", "' OR 1=1 --"), 1, 'Run "\' or 1=1 --" does not exist'),
         (("runs", "list", "--limit", "0"), 2, "limit"),
-        (("runs", "list", "--state", "done"), 2, "a state is one of"),
-        (("runs", "list", "--since", "lately"), 2, "--since takes"),
-        (("runs", "list", "--since", "2026-01-31T12:00"), 2, "--since takes"),
+        (("runs", "list", "--state", "done"), 2, "state must be one of"),
+        (("runs", "list", "--since", "lately"), 2, "--since must be a time"),
+        (("runs", "list", "--since", "2026-01-31T12:00"), 2, "--since must be a time"),
         (("runs", "list", "--cursor", "x' OR 1"), 2, "cursor"),
         (("queues", "pause", "BAD NAME"), 2, "queue"),
         (("queues", "scale", "emails", "0"), 2, "Invalid value"),
         (("queues", "scale", "emails"), 2, "--reset"),
-        (("db", "current", "--store", "mysqlite://x"), 2, "no store speaks"),
-        (("db", "current", "--store", "not a url"), 2, "not a URL"),
-        (("db", "current", "--store", "postgresql://u:secret-canary@127.0.0.1:1/x"), 1, "does not answer"),
+        (("db", "current", "--store", "mysqlite://x"), 2, "Unsupported database URL scheme"),
+        (("db", "current", "--store", "not a url"), 2, "Invalid database URL"),
+        (("db", "current", "--store", "postgresql://u:secret-canary@127.0.0.1:1/x"), 1, "is unavailable"),
         (("db", "current", "--store", "postgresql://u:secret-canary@127.0.0.1:99999/x"), 2, "port"),
         (("db", "current", "--store", "postgresql://u:secret-canary@127.0.0.1/x?sslmod=x"), 2, "sslmod"),
         (("db", "current", "--store", "postgresql://u:hunt@secret-canary/2@127.0.0.1/x"), 2, "%40"),
-        (("db", "current", "--store", "sqlite:////no/such/folder/x.db"), 2, "does not exist"),
-        (("db", "current", "--store", "sqlite:///."), 2, "folder"),
+        (("db", "current", "--store", "sqlite:////no/such/directory/x.db"), 2, "does not exist"),
+        (("db", "current", "--store", "sqlite:///."), 2, "is a directory"),
         (("nonsense",), 2, "No such command"),
         (("runs", "--nonsense"), 2, "No such option"),
     ],
 )
-def test_bad_input_is_one_line_and_never_a_traceback(
-    here: Here, arguments: tuple[str, ...], status: int, says: str
+def test_invalid_input_is_reported_without_a_traceback(
+    cli: Cli, arguments: tuple[str, ...], status: int, expected: str
 ) -> None:
-    found, output, errors = here(*arguments)
-    assert found == status, errors
-    assert says in " ".join(errors.replace("│", " ").split())
+    exit_status, output, errors = cli(*arguments)
+    assert exit_status == status, errors
+    assert expected in " ".join(errors.replace("│", " ").split())
     assert "Traceback" not in errors + output
     assert "secret-canary" not in errors + output
 
 
 @pytest.mark.parametrize(
-    ("variable", "value", "says"),
+    ("variable", "value", "expected"),
     [
-        ("ACTORJOBS_STORE_URL", "redis://:secret-canary@x", "no store speaks"),
+        ("ACTORJOBS_STORE_URL", "redis://:secret-canary@x", "Unsupported database URL scheme"),
         ("ACTORJOBS_STORE_URL", "", "ACTORJOBS_STORE_URL"),
         ("ACTORJOBS_GRACE", "soon", "ACTORJOBS_GRACE"),
         ("ACTORJOBS_GRACE", "-1", "ACTORJOBS_GRACE"),
@@ -245,46 +246,46 @@ def test_bad_input_is_one_line_and_never_a_traceback(
         ("ACTORJOBS_APP", "nothing", "module:attribute"),
     ],
 )
-def test_bad_variables_are_named(
-    here: Here, monkeypatch: pytest.MonkeyPatch, variable: str, value: str, says: str
+def test_invalid_environment_variables_are_reported(
+    cli: Cli, monkeypatch: pytest.MonkeyPatch, variable: str, value: str, expected: str
 ) -> None:
     monkeypatch.setenv(variable, value)
-    found, _, errors = here("runs", "list")
-    assert found == 2, errors
-    assert says in errors
+    exit_status, _, errors = cli("runs", "list")
+    assert exit_status == 2, errors
+    assert expected in errors
     assert "Traceback" not in errors
     assert "secret-canary" not in errors
 
 
-def test_settings_in_pyproject(shell: Shell, here: Here, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_in_pyproject(shell: Shell, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("ACTORJOBS_APP")
-    pyproject = shell.folder / "pyproject.toml"
+    pyproject = shell.directory / "pyproject.toml"
     pyproject.write_text('[tool.actorjobs]\nstoer_url = "x"\n', encoding="utf-8")
-    status, _, errors = here("runs", "list")
-    assert (status, "did you mean 'store_url'" in errors) == (2, True)
+    status, _, errors = cli("runs", "list")
+    assert (status, "Did you mean 'store_url'" in errors) == (2, True)
     pyproject.write_text("[tool.actorjobs\n", encoding="utf-8")
-    assert "pyproject.toml cannot be read" in here("runs", "list")[2]
+    assert "Cannot read pyproject.toml" in cli("runs", "list")[2]
     pyproject.write_text('[tool.actorjobs]\napp = "shop:runtime"\n', encoding="utf-8")
-    assert here.json("check")["jobs"] == ["mail:welcome", "test:sleep"]
+    assert cli.json("check")["jobs"] == ["mail:welcome", "test:sleep"]
 
 
-def test_a_corrupt_store_is_one_line(shell: Shell, here: Here) -> None:
-    (shell.folder / "actorjobs.db").write_bytes(b"this is no database at all, not by any means" * 100)
-    status, _, errors = here("runs", "list")
+def test_corrupt_store_is_reported_in_one_line(shell: Shell, cli: Cli) -> None:
+    (shell.directory / "actorjobs.db").write_bytes(b"this is not a database at all, not by any means" * 100)
+    status, _, errors = cli("runs", "list")
     assert (status, len(errors.splitlines())) == (1, 1)
     assert "actorjobs.db" in errors
 
 
-def start_performing(shell: Shell, here: Here, job: str, seconds: float) -> tuple[subprocess.Popen[str], str]:
-    """A worker that performs one run, and the id of the run."""
-    run_id = here.json("dispatch", job, json.dumps({"seconds": seconds}))["id"]
+def start_worker_with_run(shell: Shell, cli: Cli, job: str, seconds: float) -> tuple[subprocess.Popen[str], str]:
+    """Dispatch a run, wait for a new worker to start it, and return the worker and the run ID."""
+    run_id = cli.json("dispatch", job, json.dumps({"seconds": seconds}))["id"]
     worker = shell.start("worker")
-    wait_for(lambda: here.json("runs", "count")["running"] == 1)
+    wait_for(lambda: cli.json("runs", "count")["running"] == 1)
     return worker, run_id
 
 
 @pytest.mark.long
-def test_a_handler_that_ignores_its_cancellation_does_not_keep_the_process(shell: Shell, here: Here) -> None:
+def test_handler_that_ignores_cancellation_does_not_block_exit(shell: Shell, cli: Cli) -> None:
     stuck = """
     @aj.job("test:stuck", queue="slow")
     async def stuck(seconds: float) -> None:
@@ -296,80 +297,80 @@ def test_a_handler_that_ignores_its_cancellation_does_not_keep_the_process(shell
 
     runtime = aj.Runtime(jobs=[welcome, sleep, stuck], grace=0.2)
     """
-    with (shell.folder / "shop.py").open("a", encoding="utf-8") as app:
+    with (shell.directory / "shop.py").open("a", encoding="utf-8") as app:
         app.write(textwrap.dedent(stuck))
-    worker, _ = start_performing(shell, here, "test:stuck", 1)
+    worker, _ = start_worker_with_run(shell, cli, "test:stuck", 1)
     worker.send_signal(signal.SIGTERM)
     wait_until_stopping(worker)
     worker.send_signal(signal.SIGTERM)
     output, _ = worker.communicate(timeout=300)
     assert worker.returncode == 3, output
-    assert here.json("runs", "count")["queued"] == 1
+    assert cli.json("runs", "count")["queued"] == 1
 
 
 @pytest.mark.long
-@pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
-def test_programs_of_handlers_end_with_the_worker(shell: Shell, here: Here) -> None:
-    programs = """
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_subprocesses_of_handlers_exit_with_the_worker(shell: Shell, cli: Cli) -> None:
+    source = """
     import subprocess, sys, time
 
-    @aj.job("test:programs", queue="slow")
+    @aj.job("test:subprocesses", queue="slow")
     def start(seconds: float) -> None:
-        deaf = "import os, signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); "
-        tell = "import os, time; open(f'started-{os.getpid()}', 'w'); time.sleep(60)"
-        subprocess.Popen([sys.executable, "-c", deaf + tell])
-        subprocess.Popen(["sh", "-c", '"$0" -c "$1"; true', sys.executable, deaf + tell])  # outlives its shell
+        ignore_term = "import os, signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); "
+        report = "import os, time; open(f'started-{os.getpid()}', 'w'); time.sleep(60)"
+        subprocess.Popen([sys.executable, "-c", ignore_term + report])
+        subprocess.Popen(["sh", "-c", '"$0" -c "$1"; true', sys.executable, ignore_term + report])  # outlives its shell
         while True:
-            subprocess.run(["sh", "-c", '"$0" -c "$1"; true', sys.executable, tell])
-            time.sleep(5)  # nobody could end a program that is started in the worker's last moment
+            subprocess.run(["sh", "-c", '"$0" -c "$1"; true', sys.executable, report])
+            time.sleep(5)  # A subprocess that starts just as the worker exits cannot be killed.
 
     runtime = aj.Runtime(jobs=[welcome, sleep, start], grace=0.1)
     """
-    with (shell.folder / "shop.py").open("a", encoding="utf-8") as app:
-        app.write(textwrap.dedent(programs))
-    worker, _ = start_performing(shell, here, "test:programs", 1)
-    wait_for(lambda: len(list(shell.folder.glob("started-*"))) == 3)
+    with (shell.directory / "shop.py").open("a", encoding="utf-8") as app:
+        app.write(textwrap.dedent(source))
+    worker, _ = start_worker_with_run(shell, cli, "test:subprocesses", 1)
+    wait_for(lambda: len(list(shell.directory.glob("started-*"))) == 3)
     worker.send_signal(signal.SIGTERM)
     output, _ = worker.communicate(timeout=300)
     assert worker.returncode == 0, output
-    started = [path.name.partition("-")[2] for path in shell.folder.glob("started-*")]
-    assert not [pid for pid in started if lives(pid)]
-    assert here.json("runs", "count")["queued"] == 1
+    started = [path.name.partition("-")[2] for path in shell.directory.glob("started-*")]
+    assert not [pid for pid in started if is_running(pid)]
+    assert cli.json("runs", "count")["queued"] == 1
 
 
-def test_sigterm_drains_and_exits_with_0(shell: Shell, here: Here) -> None:
+def test_sigterm_drains_and_exits_with_0(shell: Shell, cli: Cli) -> None:
     Path("hold").touch()
-    worker, run_id = start_performing(shell, here, "test:sleep", 0)
+    worker, run_id = start_worker_with_run(shell, cli, "test:sleep", 0)
     worker.send_signal(signal.SIGTERM)
     wait_until_stopping(worker)
     Path("hold").unlink()
     output, _ = worker.communicate(timeout=300)
     assert worker.returncode == 0, output
-    assert here.json("runs", "show", run_id)["run"]["state"] == "succeeded"
+    assert cli.json("runs", "show", run_id)["run"]["state"] == "succeeded"
 
 
 @pytest.mark.long
-def test_a_second_signal_exits_at_once_and_hands_back(shell: Shell, here: Here) -> None:
-    worker, run_id = start_performing(shell, here, "test:sleep", 60)
+def test_second_signal_exits_immediately_and_releases_runs(shell: Shell, cli: Cli) -> None:
+    worker, run_id = start_worker_with_run(shell, cli, "test:sleep", 60)
     worker.send_signal(signal.SIGTERM)
-    wait_until_stopping(worker)  # two signals at once would be one
+    wait_until_stopping(worker)  # Back-to-back signals would be coalesced.
     worker.send_signal(signal.SIGTERM)
     output, _ = worker.communicate(timeout=300)
     assert worker.returncode == 3, output
-    shown = here.json("runs", "show", run_id)
+    shown = cli.json("runs", "show", run_id)
     assert (shown["run"]["state"], shown["run"]["failures"]) == ("queued", 0)
     assert [attempt["outcome"] for attempt in shown["attempts"]] == ["interrupted"]
 
 
 @pytest.mark.long
-def test_processes_are_kept_and_end_together(shell: Shell) -> None:
+def test_worker_processes_are_restarted_and_stop_together(shell: Shell) -> None:
     port = free_port()
     parent = shell.start("worker", "--processes", "2", "--health-port", str(port))
 
     def status(number: int, path: str) -> int:
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port + number}{path}", timeout=2) as answer:
-                return int(answer.status)
+            with urllib.request.urlopen(f"http://127.0.0.1:{port + number}{path}", timeout=2) as response:
+                return int(response.status)
         except urllib.error.HTTPError as error:
             return error.code
         except OSError:
@@ -389,13 +390,13 @@ def test_processes_are_kept_and_end_together(shell: Shell) -> None:
 
 
 @pytest.mark.long
-def test_a_process_whose_port_is_taken_comes_once_it_is_free(shell: Shell) -> None:
+def test_worker_process_starts_once_its_port_is_free(shell: Shell) -> None:
     port = free_port()
     with socket.create_server(("0.0.0.0", port + 1)):
         parent = shell.start("worker", "--processes", "2", "--health-port", str(port))
         assert parent.stdout is not None
-        said = iter(parent.stdout.readline, "")
-        assert any("worker process 2 died (status 2)" in line for line in said)
+        lines = iter(parent.stdout.readline, "")
+        assert any("Worker process 2 died (status 2)" in line for line in lines)
     wait_for(lambda: len(children_of(parent.pid)) == 2)
     parent.send_signal(signal.SIGTERM)
     output, _ = parent.communicate(timeout=300)
@@ -403,9 +404,9 @@ def test_a_process_whose_port_is_taken_comes_once_it_is_free(shell: Shell) -> No
 
 
 @pytest.mark.long
-def test_children_that_all_refuse_end_their_parent(shell: Shell) -> None:
-    done = shell("worker", "--processes", "2", "-Q", "nobody-declared-this")
-    assert done.returncode == 2
+def test_supervisor_exits_if_all_workers_fail_to_start(shell: Shell) -> None:
+    result = shell("worker", "--processes", "2", "-Q", "undeclared")
+    assert result.returncode == 2
 
 
 @pytest.mark.long
@@ -422,20 +423,20 @@ def test_children_do_not_outlive_their_parent(shell: Shell) -> None:
 
 
 @pytest.mark.long
-def test_output_survives_a_closed_pipe_and_a_narrow_terminal(shell: Shell, here: Here) -> None:
+def test_output_survives_a_closed_pipe_and_a_narrow_terminal(shell: Shell, cli: Cli) -> None:
     lines = "".join(json.dumps({"email": f"{number}"}) + "\n" for number in range(30))
-    (shell.folder / "many.jsonl").write_text(lines, encoding="utf-8")
-    assert here("dispatch", "mail:welcome", "--file", "many.jsonl")[0] == 0
-    program = " ".join(shell.command("runs", "list"))
-    done = subprocess.run(
-        f"{program} | head -n 1",
+    (shell.directory / "many.jsonl").write_text(lines, encoding="utf-8")
+    assert cli("dispatch", "mail:welcome", "--file", "many.jsonl")[0] == 0
+    command = " ".join(shell.command("runs", "list"))
+    result = subprocess.run(
+        f"{command} | head -n 1",
         shell=True,
-        cwd=shell.folder,
+        cwd=shell.directory,
         env=shell.environment,
         capture_output=True,
         text=True,
         check=False,
     )
-    assert "Traceback" not in done.stderr
+    assert "Traceback" not in result.stderr
     assert shell("runs", "list", COLUMNS="1").returncode == 0
     assert shell("runs", "list", LANG="C", LC_ALL="C", NO_COLOR="1", PYTHONIOENCODING="ascii:strict").returncode == 0

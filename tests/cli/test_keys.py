@@ -1,4 +1,4 @@
-"""`actorjobs keys`, and what commands show with and without the key."""
+"""Tests for `actorjobs keys`, and for command output with and without the key."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from tests.cli.conftest import Here, Shell
+from tests.cli.conftest import Cli, Shell
 
 APP = """
     import actorjobs as aj
@@ -18,24 +18,24 @@ APP = """
 """
 
 
-def test_keys_are_made_and_rotated(shell: Shell, here: Here, monkeypatch: pytest.MonkeyPatch) -> None:
-    (shell.folder / "locked_shop.py").write_text(textwrap.dedent(APP), encoding="utf-8")
+def test_keys_are_generated_and_rotated(shell: Shell, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    (shell.directory / "locked_shop.py").write_text(textwrap.dedent(APP), encoding="utf-8")
     monkeypatch.setenv("ACTORJOBS_APP", "locked_shop:runtime")
-    assert "there are no keys" in here("keys", "rotate")[2]
-    old, new = (here("keys", "new")[1].strip() for _ in range(2))
-    file = shell.folder / "keys"
+    assert "No encryption keys are configured" in cli("keys", "rotate")[2]
+    old, new = (cli("keys", "new")[1].strip() for _ in range(2))
+    file = shell.directory / "keys"
     file.write_text(old, encoding="utf-8")
     monkeypatch.setenv("ACTORJOBS_ENCRYPTION_KEYS_FILE", str(file))
-    run_id = here.json("dispatch", "shop:mail", '{"order": 1042, "email": "ada@example.com"}')["id"]
+    run_id = cli.json("dispatch", "shop:mail", '{"order": 1042, "email": "ada@example.com"}')["id"]
 
     file.write_text(new, encoding="utf-8")
-    shown = here("runs", "show", run_id)[1]
-    assert ("1042" in shown, "ada@" in shown, "lacks the key" in shown) == (True, False, True)
-    status, output, _ = here("keys", "rotate")
-    assert (status, "which is missing here" in output) == (1, True)
+    shown = cli("runs", "show", run_id)[1]
+    assert ("1042" in shown, "ada@" in shown, "this process lacks the key" in shown) == (True, False, True)
+    status, output, _ = cli("keys", "rotate")
+    assert (status, "encrypted with the missing key" in output) == (1, True)
 
     file.write_text(f"{new},{old}", encoding="utf-8")
-    assert here.json("keys", "rotate", "--dry-run")["changed"] == 1
-    assert here("keys", "rotate")[:2] == (0, "values written anew: 1\n")
+    assert cli.json("keys", "rotate", "--dry-run")["changed"] == 1
+    assert cli("keys", "rotate")[:2] == (0, "Re-encrypted 1 value.\n")
     file.write_text(new, encoding="utf-8")
-    assert "ada@example.com" in here("runs", "show", run_id)[1]
+    assert "ada@example.com" in cli("runs", "show", run_id)[1]

@@ -1,4 +1,4 @@
-"""Limits and tenants on the command line."""
+"""Tests for `actorjobs limits` and `actorjobs tenants`."""
 
 from __future__ import annotations
 
@@ -6,36 +6,36 @@ import json
 
 import pytest
 
-from tests.cli.conftest import Here, Shell
+from tests.cli.conftest import Cli, Shell
 
 
-def test_limits_are_set_listed_and_cleared(here: Here) -> None:
-    [use] = here.json("limits", "set", "job=mail:welcome", "--concurrency", "3", "--rate", "600/m", "--reason", "slow")
-    assert use["rule"] == {"is_paused": None, "concurrency": 3, "rate": [600, 60.0], "breaker": None}
-    status, output, _ = here("limits", "list")
-    assert (status, "3 at once, 600 in 60 s" in output, "slow" in output) == (0, True, True)
-    assert here("limits", "clear", "job=mail:welcome")[0] == 0
-    assert here.json("limits", "list") == []
-    for wrong in (["--rate", "fast"], [], ["--concurrency", "-1"]):
-        assert here("limits", "set", "key", *wrong)[0] == 2
+def test_limits_are_set_listed_and_cleared(cli: Cli) -> None:
+    [usage] = cli.json("limits", "set", "job=mail:welcome", "--concurrency", "3", "--rate", "600/m", "--reason", "slow")
+    assert usage["rule"] == {"is_paused": None, "concurrency": 3, "rate": [600, 60.0], "breaker": None}
+    status, output, _ = cli("limits", "list")
+    assert (status, "3 concurrent, 600 per 60 s" in output, "slow" in output) == (0, True, True)
+    assert cli("limits", "clear", "job=mail:welcome")[0] == 0
+    assert cli.json("limits", "list") == []
+    for options in (["--rate", "fast"], [], ["--concurrency", "-1"]):
+        assert cli("limits", "set", "key", *options)[0] == 2
 
 
 @pytest.mark.long
-def test_a_tenant_is_paused_exported_and_purged(shell: Shell, here: Here) -> None:
+def test_tenant_is_paused_exported_and_purged(shell: Shell, cli: Cli) -> None:
     for tenant in ("acme", "other"):
-        here("dispatch", "mail:welcome", '{"email": "ann"}', "--tenant", tenant)
+        cli("dispatch", "mail:welcome", '{"email": "ann"}', "--tenant", tenant)
     for command in ("pause", "resume", "cancel", "export", "purge"):
-        status, output, _ = here("tenants", command, "acme", "--dry-run")
+        status, output, _ = cli("tenants", command, "acme", "--dry-run")
         assert (status, "1 " in output) == (0, True), output
-    assert here("tenants", "pause", "acme", "--reason", "unpaid")[0] == 0
+    assert cli("tenants", "pause", "acme", "--reason", "unpaid")[0] == 0
     assert shell("worker", "--burst").returncode == 0
-    found = here.json("runs", "list")
-    ids = {run["tenant"]: run["id"] for run in found["runs"]}
-    assert found["statuses"] == {ids["acme"]: "no worker", ids["other"]: "succeeded"}
-    assert "tenant=acme is paused by an operator: unpaid." in here("runs", "explain", ids["acme"])[1]
-    assert here("tenants", "resume", "acme")[0] == 0
+    page = cli.json("runs", "list")
+    ids = {run["tenant"]: run["id"] for run in page["runs"]}
+    assert page["statuses"] == {ids["acme"]: "no worker", ids["other"]: "succeeded"}
+    assert "tenant=acme was paused by an operator: unpaid." in cli("runs", "explain", ids["acme"])[1]
+    assert cli("tenants", "resume", "acme")[0] == 0
     assert shell("worker", "--burst").returncode == 0
     exported = shell("tenants", "export", "acme").stdout.splitlines()
     assert [json.loads(line)["run"]["state"] for line in exported] == ["succeeded"]
-    assert here("tenants", "purge", "acme", "--yes")[0] == 0
-    assert [run["tenant"] for run in here.json("runs", "list")["runs"]] == ["other"]
+    assert cli("tenants", "purge", "acme", "--yes")[0] == 0
+    assert [run["tenant"] for run in cli.json("runs", "list")["runs"]] == ["other"]

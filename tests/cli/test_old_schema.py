@@ -1,4 +1,4 @@
-"""Looking at a SQLite file of an older version migrates nothing."""
+"""Tests that diagnostic commands do not migrate an outdated SQLite file."""
 
 from __future__ import annotations
 
@@ -13,41 +13,41 @@ from actorjobs._store.sql.migrate import (
     _config,  # pyright: ignore[reportPrivateUsage]
     current_version,
 )
-from tests.cli.conftest import Here
+from tests.cli.conftest import Cli
 
 
-def url_of(version: str | None, folder: Path) -> str:
-    url = f"sqlite:///{folder}/old.db"
+def create_database(version: str | None, directory: Path) -> str:
+    url = f"sqlite:///{directory}/old.db"
     if version is not None:
         with create_engine(url).begin() as connection:
             command.upgrade(_config(connection), version)
     return url
 
 
-def version_of(url: str) -> str | None:
+def read_version(url: str) -> str | None:
     with create_engine(url).connect() as connection:
         return current_version(connection)
 
 
-@pytest.mark.parametrize("version", [None])  # and each migration but the last, once there are several
-def test_nobody_migrates_by_looking(
-    here: Here, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str | None
+@pytest.mark.parametrize("version", [None])  # Add every migration but the last once there are several.
+def test_diagnostic_commands_do_not_migrate(
+    cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str | None
 ) -> None:
-    url = url_of(version, tmp_path)
+    url = create_database(version, tmp_path)
     monkeypatch.setenv("ACTORJOBS_STORE_URL", url)
-    status, output, _ = here("doctor", "--json")
+    status, output, _ = cli("doctor", "--json")
     settings, store = json.loads(output)["findings"]
     assert (status, settings["level"], store["level"]) == (0, "ok", "warning")
-    assert (version or "no tables") in store["message"]
+    assert (version or "no actorjobs tables") in store["message"]
     assert "actorjobs db upgrade" in store["advice"]
-    assert here("doctor", "--repair")[0] == 0
-    status, output, errors = here("check")
-    assert (status, "settings are fine" in output, "actorjobs db upgrade" in errors) == (0, True, True)
-    assert here("check", "--against-pending")[0] == (1 if version else 0)
+    assert cli("doctor", "--repair")[0] == 0
+    status, output, errors = cli("check")
+    assert (status, "Settings are valid" in output, "actorjobs db upgrade" in errors) == (0, True, True)
+    assert cli("check", "--against-pending")[0] == (1 if version else 0)
     assert (tmp_path / "old.db").exists() == (version is not None)
-    status, _, errors = here("db", "check")
-    assert (status, "run `actorjobs db upgrade" in errors) == (1, True)
-    assert version_of(url) == version
-    assert here("db", "upgrade")[0] == 0
-    assert here("doctor")[0] == 0
-    assert here("check", "--against-pending")[0] == 0
+    status, _, errors = cli("db", "check")
+    assert (status, "Run `actorjobs db upgrade" in errors) == (1, True)
+    assert read_version(url) == version
+    assert cli("db", "upgrade")[0] == 0
+    assert cli("doctor")[0] == 0
+    assert cli("check", "--against-pending")[0] == 0

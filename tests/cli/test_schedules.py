@@ -1,24 +1,26 @@
-"""`actorjobs schedules`."""
+"""Tests for `actorjobs schedules`."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.cli.conftest import Here, Shell
+from tests.cli.conftest import Cli, Shell
 
 
 def test_next_needs_neither_store_nor_application(shell: Shell) -> None:
     expression = ["schedules", "next", "30 2 * * *", "--tz", "Europe/Berlin", "--from", "2027-03-27T12:00Z"]
-    done = shell(*expression, "--count", "4", "--json", ACTORJOBS_APP="", ACTORJOBS_STORE_URL="postgresql://nowhere/x")
-    assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout == '["2027-03-28T01:00Z","2027-03-29T00:30Z","2027-03-30T00:30Z","2027-03-31T00:30Z"]\n'
+    result = shell(
+        *expression, "--count", "4", "--json", ACTORJOBS_APP="", ACTORJOBS_STORE_URL="postgresql://nowhere/x"
+    )
+    assert (result.returncode, result.stderr) == (0, "")
+    assert result.stdout == '["2027-03-28T01:00Z","2027-03-29T00:30Z","2027-03-30T00:30Z","2027-03-31T00:30Z"]\n'
 
 
-def test_next_refuses_in_one_line(here: Here) -> None:
+def test_next_reports_invalid_input_in_one_line(cli: Cli) -> None:
     for arguments in (["*/90 * * * *"], ["0 7 * * *", "--tz", "Nope"], ["0 9\n* * 1"], ["@daily", "--from", "noon"]):
-        status, output, errors = here("schedules", "next", *arguments, "--json")
+        status, output, errors = cli("schedules", "next", *arguments, "--json")
         assert (status, output, errors.count("\n")) == (2, "", 1)
-    assert here("schedules", "next", "@yearly", "--from", "9990-01-01", "--count", "20")[0] == 2
+    assert cli("schedules", "next", "@yearly", "--from", "9990-01-01", "--count", "20")[0] == 2
 
 
 SCHEDULED = """
@@ -29,30 +31,31 @@ runtime = aj.Runtime(
 """
 
 
-def test_list_run_pause_and_resume(shell: Shell, here: Here) -> None:
-    with (shell.folder / "shop.py").open("a", encoding="utf-8") as app:
+def test_list_run_pause_and_resume(shell: Shell, cli: Cli) -> None:
+    with (shell.directory / "shop.py").open("a", encoding="utf-8") as app:
         app.write(SCHEDULED)
     assert shell("worker", "--burst").returncode == 0
-    [listed] = here.json("schedules", "list")
+    [listed] = cli.json("schedules", "list")
     assert (listed["name"], listed["tz"], listed["has_worker"]) == ("mail:daily", "Europe/Berlin", False)
-    assert "not declared by any living worker" in here("schedules", "list")[1]
-    assert "not declared by any living worker: mail:daily" in here("doctor")[1]
-    made = here.json("schedules", "run", "mail:daily")
-    assert here.json("runs", "show", made["id"])["run"]["meta"]["schedule"] == "mail:daily"
-    assert here.json("schedules", "pause", "mail:daily", "--reason", "holidays")[0]["reason"] == "holidays"
-    assert "paused: holidays" in here("schedules", "list")[1]
-    assert here.json("schedules", "resume", "mail:daily")[0]["next_at"] == listed["next_at"]
-    status, _, errors = here("schedules", "run", "mail:never")
+    assert "not declared by any active worker" in cli("schedules", "list")[1]
+    assert "not declared by any active worker: mail:daily" in cli("doctor")[1]
+    dispatched = cli.json("schedules", "run", "mail:daily")
+    assert cli.json("runs", "show", dispatched["id"])["run"]["meta"]["schedule"] == "mail:daily"
+    assert cli.json("schedules", "pause", "mail:daily", "--reason", "holidays")[0]["reason"] == "holidays"
+    assert "paused: holidays" in cli("schedules", "list")[1]
+    assert cli.json("schedules", "resume", "mail:daily")[0]["next_at"] == listed["next_at"]
+    status, _, errors = cli("schedules", "run", "mail:never")
     assert (status, errors.count("\n")) == (2, 1)
 
 
 @pytest.mark.long
-def test_a_schedule_is_made_and_registered(shell: Shell, here: Here) -> None:
-    made = here.json("make", "schedule", "reports:generate", "--cron", "*/5 * * * *", "--tz", "Europe/Berlin")
-    statement, names = made["register"]["import"], ("generate_reports", "generate_reports_schedule")
+def test_generated_schedule_can_be_registered(shell: Shell, cli: Cli) -> None:
+    created = cli.json("make", "schedule", "reports:generate", "--cron", "*/5 * * * *", "--tz", "Europe/Berlin")
+    statement = created["register"]["import"]
+    names = ("generate_reports", "generate_reports_schedule")
     assert statement == f"from jobs.generate_reports import {', '.join(names)}"
-    with (shell.folder / "shop.py").open("a", encoding="utf-8") as app:
+    with (shell.directory / "shop.py").open("a", encoding="utf-8") as app:
         app.write(f"\n{statement}\nruntime = aj.Runtime(jobs=[{names[0]}], schedules=[{names[1]}])\n")
     assert shell("worker", "--burst").returncode == 0
-    assert [one["cron"] for one in shell.json("schedules", "list")] == ["*/5 * * * *"]
-    assert here("make", "schedule", "reports:send", "--cron", "often")[0] == 2
+    assert [schedule["cron"] for schedule in shell.json("schedules", "list")] == ["*/5 * * * *"]
+    assert cli("make", "schedule", "reports:send", "--cron", "often")[0] == 2

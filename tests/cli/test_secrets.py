@@ -1,4 +1,4 @@
-"""Secrets of payloads: no command and no log shows them, wherever a handler puts them."""
+"""Tests that no command or log reveals a payload secret, wherever a handler copies it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import textwrap
 
 import pytest
 
-from tests.cli.conftest import Here, Shell
+from tests.cli.conftest import Cli, Shell
 
 SECRETS = {"pin": "canary-one", "card": "canary-two", "api_key": "canary-three", "number": 77665544}
 APP = """
@@ -28,7 +28,7 @@ APP = """
         await ctx.progress(0.5, f"paid with {used}")
         await ctx.checkpoint(used=used, number=payment.number)
         if payment.order < 0:
-            raise ValueError(f"refused: {used}")
+            raise ValueError(f"declined: {used}")
         return {"receipt": used, "sum": payment.number}
 
     runtime = aj.Runtime(jobs=[pay])
@@ -37,18 +37,20 @@ APP = """
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_known", [True, False], ids=["known", "unknown"])
-def test_nothing_shows_a_secret(shell: Shell, here: Here, monkeypatch: pytest.MonkeyPatch, is_known: bool) -> None:
-    (shell.folder / "bank.py").write_text(textwrap.dedent(APP), encoding="utf-8")
+def test_secrets_never_appear_in_output(
+    shell: Shell, cli: Cli, monkeypatch: pytest.MonkeyPatch, is_known: bool
+) -> None:
+    (shell.directory / "bank.py").write_text(textwrap.dedent(APP), encoding="utf-8")
     monkeypatch.setenv("ACTORJOBS_APP", "bank:runtime")
-    ids = [here.json("dispatch", "shop:pay", json.dumps({"order": n, **SECRETS}))["id"] for n in (7, -7)]
-    worked = shell("worker", "--burst", ACTORJOBS_APP="bank:runtime")
+    ids = [cli.json("dispatch", "shop:pay", json.dumps({"order": n, **SECRETS}))["id"] for n in (7, -7)]
+    worker = shell("worker", "--burst", ACTORJOBS_APP="bank:runtime")
     if not is_known:
         monkeypatch.delenv("ACTORJOBS_APP")
-    group = here.json("errors", "list")[0]["id"]
-    told = [worked.stdout, worked.stderr]
+    group = cli.json("errors", "list")[0]["id"]
+    outputs = [worker.stdout, worker.stderr]
     for command in (
         ("runs", "list"),
-        *(("runs", verb, run_id) for verb in ("show", "explain") for run_id in ids),
+        *(("runs", subcommand, run_id) for subcommand in ("show", "explain") for run_id in ids),
         ("errors", "list"),
         ("errors", "show", group),
         ("runs", "tail", "--since", "1h", "--limit", "6"),
@@ -56,12 +58,12 @@ def test_nothing_shows_a_secret(shell: Shell, here: Here, monkeypatch: pytest.Mo
         ("runs", "reschedule", ids[1], "--at", "5m"),
         ("runs", "cancel", ids[1]),
     ):
-        for more in ((), ("--json",)) if command[1] in ("list", "show", "explain", "tail") else (("--json",),):
-            status, output, errors = here(*command, *more)
+        for options in ((), ("--json",)) if command[1] in ("list", "show", "explain", "tail") else (("--json",),):
+            status, output, errors = cli(*command, *options)
             assert status == 0, errors
-            told.append(output + errors)
-    text = "\n".join(told)
-    assert "ValueError: refused: ••••••" in worked.stderr
+            outputs.append(output + errors)
+    text = "\n".join(outputs)
+    assert "ValueError: declined: ••••••" in worker.stderr
     assert [secret for secret in map(str, SECRETS.values()) if secret in text] == []
-    payload = here.json("runs", "show", ids[0])["run"]["payload"]
-    assert (payload["order"] == 7) if is_known else ("nothing here knows what is secret" in payload)
+    payload = cli.json("runs", "show", ids[0])["run"]["payload"]
+    assert (payload["order"] == 7) if is_known else ("secret fields are unknown" in payload)

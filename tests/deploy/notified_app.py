@@ -1,4 +1,4 @@
-"""The application of a unit under test."""
+"""The application that the systemd tests run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import actorjobs as aj
 
 @aj.job("unit:block", queue="unit")
 async def block(seconds: float) -> None:
-    """Holds up the loop, as a handler should not."""
+    """Block the event loop."""
     time.sleep(seconds)
 
 

@@ -1,4 +1,4 @@
-"""An application whose database user cannot change the audit trail, with the grants of `deploy/`."""
+"""The grants in `deploy/` prevent the application from changing the audit log."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ TOKEN = "token-of-ann-0123"
 
 @pytest.fixture
 async def restricted_url(mariadb_url: str) -> AsyncGenerator[str]:
-    name, engine = f"aj{os.getpid()}{os.urandom(3).hex()}", admin_engine(mariadb_url, isolation_level="AUTOCOMMIT")
+    name = f"aj{os.getpid()}{os.urandom(3).hex()}"
+    engine = admin_engine(mariadb_url, isolation_level="AUTOCOMMIT")
     async with engine.connect() as connection:
         await connection.execute(text(f"CREATE USER {name} IDENTIFIED BY '{PASSWORD}'"))
         try:
@@ -40,42 +41,42 @@ async def restricted_url(mariadb_url: str) -> AsyncGenerator[str]:
     await engine.dispose()
 
 
-async def test_on_postgres(database: Database) -> None:
-    await check(database.of("worker"), owner_url=database.of("owner"))
-    async with aj.Runtime(store=database.of("reader")).client() as reader, browser_of(reader) as browser:
+async def test_audit_log_is_append_only_on_postgres(database: Database) -> None:
+    await check_append_only(database.url_for("worker"), owner_url=database.url_for("owner"))
+    async with aj.Runtime(store=database.url_for("reader")).client() as reader, new_browser(reader) as browser:
         assert (await browser.post("/signin", data={"token": TOKEN})).status_code == 200
         assert (await browser.post("/signout")).status_code == 401
 
 
 @pytest.mark.core
-async def test_on_mariadb_and_mysql(restricted_url: str, mariadb_url: str) -> None:
-    await check(restricted_url, owner_url=mariadb_url)
+async def test_audit_log_is_append_only_on_mariadb_and_mysql(restricted_url: str, mariadb_url: str) -> None:
+    await check_append_only(restricted_url, owner_url=mariadb_url)
 
 
-def browser_of(runtime: aj.Runtime) -> httpx.AsyncClient:
-    site = httpx.ASGITransport(Dashboard(runtime, authorize=Tokens({TOKEN: User(name="ann")})))
-    return httpx.AsyncClient(transport=site, base_url="http://test", follow_redirects=True)
+def new_browser(runtime: aj.Runtime) -> httpx.AsyncClient:
+    transport = httpx.ASGITransport(Dashboard(runtime, authorize=Tokens({TOKEN: User(name="ann")})))
+    return httpx.AsyncClient(transport=transport, base_url="http://test", follow_redirects=True)
 
 
-async def check(url: str, *, owner_url: str) -> None:
+async def check_append_only(url: str, *, owner_url: str) -> None:
     async with aj.Runtime(store=owner_url).client() as owner:
         await owner.audit.record("old", "it")
         async with owner.store.engine.begin() as connection:
             await connection.execute(update(audit_log).values(at=datetime.now(UTC) - timedelta(days=400)))
-    async with aj.Runtime(store=url, jobs=[flaky]) as runtime, browser_of(runtime) as browser:
+    async with aj.Runtime(store=url, jobs=[flaky]) as runtime, new_browser(runtime) as browser:
         assert (await browser.post("/signin", data={"token": TOKEN})).status_code == 200
         run = (await browser.post("/api/v1/runs", json={"job": flaky.name, "payload": {}})).json()["id"]
         await runtime.runs.wait(run, 60)
         await runtime.dispatch(flaky.options(delay=3600))
-        started = (await browser.post("/api/v1/bulk", json={"verb": "cancel", "q": "state:scheduled"})).json()
+        started = (await browser.post("/api/v1/bulk", json={"action": "cancel", "q": "state:scheduled"})).json()
 
-        async def is_over() -> bool:
+        async def is_finished() -> bool:
             return bool((await browser.get(f"/api/v1/operations/{started['operation']}")).json()["is_finished"])
 
-        await becomes(is_over)
+        await becomes(is_finished)
         await browser.post("/signout")
         await runtime.queues.pause("default")
-        expected = ["old", "sign in", "dispatch", "cancel", "cancel ended", "sign out", "pause"]
+        expected = ["old", "sign in", "dispatch", "cancel", "cancel finished", "sign out", "pause"]
         for statement in (
             "UPDATE actorjobs_audit_log SET action = 'x'",
             "DELETE FROM actorjobs_audit_log",
@@ -87,7 +88,8 @@ async def check(url: str, *, owner_url: str) -> None:
         with pytest.raises(aj.StorePermissionDenied):
             await runtime.audit.purge(datetime.now(UTC))
         assert runtime.health == {}
-    async with aj.Runtime(store=url).client() as client:  # its first sweep, which is refused the old entry
+    # The first retention sweep is denied permission to delete the old entry.
+    async with aj.Runtime(store=url).client() as client:
         purged = await client.store.retention.purge(dict.fromkeys(aj.RunState, 0.0), 10)
         assert (purged.deleted, purged.has_more) == (2, False)
         assert [entry.action async for entry in client.audit.export()] == expected

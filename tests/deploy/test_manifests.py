@@ -1,4 +1,4 @@
-"""The files of deploy/, as the tools that read them check them; and what holds between them."""
+"""Validation of the files in deploy/, and consistency between them."""
 
 from __future__ import annotations
 
@@ -22,180 +22,187 @@ DEPLOY = ROOT / "deploy"
 COMPOSE = DEPLOY / "compose.yaml"
 KEDA = DEPLOY / "kubernetes" / "keda.yaml"
 KUBERNETES = sorted({*(DEPLOY / "kubernetes").glob("*.yaml")} - {KEDA, DEPLOY / "kubernetes" / "kustomization.yaml"})
-CLEAN_UP_SECONDS = 5
-TO_SPARE_SECONDS = 15
-NO_KUBECTL = "no kubectl here, and nothing of ours installs it: each file by itself is validated without"
+CLEANUP_SECONDS = 5
+MARGIN_SECONDS = 15
+NO_KUBECTL = "kubectl is not installed. The manifests are still validated individually."
 
 
-def checked(tool: str, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run a tool of this environment."""
+def run_tool(tool: str, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    """Run a tool from the current virtual environment."""
     command = [str(Path(sys.executable).parent / tool), *map(str, arguments)]
     return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
 
 
-def finds(tool: str, *arguments: str | Path) -> str:
-    """What it says, having found something."""
-    done = checked(tool, *arguments)
-    assert done.returncode != 0, done.stdout + done.stderr
-    return done.stdout + done.stderr
+def failure_output(tool: str, *arguments: str | Path) -> str:
+    """Run a tool that is expected to fail, and return its output."""
+    completed = run_tool(tool, *arguments)
+    assert completed.returncode != 0, completed.stdout + completed.stderr
+    return completed.stdout + completed.stderr
 
 
-def passes(tool: str, *arguments: str | Path) -> None:
-    done = checked(tool, *arguments)
-    assert done.returncode == 0, done.stdout + done.stderr
+def assert_passes(tool: str, *arguments: str | Path) -> None:
+    completed = run_tool(tool, *arguments)
+    assert completed.returncode == 0, completed.stdout + completed.stderr
 
 
-def broken(path: Path, folder: Path, old: str, new: str) -> Path:
-    """A copy with a mistake: a check that lets it pass checks nothing."""
+def broken_copy(path: Path, directory: Path, old: str, new: str) -> Path:
+    """Write a copy with a deliberate error, to prove that the validator can fail."""
     text = path.read_text(encoding="utf-8")
     assert old in text
-    (copy := folder / path.name).write_text(text.replace(old, new), encoding="utf-8")
+    copy = directory / path.name
+    copy.write_text(text.replace(old, new), encoding="utf-8")
     return copy
 
 
 @pytest.mark.long
-def test_compose(tmp_path: Path) -> None:
+def test_compose_files_are_valid(tmp_path: Path) -> None:
     schema = ("--builtin-schema", "vendor.compose-spec")
-    passes("check-jsonschema", *schema, COMPOSE, ROOT / "examples" / "shop" / "compose.yaml")
-    mistaken = broken(COMPOSE, tmp_path, "stop_grace_period: 45s", "stop_grace_priod: 45s")
-    assert "stop_grace_priod" in finds("check-jsonschema", *schema, mistaken)
+    assert_passes("check-jsonschema", *schema, COMPOSE, ROOT / "examples" / "shop" / "compose.yaml")
+    invalid = broken_copy(COMPOSE, tmp_path, "stop_grace_period: 45s", "stop_grace_priod: 45s")
+    assert "stop_grace_priod" in failure_output("check-jsonschema", *schema, invalid)
 
 
 @pytest.mark.parametrize("path", KUBERNETES, ids=lambda path: path.name)
 @pytest.mark.long
-def test_kubernetes(path: Path, tmp_path: Path) -> None:
-    passes("kubernetes-validate", "--strict", path)
-    mistaken = broken(path, tmp_path, "maxUnavailable: 1", "maxUnavailabel: 1")
-    assert "maxUnavailabel" in finds("kubernetes-validate", "--strict", mistaken)
+def test_kubernetes_manifests_are_valid(path: Path, tmp_path: Path) -> None:
+    assert_passes("kubernetes-validate", "--strict", path)
+    invalid = broken_copy(path, tmp_path, "maxUnavailable: 1", "maxUnavailabel: 1")
+    assert "maxUnavailabel" in failure_output("kubernetes-validate", "--strict", invalid)
 
 
 @pytest.mark.skipif(shutil.which("kubectl") is None, reason=NO_KUBECTL)
 @pytest.mark.long
-def test_kustomize_builds_all_of_it() -> None:
-    done = subprocess.run(
+def test_kustomize_builds_all_resources() -> None:
+    completed = subprocess.run(
         ["kubectl", "kustomize", str(DEPLOY / "kubernetes")], capture_output=True, text=True, timeout=300, check=False
     )
-    assert done.returncode == 0, done.stderr
-    built = list(yaml.safe_load_all(done.stdout))
-    assert sorted(one["kind"] for one in built) == [
+    assert completed.returncode == 0, completed.stderr
+    built = list(yaml.safe_load_all(completed.stdout))
+    assert sorted(resource["kind"] for resource in built) == [
         *("ConfigMap", "Deployment", "Deployment", "PodDisruptionBudget", "PodDisruptionBudget", "Service")
     ]
-    images = {image for one in built if one["kind"] == "Deployment" for image in images_of(one)}
+    images = {image for resource in built if resource["kind"] == "Deployment" for image in container_images(resource)}
     assert images == {"registry.example.org/shop:1"}
 
 
-def images_of(deployment: Any) -> list[str]:
+def container_images(deployment: Any) -> list[str]:
     return [container["image"] for container in deployment["spec"]["template"]["spec"]["containers"]]
 
 
 @pytest.mark.long
-def test_dockerfile(tmp_path: Path) -> None:
-    passes("hadolint", DEPLOY / "Dockerfile")
-    assert "DL3002" in finds("hadolint", broken(DEPLOY / "Dockerfile", tmp_path, "USER 10001", "USER root"))
+def test_dockerfile_passes_hadolint(tmp_path: Path) -> None:
+    assert_passes("hadolint", DEPLOY / "Dockerfile")
+    assert "DL3002" in failure_output(
+        "hadolint", broken_copy(DEPLOY / "Dockerfile", tmp_path, "USER 10001", "USER root")
+    )
 
 
-def test_prometheus(prometheus_programs: Programs, tmp_path: Path) -> None:
+def test_prometheus_config_is_valid(prometheus_programs: Programs, tmp_path: Path) -> None:
     def check(config: Path) -> subprocess.CompletedProcess[str]:
         command = [prometheus_programs.promtool, "check", "config", "--syntax-only", str(config)]
         return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
 
     config = DEPLOY / "prometheus" / "prometheus.yaml"
-    done = check(config)
-    assert done.returncode == 0, done.stdout + done.stderr
-    mistaken = check(broken(config, tmp_path, "scrape_configs:", "scrape_confgs:"))
-    assert mistaken.returncode != 0
-    assert "scrape_confgs" in mistaken.stdout + mistaken.stderr
+    completed = check(config)
+    assert completed.returncode == 0, completed.stdout + completed.stderr
+    invalid = check(broken_copy(config, tmp_path, "scrape_configs:", "scrape_confgs:"))
+    assert invalid.returncode != 0
+    assert "scrape_confgs" in invalid.stdout + invalid.stderr
 
 
 def manifests() -> dict[tuple[str, str], Any]:
-    every = [one for path in KUBERNETES for one in yaml.safe_load_all(path.read_text(encoding="utf-8"))]
-    return {(one["kind"], one["metadata"]["name"]): one for one in every}
+    resources = [resource for path in KUBERNETES for resource in yaml.safe_load_all(path.read_text(encoding="utf-8"))]
+    return {(resource["kind"], resource["metadata"]["name"]): resource for resource in resources}
 
 
-def test_a_worker_has_time_to_drain_everywhere() -> None:
-    needed = aj.Runtime().settings.grace + CLEAN_UP_SECONDS + TO_SPARE_SECONDS
+def test_stop_timeouts_allow_a_graceful_shutdown() -> None:
+    needed = aj.Runtime().settings.grace + CLEANUP_SECONDS + MARGIN_SECONDS
     pod = manifests()["Deployment", "actorjobs-worker"]["spec"]["template"]["spec"]
     [container] = pod["containers"]
-    grace = {one["name"]: one["value"] for one in container["env"]}["ACTORJOBS_GRACE"]
-    assert pod["terminationGracePeriodSeconds"] == int(grace) + CLEAN_UP_SECONDS + TO_SPARE_SECONDS == needed
+    grace = {variable["name"]: variable["value"] for variable in container["env"]}["ACTORJOBS_GRACE"]
+    assert pod["terminationGracePeriodSeconds"] == int(grace) + CLEANUP_SECONDS + MARGIN_SECONDS == needed
     services = yaml.safe_load(COMPOSE.read_text(encoding="utf-8"))["services"]
     assert services["worker"]["stop_grace_period"] == f"{needed:.0f}s"
     assert f"--stop-timeout {needed:.0f}" in (DEPLOY / "README.md").read_text(encoding="utf-8")
 
 
-def test_probes_ask_what_the_worker_serves() -> None:
+def test_probes_match_the_health_endpoints() -> None:
     pod = manifests()["Deployment", "actorjobs-worker"]["spec"]["template"]["spec"]
     [container] = pod["containers"]
-    ports = {one["name"]: one["containerPort"] for one in container["ports"]}
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     assert container["args"][container["args"].index("--health-port") + 1] == str(ports["health"])
     probes = {name: container[f"{name}Probe"]["httpGet"] for name in ("startup", "liveness", "readiness")}
-    assert {name: one["path"] for name, one in probes.items()} == {
+    assert {name: probe["path"] for name, probe in probes.items()} == {
         "startup": "/live",
         "liveness": "/live",
         "readiness": "/ready",
     }
-    assert {one["port"] for one in probes.values()} == {"health"}
+    assert {probe["port"] for probe in probes.values()} == {"health"}
     timeout = container["livenessProbe"]["periodSeconds"] * container["livenessProbe"]["failureThreshold"]
-    assert timeout > 300, "the worker's own end of a stuck loop comes first: it leaves a stack"
+    assert timeout > 300, "The worker must exit on a blocked loop first, because it logs a stack trace."
 
 
-def test_selectors_meet_their_pods() -> None:
-    every = manifests()
-    for (kind, name), one in every.items():
-        labels = every["Deployment", name]["spec"]["template"]["metadata"]["labels"]
-        selector = one["spec"]["selector"]
+def test_selectors_match_their_pods() -> None:
+    resources = manifests()
+    for (kind, name), resource in resources.items():
+        labels = resources["Deployment", name]["spec"]["template"]["metadata"]["labels"]
+        selector = resource["spec"]["selector"]
         assert selector.get("matchLabels", selector) == labels, (kind, name)
 
 
-def test_keda_asks_for_what_the_api_tells() -> None:
-    every = manifests()
-    scaled, login = yaml.safe_load_all(KEDA.read_text(encoding="utf-8"))
-    assert ("Deployment", scaled["spec"]["scaleTargetRef"]["name"]) in every
-    asked: list[str] = []
+def test_keda_triggers_match_the_api() -> None:
+    resources = manifests()
+    scaled, authentication = yaml.safe_load_all(KEDA.read_text(encoding="utf-8"))
+    assert ("Deployment", scaled["spec"]["scaleTargetRef"]["name"]) in resources
+    fields: list[str] = []
     for trigger in scaled["spec"]["triggers"]:
-        assert trigger["authenticationRef"] == {"name": login["metadata"]["name"]}
+        assert trigger["authenticationRef"] == {"name": authentication["metadata"]["name"]}
         service, path = re.fullmatch(
             r"http://([a-z-]+)\.default\.svc/ops/jobs(/.*)", trigger["metadata"]["url"]
         ).groups()
-        assert ("Service", service) in every
-        [endpoint] = [one for one in ENDPOINTS if (one.method, PREFIX + one.path) == ("GET", path)]
-        [told] = get_args(endpoint.response_type)
-        asked += re.fullmatch(r'#\(name=="default"\)\.(\w+)', trigger["metadata"]["valueLocation"]).groups()
-        assert asked[-1] in told.__dataclass_fields__
-    assert asked == ["ready", "running"]
+        assert ("Service", service) in resources
+        [endpoint] = [route for route in ENDPOINTS if (route.method, PREFIX + route.path) == ("GET", path)]
+        [item_type] = get_args(endpoint.response_type)
+        fields += re.fullmatch(r'#\(name=="default"\)\.(\w+)', trigger["metadata"]["valueLocation"]).groups()
+        assert fields[-1] in item_type.__dataclass_fields__
+    assert fields == ["ready", "running"]
 
 
-def test_compose_mounts_and_calls_what_is_there() -> None:
+def test_compose_references_existing_files_and_services() -> None:
     compose = yaml.safe_load(COMPOSE.read_text(encoding="utf-8"))
     for name, service in compose["services"].items():
         for volume in service.get("volumes", []):
             source = volume.partition(":")[0]
-            there = source in compose["volumes"] or (DEPLOY / source).exists()
-            assert there or source == "./grafana/dashboards", (name, source)
+            exists = source in compose["volumes"] or (DEPLOY / source).exists()
+            assert exists or source == "./grafana/dashboards", (name, source)
         for needed in service.get("depends_on", {}):
             assert needed in compose["services"]
     for name in ("web", "worker"):
-        [module] = {word.partition(":")[0] for word in compose["services"][name]["command"] if word.startswith("web_")}
+        [module] = {
+            argument.partition(":")[0]
+            for argument in compose["services"][name]["command"]
+            if argument.startswith("web_")
+        }
         assert (ROOT / "examples" / f"{module}.py").is_file()
 
 
-def test_compose_has_the_virtual_host_of_the_definitions() -> None:
+def test_compose_uses_the_virtual_host_of_the_definitions() -> None:
     compose = yaml.safe_load(COMPOSE.read_text(encoding="utf-8"))
     [vhost] = json.loads((DEPLOY / "rabbitmq-definitions.json").read_text(encoding="utf-8"))["vhosts"]
     assert compose["services"]["rabbitmq"]["environment"]["RABBITMQ_DEFAULT_VHOST"] == vhost["name"]
-    address = compose["services"]["worker"]["environment"]["ACTORJOBS_BROKER_URL"]
-    assert address.endswith(f"@rabbitmq/{vhost['name']}")
+    url = compose["services"]["worker"]["environment"]["ACTORJOBS_BROKER_URL"]
+    assert url.endswith(f"@rabbitmq/{vhost['name']}")
 
 
-def test_the_collector_and_grafana_name_only_what_is_there() -> None:
+def test_monitoring_configs_reference_existing_services() -> None:
     collector = yaml.safe_load((DEPLOY / "otel-collector.yaml").read_text(encoding="utf-8"))
     for pipeline in collector["service"]["pipelines"].values():
         for kind, names in pipeline.items():
             assert set(names) <= set(collector[kind])
     services = set(yaml.safe_load(COMPOSE.read_text(encoding="utf-8"))["services"])
-    named = re.compile(r"(?://|endpoint: |targets: \[\")([a-z]+):\d+")
+    host_pattern = re.compile(r"(?://|endpoint: |targets: \[\")([a-z]+):\d+")
     grafana = "grafana/provisioning/datasources/datasources.yaml"
     for path in ("otel-collector.yaml", "prometheus/prometheus.yaml", grafana):
-        hosts = set(named.findall((DEPLOY / path).read_text(encoding="utf-8")))
+        hosts = set(host_pattern.findall((DEPLOY / path).read_text(encoding="utf-8")))
         assert hosts
         assert hosts <= services, path

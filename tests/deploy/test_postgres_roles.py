@@ -1,4 +1,4 @@
-"""The roles of deploy/postgres-roles.sql, each at its work on the running server, in a database of the test's own."""
+"""The roles of deploy/postgres-roles.sql, tested in a dedicated database."""
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ async def flaky(ctx: aj.JobContext) -> int:
 
 
 @aj.job("roles:one", unique=aj.Unique(on_conflict="replace"))
-async def one(text: str) -> None: ...
+async def unique_job(text: str) -> None: ...
 
 
 class Database:
-    """A database whose roles have a prefix of their own: roles belong to the whole server."""
+    """A database whose roles have a unique prefix, because roles are server-wide."""
 
     def __init__(self, url: str) -> None:
         self.url = url
         self.prefix = f"aj{os.getpid()}{os.urandom(3).hex()}"
 
-    def of(self, role: str) -> str:
-        given = make_url(self.url).set(username=f"{self.prefix}_{role}", password=PASSWORD)
-        return given.render_as_string(hide_password=False)
+    def url_for(self, role: str) -> str:
+        url = make_url(self.url).set(username=f"{self.prefix}_{role}", password=PASSWORD)
+        return url.render_as_string(hide_password=False)
 
     async def administer(self, *statements: str) -> None:
         connection = await asyncpg.connect(self.url)
@@ -58,7 +58,7 @@ class Database:
         await self.administer(re.sub(r"\bjobs_", f"{self.prefix}_", SQL))
 
     async def query(self, role: str, statement: str) -> list[Any]:
-        connection = await asyncpg.connect(self.of(role))
+        connection = await asyncpg.connect(self.url_for(role))
         try:
             rows: list[Any] = await connection.fetch(statement)
             return rows
@@ -68,12 +68,12 @@ class Database:
 
 @pytest.fixture
 async def database(postgres_server: str) -> AsyncGenerator[Database]:
-    """As the file says: applied, upgraded by the owner, applied again."""
+    """A database set up as the script documents: apply, migrate as owner, apply again."""
     database = Database(await create_database(postgres_server, is_migrated=False))
     try:
         await database.apply()
         await database.administer(*(f"ALTER ROLE {database.prefix}_{role} PASSWORD '{PASSWORD}'" for role in ROLES))
-        engine = admin_engine(database.of("owner"))
+        engine = admin_engine(database.url_for("owner"))
         async with engine.begin() as connection:
             await connection.run_sync(upgrade)
         await engine.dispose()
@@ -87,30 +87,30 @@ async def database(postgres_server: str) -> AsyncGenerator[Database]:
 
 
 @pytest.mark.parametrize("broker", ["embedded", "rabbitmq"])
-async def test_each_role_can_do_its_work(database: Database, broker: str, rabbitmq_server: str) -> None:
+async def test_each_role_has_the_privileges_it_needs(database: Database, broker: str, rabbitmq_server: str) -> None:
     namespace = f"roles-{os.urandom(4).hex()}"
-    options: dict[str, Any] = {"jobs": [flaky, one], "namespace": namespace}
+    options: dict[str, Any] = {"jobs": [flaky, unique_job], "namespace": namespace}
     if broker == "rabbitmq":
         options["broker"] = rabbitmq_server
     try:
         async with (
-            aj.Runtime(store=database.of("client"), **options).client() as client,
-            aj.Runtime(store=database.of("worker"), **options) as worker,
+            aj.Runtime(store=database.url_for("client"), **options).client() as client,
+            aj.Runtime(store=database.url_for("worker"), **options) as worker,
         ):
             run = await client.dispatch(flaky)
             assert await run.result(timeout=60) == 2
             await worker.queues.pause("default", reason="a test")
-            waiting = await client.dispatch(one.options(delay=60), "a")
-            assert (await client.dispatch(one.options(delay=60), "a")).id == waiting.id
+            waiting = await client.dispatch(unique_job.options(delay=60), "a")
+            assert (await client.dispatch(unique_job.options(delay=60), "a")).id == waiting.id
             await client.runs.send(waiting.id, "greeting", "hello")
             await client.runs.cancel(waiting.id)
             assert (await client.runs.get(waiting.id)).state is aj.RunState.CANCELED
             await client.runs.retry(waiting.id)
             replayed = await client.runs.replay(run.id)
             assert len(await client.runs.list()) == 3
-            operation = await client.store.operations.begin("replay", f"run {run.id}")  # as the dashboard does
+            operation = await client.store.operations.begin("replay", f"run {run.id}")  # The dashboard does this.
             await client.store.operations.report_progress(operation, 1, 1)
-            assert [one.action for one in await client.audit.list()] == ["replay", "retry", "cancel", "pause"]
+            assert [entry.action for entry in await client.audit.list()] == ["replay", "retry", "cancel", "pause"]
             await client.runs.cancel(replayed.id)
             await client.runs.delete(run.id)
             await client.dispatch_many([flaky.envelope() for _ in range(3)])
@@ -121,7 +121,7 @@ async def test_each_role_can_do_its_work(database: Database, broker: str, rabbit
                 await batch.dispatch(flaky)
             await worker.queues.resume("default")
             assert (await ended(client, batch)).state == "succeeded"
-            assert not [one for one in await worker.diagnose() if one.level == "error"]
+            assert not [finding for finding in await worker.diagnose() if finding.level == "error"]
         rows = await database.query("reader", "SELECT count(*) FROM actorjobs_runs")
         assert rows[0][0] == 7
     finally:
@@ -142,18 +142,18 @@ async def test_each_role_can_do_its_work(database: Database, broker: str, rabbit
         ("worker", "DROP TABLE actorjobs_runs"),
         ("worker", "CREATE TABLE mine (id int)"),
         ("client", "TRUNCATE actorjobs_runs"),
-        ("worker", "SELECT * FROM of_the_application"),
+        ("worker", "SELECT * FROM application_table"),
     ],
 )
-async def test_and_nothing_else(database: Database, role: str, statement: str) -> None:
-    await database.administer("CREATE TABLE of_the_application (id int)")
+async def test_roles_have_no_other_privileges(database: Database, role: str, statement: str) -> None:
+    await database.administer("CREATE TABLE application_table (id int)")
     await database.apply()
     with pytest.raises(asyncpg.InsufficientPrivilegeError):
         await database.query(role, statement)
 
 
-async def test_a_web_process_cannot_perform(database: Database) -> None:
-    with pytest.raises(aj.StorePermissionDenied, match="permission denied for table actorjobs_workers") as refused:
-        async with aj.Runtime(store=database.of("client"), jobs=[flaky]):
+async def test_client_role_cannot_start_a_worker(database: Database) -> None:
+    with pytest.raises(aj.StorePermissionDenied, match="permission denied for table actorjobs_workers") as denied:
+        async with aj.Runtime(store=database.url_for("client"), jobs=[flaky]):
             pass
-    assert PASSWORD not in str(refused.value)
+    assert PASSWORD not in str(denied.value)

@@ -1,4 +1,4 @@
-"""The systemd unit: as systemd reads it, and its command as systemd starts it."""
+"""The systemd unit file, and the worker's use of the sd_notify protocol."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ UNIT = DEPLOY / "actorjobs-worker.service"
 INSTALLED = "/opt/actorjobs/bin/actorjobs"
 COMMAND = str(Path(sys.executable).parent / "actorjobs")
 WATCHDOG_SECONDS = 0.4
-NO_SYSTEMD = "no systemd-analyze here: it comes with systemd itself, which containers do without"
+NO_SYSTEMD = "systemd-analyze is not installed. It ships with systemd, which containers usually lack."
 
 
 def unit() -> configparser.ConfigParser:
-    """Repeated keys: the last one counts here."""
+    """Parse the unit file. The last value of a repeated key wins."""
     parser = configparser.ConfigParser(strict=False, interpolation=None, delimiters=("=",))
     parser.optionxform = str  # type: ignore[assignment, method-assign]
     parser.read(UNIT, encoding="utf-8")
@@ -42,8 +42,8 @@ def unit() -> configparser.ConfigParser:
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason=NO_SYSTEMD)
 @pytest.mark.long
-def test_systemd_finds_nothing_to_say(tmp_path: Path) -> None:
-    """It only warns of a key that it does not know, and exits with 0."""
+def test_unit_passes_systemd_analyze(tmp_path: Path) -> None:
+    """systemd-analyze only warns about an unknown key, and still exits with 0."""
     copy = tmp_path / UNIT.name
     copy.write_text(UNIT.read_text(encoding="utf-8").replace(INSTALLED, COMMAND), encoding="utf-8")
     assert verify(copy) == (0, "")
@@ -52,67 +52,73 @@ def test_systemd_finds_nothing_to_say(tmp_path: Path) -> None:
 
 
 def verify(path: Path) -> tuple[int, str]:
-    done = subprocess.run(["systemd-analyze", "verify", str(path)], capture_output=True, text=True, check=False)
-    return done.returncode, done.stderr
+    completed = subprocess.run(["systemd-analyze", "verify", str(path)], capture_output=True, text=True, check=False)
+    return completed.returncode, completed.stderr
 
 
-def test_its_times_fit_the_runtimes() -> None:
+def test_unit_timeouts_exceed_those_of_the_runtime() -> None:
     service = unit()["Service"]
     assert service["Type"] == "notify"
     assert float(service["TimeoutStopSec"]) >= aj.Runtime().settings.grace + 5 + 15
-    assert float(service["WatchdogSec"]) > 300, "the worker's own end of a stuck loop comes first: it leaves a stack"
+    assert float(service["WatchdogSec"]) > 300, (
+        "The worker must exit on a blocked loop first, because it logs a stack trace."
+    )
 
 
 @dataclass
-class Told:
-    """What the service has said, with the moment of each datagram."""
+class NotifySocket:
+    """The datagrams that the service has sent, with their arrival times."""
 
-    line: socket.socket
-    syntax: list[tuple[float, str]] = field(default_factory=list)
+    receiver: socket.socket
+    messages: list[tuple[float, str]] = field(default_factory=list)
     port: int = 0
 
-    def hear(self) -> list[str]:
+    def receive(self) -> list[str]:
         while True:
             try:
-                self.syntax.append((time.monotonic(), self.line.recv(4096).decode()))
+                self.messages.append((time.monotonic(), self.receiver.recv(4096).decode()))
             except BlockingIOError:
-                return [text for _, text in self.syntax]
+                return [text for _, text in self.messages]
 
-    async def until(self, word: str, *, times: int = 1) -> float:
-        """The moment when it was said; the last one of several."""
+    async def until(self, message: str, *, times: int = 1) -> float:
+        """Wait until `message` has arrived `times` times, and return the latest arrival."""
         deadline = time.monotonic() + 60
         while time.monotonic() < deadline:
-            self.hear()
-            moments = [moment for moment, text in self.syntax if word in text.split("\n")]
-            if len(moments) >= times:
-                return moments[-1]
+            self.receive()
+            timestamps = [received_at for received_at, text in self.messages if message in text.split("\n")]
+            if len(timestamps) >= times:
+                return timestamps[-1]
             await asyncio.sleep(0.02)
-        raise AssertionError(f"{word} was not said {times} times: {self.syntax}")
+        raise AssertionError(f"{message} was not received {times} times: {self.messages}")
 
 
 @asynccontextmanager
 async def service(
-    folder: Path, told: Told, *more: str, watchdog_of: int | None = None
+    directory: Path, notifications: NotifySocket, *extra_arguments: str, watchdog_pid: int | None = None
 ) -> AsyncGenerator[asyncio.subprocess.Process]:
-    """The unit's ExecStart with systemd's variables, on a free port."""
-    told.port = free_port()
-    words = shlex.split(unit()["Service"]["ExecStart"])
-    assert words[0] == INSTALLED
-    address = told.line.getsockname()
+    """Run the unit's ExecStart on a free port, with systemd's environment variables."""
+    notifications.port = free_port()
+    command = shlex.split(unit()["Service"]["ExecStart"])
+    assert command[0] == INSTALLED
+    address = notifications.receiver.getsockname()
     variables = {
         "ACTORJOBS_APP": "tests.deploy.notified_app:runtime",
-        "ACTORJOBS_STORE_URL": f"sqlite:///{folder}/actorjobs.db",
+        "ACTORJOBS_STORE_URL": f"sqlite:///{directory}/actorjobs.db",
         "PYTHONPATH": str(DEPLOY.parent),
         "NOTIFY_SOCKET": address if isinstance(address, str) else "@" + address[1:].decode(),
         "WATCHDOG_USEC": str(round(WATCHDOG_SECONDS * 1_000_000)),
     }
-    if watchdog_of is not None:
-        variables["WATCHDOG_PID"] = str(watchdog_of)
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("ACTORJOBS_")}
+    if watchdog_pid is not None:
+        variables["WATCHDOG_PID"] = str(watchdog_pid)
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("ACTORJOBS_")}
     process = await asyncio.create_subprocess_exec(
-        *(COMMAND, *[str(told.port) if word == "8081" else word for word in words[1:]], *more),
-        cwd=folder,
-        env=kept | variables,
+        *(
+            COMMAND,
+            *[str(notifications.port) if argument == "8081" else argument for argument in command[1:]],
+            *extra_arguments,
+        ),
+        cwd=directory,
+        env=environment | variables,
     )
     try:
         yield process
@@ -122,15 +128,15 @@ async def service(
         await process.wait()
 
 
-async def listening(port: int, told: Told) -> None:
-    """Until then what is told is heard: a full socket takes no more."""
+async def wait_until_listening(port: int, notifications: NotifySocket) -> None:
+    """Wait for the port, and keep draining the socket so that its buffer cannot fill."""
     deadline = time.monotonic() + 60
     while True:
         try:
             _, writer = await asyncio.open_connection("127.0.0.1", port)
         except OSError:
             assert time.monotonic() < deadline
-            told.hear()
+            notifications.receive()
             await asyncio.sleep(0.1)
         else:
             writer.close()
@@ -138,75 +144,80 @@ async def listening(port: int, told: Told) -> None:
 
 
 @pytest.fixture(params=["path", pytest.param("abstract", marks=pytest.mark.long)])
-def told(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Told]:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as line:
-        line.bind(f"{tmp_path}/notify" if request.param == "path" else f"\0actorjobs-{os.urandom(6).hex()}")
-        yield Told(line)
+def notifications(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[NotifySocket]:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as receiver:
+        receiver.bind(f"{tmp_path}/notify" if request.param == "path" else f"\0actorjobs-{os.urandom(6).hex()}")
+        yield NotifySocket(receiver)
 
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="systemd requires Linux")]
 
 
-async def test_it_says_when_it_is_up_alive_and_about_to_end(told: Told, tmp_path: Path) -> None:
-    async with service(tmp_path, told) as process:
-        began = await told.until("READY=1")
-        assert await told.until(f"STATUS=performing runs of unit, stored at sqlite:///{tmp_path}/actorjobs.db")
-        for times in itertools.count(10):  # on a busy machine some are late
-            await told.until("WATCHDOG=1", times=times)
-            beats = [moment for moment, text in told.syntax if text == "WATCHDOG=1" and moment > began]
-            if any(later - earlier < WATCHDOG_SECONDS * 0.75 for earlier, later in itertools.pairwise(beats)):
+async def test_worker_sends_ready_watchdog_and_stopping(notifications: NotifySocket, tmp_path: Path) -> None:
+    async with service(tmp_path, notifications) as process:
+        ready_at = await notifications.until("READY=1")
+        assert await notifications.until(f"STATUS=Worker started: queues=unit store=sqlite:///{tmp_path}/actorjobs.db")
+        for times in itertools.count(10):  # Some pings are late on a busy machine.
+            await notifications.until("WATCHDOG=1", times=times)
+            pings = [
+                received_at
+                for received_at, text in notifications.messages
+                if text == "WATCHDOG=1" and received_at > ready_at
+            ]
+            if any(later - earlier < WATCHDOG_SECONDS * 0.75 for earlier, later in itertools.pairwise(pings)):
                 break
         process.send_signal(signal.SIGTERM)
         assert await process.wait() == 0
-        assert await told.until("STOPPING=1") > began
+        assert await notifications.until("STOPPING=1") > ready_at
 
 
 @pytest.mark.long
-async def test_a_loop_that_stands_still_does_not_feed_the_watchdog(told: Told, tmp_path: Path) -> None:
-    async with service(tmp_path, told) as process:
-        await told.until("READY=1")
+async def test_blocked_loop_does_not_ping_the_watchdog(notifications: NotifySocket, tmp_path: Path) -> None:
+    async with service(tmp_path, notifications) as process:
+        await notifications.until("READY=1")
         async with aj.Runtime(store=f"sqlite:///{tmp_path}/actorjobs.db", jobs=[block, inherited]).client():
             handle = await block.dispatch(3.0)
             await handle.result(timeout=60)
             assert await (await inherited.dispatch()).result(timeout=60) == []
-        told.hear()
-        beats = [moment for moment, text in told.syntax if text == "WATCHDOG=1"]
-        assert max(later - earlier for earlier, later in itertools.pairwise(beats)) > 2.5
+        notifications.receive()
+        pings = [received_at for received_at, text in notifications.messages if text == "WATCHDOG=1"]
+        assert max(later - earlier for earlier, later in itertools.pairwise(pings)) > 2.5
         process.send_signal(signal.SIGTERM)
         assert await process.wait() == 0
 
 
 @pytest.mark.long
-async def test_a_watchdog_of_another_process_is_not_fed(told: Told, tmp_path: Path) -> None:
-    async with service(tmp_path, told, watchdog_of=1):
-        await told.until("READY=1")
+async def test_watchdog_of_another_process_is_not_pinged(notifications: NotifySocket, tmp_path: Path) -> None:
+    async with service(tmp_path, notifications, watchdog_pid=1):
+        await notifications.until("READY=1")
         await asyncio.sleep(2 * WATCHDOG_SECONDS)
-        assert "WATCHDOG=1" not in told.hear()
+        assert "WATCHDOG=1" not in notifications.receive()
 
 
 @pytest.mark.long
-async def test_of_several_processes_the_parent_speaks(told: Told, tmp_path: Path) -> None:
-    async with service(tmp_path, told, "--processes", "2") as process:
-        await told.until("WATCHDOG=1", times=5)
-        ready = [text for text in told.hear() if text.startswith("READY=1")]
-        assert ready == ["READY=1\nSTATUS=keeping 2 worker processes"]
-        for port in (told.port, told.port + 1):  # a process that only begins to load dies of the signal
-            await listening(port, told)
-        told.hear()
+async def test_only_the_supervisor_notifies_systemd(notifications: NotifySocket, tmp_path: Path) -> None:
+    async with service(tmp_path, notifications, "--processes", "2") as process:
+        await notifications.until("WATCHDOG=1", times=5)
+        ready = [text for text in notifications.receive() if text.startswith("READY=1")]
+        assert ready == ["READY=1\nSTATUS=Supervisor started: processes=2"]
+        # The signal would kill a process that is still starting.
+        for port in (notifications.port, notifications.port + 1):
+            await wait_until_listening(port, notifications)
+        notifications.receive()
         process.send_signal(signal.SIGTERM)
         assert await process.wait() == 0
-        await told.until("STOPPING=1")
+        await notifications.until("STOPPING=1")
 
 
 @pytest.mark.long
-async def test_a_socket_that_is_gone_is_no_reason_to_end(tmp_path: Path) -> None:
-    line = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-    line.bind(f"{tmp_path}/notify")
-    told = Told(line)
-    async with service(tmp_path, told) as process:
-        await told.until("READY=1")
+async def test_worker_survives_a_missing_notify_socket(tmp_path: Path) -> None:
+    receiver = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    receiver.bind(f"{tmp_path}/notify")
+    notifications = NotifySocket(receiver)
+    async with service(tmp_path, notifications) as process:
+        await notifications.until("READY=1")
         (tmp_path / "notify").unlink()
-        line.close()
+        receiver.close()
         await asyncio.sleep(2 * WATCHDOG_SECONDS)
         assert process.returncode is None
         process.send_signal(signal.SIGTERM)

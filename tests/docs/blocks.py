@@ -1,4 +1,4 @@
-"""The code blocks of a Markdown page, those in HTML comments too."""
+"""Extract the code blocks of a Markdown page, including those in HTML comments."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ FILE_NAME = re.compile(r"# ([\w./-]+\.\w+)\n")
 
 @dataclass(frozen=True)
 class Block:
-    """One block of code."""
+    """A code block."""
 
     language: str
     text: str
     lines_before: int
-    """Lines of the page before its first line."""
+    """The number of lines on the page before the block's first line."""
 
     @property
     def file(self) -> str | None:
-        """The file that it is to be saved as: its first line is a comment with nothing but the name."""
+        """The file to save the block as, if its first line is a comment with a file name."""
         name = FILE_NAME.match(self.text)
         return name and name[1]
 
 
 def blocks_of(page: str) -> list[Block]:
-    """All blocks in order, indented ones in lists included."""
+    """Return all blocks in order, including indented blocks in lists."""
     blocks = []
     for token in MarkdownIt().parse(page):
         before = token.map[0] + 1 if token.map else 0
@@ -40,6 +40,6 @@ def blocks_of(page: str) -> list[Block]:
 
 
 def inline_code_of(page: str) -> list[str]:
-    """The code within the text."""
+    """Return the page's inline code spans."""
     inline = [child for token in MarkdownIt().enable("table").parse(page) for child in token.children or ()]
     return [child.content for child in inline if child.type == "code_inline"]

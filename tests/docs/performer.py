@@ -1,5 +1,9 @@
-"""Performs the code blocks of a page, or of all pages of a folder, in order and in the current folder:
-`python -m tests.docs.performer PAGE`."""
+"""Run the code blocks of a page, or of every page in a directory, in order.
+
+    python -m tests.docs.performer PAGE
+
+The blocks run in the current working directory.
+"""
 
 from __future__ import annotations
 
@@ -27,18 +31,22 @@ from tests.docs.blocks import Block, blocks_of
 
 COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n", re.MULTILINE)
 
-SLOW = re.compile(r"^.* has blocked the event loop for .*\n(?:  .*\n|\n)*", re.MULTILINE)
-"""What a worker logs on a machine that has too much to do."""
+BLOCKED_LOOP_WARNING = re.compile(r"^.* has blocked the event loop for .*\n(?:  .*\n|\n)*", re.MULTILINE)
+"""A warning that workers log on an overloaded machine."""
 
 
 class Performer:
-    """One page: its Python blocks share a namespace and an event loop, its commands share folder and environment."""
+    """A runner for the blocks of one page.
+
+    Python blocks share a namespace and an event loop. Commands share a working
+    directory and an environment.
+    """
 
     def __init__(self, page: Path) -> None:
         self.page = page
         self.module = ModuleType("page")
         sys.modules["page"] = self.module
-        sys.path.insert(0, "")  # files of the page can be imported from wherever `cd` has led
+        sys.path.insert(0, "")  # Keep the page's files importable after a `cd`.
 
     async def perform(self) -> None:
         for block in blocks_of(self.page.read_text(encoding="utf-8")):
@@ -53,32 +61,32 @@ class Performer:
         if block.language == "python":
             await (self._import(block.file) if block.file else self._execute(block))
         elif block.language == "console":
-            await self._type(block)
+            await self._run_console(block)
         elif check := CHECKS.get(block.language):
             check(block.text)
         else:
-            raise AssertionError(f"a block has one of these languages: python, console, {', '.join(CHECKS)}")
+            raise AssertionError(f"Expected one of python, console, {', '.join(CHECKS)}, got {block.language!r}.")
 
     async def _execute(self, block: Block) -> None:
-        source = "\n" * block.lines_before + block.text  # so that tracebacks name the line of the page
+        source = "\n" * block.lines_before + block.text  # Align tracebacks with the page's line numbers.
         code = compile(source, self.page, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
         result = eval(code, vars(self.module))
         if inspect.iscoroutine(result):
             await result
 
     async def _import(self, file: str) -> None:
-        """What a file defines is known to the blocks after it."""
+        """Import a file and expose its names to the following blocks."""
         name = file.removesuffix(".py").replace("/", ".")
         sys.modules.pop(name, None)
         importlib.invalidate_caches()
         defined = vars(importlib.import_module(name))
         vars(self.module).update({name: value for name, value in defined.items() if not name.startswith("__")})
 
-    async def _type(self, block: Block) -> None:
-        """Each command is performed, and its output has to be what the page shows, if it shows any."""
+    async def _run_console(self, block: Block) -> None:
+        """Run each command, and compare its output if the page shows any."""
         _, *parts = COMMAND.split(block.text)
         for command, expected in zip(parts[::2], parts[1::2], strict=True):
-            output = SLOW.sub("", await asyncio.to_thread(perform_command, command))
+            output = BLOCKED_LOOP_WARNING.sub("", await asyncio.to_thread(perform_command, command))
             if expected.strip() and not OutputChecker().check_output(expected, output, ELLIPSIS | NORMALIZE_WHITESPACE):
                 raise AssertionError(f"$ {command}\n{output}\nbut the page shows\n{expected}")
 
@@ -90,42 +98,44 @@ def save(block: Block) -> None:
 
 
 def perform_command(command: str) -> str:
-    """Its output. What it exports and where it goes by `cd` holds for the rest of the page."""
-    with (
-        TemporaryFile("w+") as output,
-        TemporaryFile("w+") as environment,
-    ):  # pipes would wait for what it leaves running
-        keep = f"\nstatus=$?; env -0 >&{environment.fileno()}; exit $status"
-        done = subprocess.run(
-            ["bash", "-c", command + keep], stdout=output, stderr=output, pass_fds=[environment.fileno()], check=False
+    """Run a command and return its output. `export` and `cd` persist for the page."""
+    # Use files, because reading a pipe would block until background processes exit.
+    with TemporaryFile("w+") as output, TemporaryFile("w+") as environment:
+        save_environment = f"\nstatus=$?; env -0 >&{environment.fileno()}; exit $status"
+        result = subprocess.run(
+            ["bash", "-c", command + save_environment],
+            stdout=output,
+            stderr=output,
+            pass_fds=[environment.fileno()],
+            check=False,
         )
         output.seek(0)
         environment.seek(0)
-        shown = output.read()
-        if done.returncode:
-            raise AssertionError(f"$ {command}\n{shown}\nexit status {done.returncode}")
+        text = output.read()
+        if result.returncode:
+            raise AssertionError(f"$ {command}\n{text}\nexit status {result.returncode}")
         os.environ.update(item.split("=", 1) for item in environment.read().split("\0") if item)
     os.chdir(os.environ["PWD"])
-    return shown
+    return text
 
 
 def check_yaml(text: str) -> None:
-    """Manifests of Kubernetes must have the right fields, too."""
+    """Parse YAML, and validate any Kubernetes manifests against their schema."""
     for document in yaml.safe_load_all(text):
         if isinstance(document, dict) and {"apiVersion", "kind"} <= document.keys():
-            import kubernetes_validate  # few pages need it, and it takes long
+            import kubernetes_validate  # Slow to import, and few pages need it.
 
             kubernetes_validate.validate(document, kubernetes_validate.latest_version(), strict=True)
 
 
 def check_bash(text: str) -> None:
-    from tests.docs.command_line import check_script  # the same
+    from tests.docs.command_line import check_script  # Slow to import, and few pages need it.
 
     check_script(text)
 
 
-def not_checked(text: str) -> None:
-    """For what no program reads."""
+def skip_check(text: str) -> None:
+    """Accept a block that has no machine-readable format."""
 
 
 CHECKS: dict[str, Callable[[str], Any]] = {
@@ -134,13 +144,13 @@ CHECKS: dict[str, Callable[[str], Any]] = {
     "toml": tomllib.loads,
     "ini": lambda text: configparser.ConfigParser(interpolation=None).read_string(text),
     "json": json.loads,
-    "text": not_checked,  # output, or a sketch
-    "mermaid": not_checked,  # drawn by the browser: see test_site.py
+    "text": skip_check,  # Output or a diagram.
+    "mermaid": skip_check,  # Rendered in a browser by test_site.py.
 }
-"""Every other language."""
+"""The checks for languages other than `python` and `console`."""
 
 
 if __name__ == "__main__":
-    given = Path(sys.argv[1])
-    for page in sorted(given.glob("*.md")) if given.is_dir() else [given]:
+    target = Path(sys.argv[1])
+    for page in sorted(target.glob("*.md")) if target.is_dir() else [target]:
         asyncio.run(Performer(page).perform())

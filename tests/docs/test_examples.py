@@ -1,4 +1,4 @@
-"""Every example runs as a user would run it, and says what it promises to say."""
+"""Run every example as a user would, and check its output."""
 
 from __future__ import annotations
 
@@ -18,32 +18,38 @@ from tests.brokers.topologies import forget
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 WEB = {"web_starlette", "web_fastapi", "web_aiohttp"}
-"""Servers: tests/integrations has them answer requests."""
+"""Server examples, which tests/integrations covers."""
 
-PROMISES = {
-    "welcome_mail": ("sent: succeeded", "refused before dispatch: payload.title", "without a mailer: run"),
-    "reports_generate": ("made: pdf:16", "made: csv:0", "for good:", "too late:", "'dead_lettered'"),
+EXPECTED_OUTPUT = {
+    "welcome_mail": ("sent: succeeded", "rejected before dispatch: payload.title", "without a mailer: Run"),
+    "reports_generate": (
+        "generated: pdf:16",
+        "generated: csv:0",
+        "failed permanently:",
+        "cannot register:",
+        "'dead_lettered'",
+    ),
     "process_user": ("email_sent=True user_id=1 language='de'", "attempt 3: ValueError: unknown action: dance"),
     "deliver_webhook": (
-        "one run for one key: True True",
-        "conflict with: True",
+        "same key, same run: True True",
+        "conflicts with the first run: True",
         "delivered: 204 after 4 attempts",
         "canceled before it started: canceled",
         "replayed: 204 True",
     ),
     "send_digests": (
         "five requests, one run: True",
-        "ada@x.org: 5 mentions, mail 1",
-        "alan@x.org: 2 mentions, mail 2",
+        "ada@x.org: 5 mentions, email 1",
+        "alan@x.org: 2 mentions, email 2",
         "connections opened: 2",
     ),
     "run_schedules": (
         "live for ",
-        "paused: seen enough",
+        "paused: demo finished",
         "daily for 2027-03-27T01:30:00+00:00\ndaily for 2027-03-28T01:00:00+00:00\ndaily for 2027-03-29T00:30:00+00:00",
     ),
     "typed_inline": (
-        "inline: ['Welcome -> ada@example.org'] ['mail:welcome: no address']",
+        "inline: ['Welcome -> ada@example.org'] ['mail:welcome: invalid address']",
         "recorded: [('mail:welcome', {'email': 'alan@example.org'})]",
         "called directly: grace@example.org ['Welcome -> grace@example.org']",
     ),
@@ -51,14 +57,14 @@ PROMISES = {
 
 
 def test_every_example_is_tested() -> None:
-    assert {path.stem for path in EXAMPLES.glob("*.py")} == set(PROMISES) | WEB
+    assert {path.stem for path in EXAMPLES.glob("*.py")} == set(EXPECTED_OUTPUT) | WEB
 
 
-def perform(command: list[str], folder: Path, **variables: str) -> subprocess.CompletedProcess[str]:
+def run_python(command: list[str], directory: Path, **variables: str) -> subprocess.CompletedProcess[str]:
     environment = {key: value for key, value in os.environ.items() if not key.startswith("ACTORJOBS_")}
     return subprocess.run(
         [sys.executable, "-W", "error", *command],
-        cwd=folder,
+        cwd=directory,
         env=environment | variables,
         capture_output=True,
         text=True,
@@ -67,25 +73,25 @@ def perform(command: list[str], folder: Path, **variables: str) -> subprocess.Co
     )
 
 
-def keeps_its_promises(name: str, done: subprocess.CompletedProcess[str]) -> None:
-    assert done.returncode == 0, done.stderr
-    for promise in PROMISES[name]:
-        assert promise in done.stdout, done.stdout
-    assert "never retrieved" not in done.stderr
-    assert "Exception ignored" not in done.stderr
+def assert_expected_output(name: str, result: subprocess.CompletedProcess[str]) -> None:
+    assert result.returncode == 0, result.stderr
+    for expected in EXPECTED_OUTPUT[name]:
+        assert expected in result.stdout, result.stdout
+    assert "never retrieved" not in result.stderr
+    assert "Exception ignored" not in result.stderr
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", sorted(PROMISES))
+@pytest.mark.parametrize("name", sorted(EXPECTED_OUTPUT))
 def test_example(name: str, tmp_path: Path) -> None:
     path = EXAMPLES / f"{name}.py"
     assert len(path.read_text(encoding="utf-8").splitlines()) <= 80
-    keeps_its_promises(name, perform([str(path)], tmp_path))
+    assert_expected_output(name, run_python([str(path)], tmp_path))
 
 
 @pytest.fixture
 def servers(postgres_url: str, rabbitmq_server: str) -> Iterator[dict[str, str]]:
-    """PostgreSQL and RabbitMQ as a user would name them, in a namespace of the test's own."""
+    """Yield the settings for PostgreSQL and RabbitMQ, with a unique namespace."""
     namespace = f"examples-{uuid4().hex[:12]}"
     yield {
         "ACTORJOBS_STORE_URL": postgres_url,
@@ -96,18 +102,18 @@ def servers(postgres_url: str, rabbitmq_server: str) -> Iterator[dict[str, str]]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", sorted(PROMISES))
+@pytest.mark.parametrize("name", sorted(EXPECTED_OUTPUT))
 def test_example_on_servers_gives_the_same_results(name: str, servers: dict[str, str], tmp_path: Path) -> None:
-    keeps_its_promises(name, perform([str(EXAMPLES / f"{name}.py")], tmp_path, **servers))
+    assert_expected_output(name, run_python([str(EXAMPLES / f"{name}.py")], tmp_path, **servers))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("on", ["embedded", pytest.param("servers", marks=pytest.mark.server("postgres", "rabbitmq"))])
 def test_demo(on: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """It holds the record against what its servers received, and fails where they differ."""
+    """The demo fails if its stored runs differ from what its servers received."""
     variables = request.getfixturevalue("servers") if on == "servers" else {}
-    done = perform(["-m", "actorjobs", "demo"], tmp_path, PYTHONPATH=str(EXAMPLES.parent), **variables)
-    for namespace in set(re.findall(r"demo-\d{8}-\d{6}", done.stdout)) if variables else ():
+    result = run_python(["-m", "actorjobs", "demo"], tmp_path, PYTHONPATH=str(EXAMPLES.parent), **variables)
+    for namespace in set(re.findall(r"demo-\d{8}-\d{6}", result.stdout)) if variables else ():
         asyncio.run(forget(variables["ACTORJOBS_BROKER_URL"], namespace, ("mail", "webhooks")))
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "never retrieved" not in done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "never retrieved" not in result.stderr

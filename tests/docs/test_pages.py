@@ -1,4 +1,4 @@
-"""Every code block of the documentation works. CONTRIBUTING.md says how to write one."""
+"""Run every code block in the docs. CONTRIBUTING.md explains how to write one."""
 
 from __future__ import annotations
 
@@ -37,15 +37,15 @@ def test_every_code_block_works(page: str, tmp_path: Path) -> None:
     perform(page, tmp_path, seconds=500)
 
 
-def perform(page: str, folder: Path, *, seconds: float) -> None:
-    """All code blocks of a page, or of the pages of a folder."""
+def perform(page: str, directory: Path, *, seconds: float) -> None:
+    """Run all code blocks of a page, or of every page in a directory."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("ACTORJOBS_", "COLUMNS"))}
-    programs = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    search_path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     with subprocess.Popen(
         [sys.executable, "-m", "tests.docs.performer", ROOT / page],
-        cwd=folder,
-        # In a terminal each line is shown at once.
-        env=environment | {"PATH": programs, "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"},
+        cwd=directory,
+        # Disable buffering, so that output is ordered as in a terminal.
+        env=environment | {"PATH": search_path, "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -55,20 +55,22 @@ def perform(page: str, folder: Path, *, seconds: float) -> None:
             output, _ = process.communicate(timeout=seconds)
         finally:
             with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)  # what the page has left running
+                os.killpg(process.pid, signal.SIGKILL)  # Kill the page's background processes.
     if process.returncode:
         pytest.fail(output, pytrace=False)
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_every_command_in_the_text_exists(page: str) -> None:
+def test_every_inline_command_is_valid(page: str) -> None:
     for code in inline_code_of((ROOT / page).read_text(encoding="utf-8")):
         if code.startswith("actorjobs "):
             check_mention(code)
 
 
-def test_runbooks_tell_what_to_do_about_each_urgent_alert() -> None:
+def test_runbooks_cover_every_paging_alert() -> None:
     [group] = yaml.safe_load((ROOT / "deploy/prometheus/rules.yaml").read_text(encoding="utf-8"))["groups"]
     alerts = {rule["alert"]: rule["labels"]["severity"] for rule in group["rules"] if "alert" in rule}
-    named = set(re.findall(r"`(Actorjobs\w+)`", (ROOT / "docs/production/troubleshooting.md").read_text(encoding="utf-8")))
+    named = set(
+        re.findall(r"`(Actorjobs\w+)`", (ROOT / "docs/production/troubleshooting.md").read_text(encoding="utf-8"))
+    )
     assert {alert for alert, severity in alerts.items() if severity == "page"} <= named <= alerts.keys()

@@ -1,4 +1,4 @@
-"""The reference is made of docstrings: every public name has one, and a place there."""
+"""Check that every public name is in the API reference and has a docstring."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ PAGES = (Path(__file__).parents[2] / "docs" / "reference").glob("*.md")
 NAMES = [name for page in PAGES for name in re.findall(r"^::: (\S+)", page.read_text(encoding="utf-8"), re.MULTILINE)]
 
 
-def test_every_public_name_has_its_place() -> None:
+def test_every_public_name_is_in_the_reference() -> None:
     assert {f"actorjobs.{name}" for name in aj.__all__} - set(NAMES) == set()
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_it_says_what_it_is(name: str) -> None:
+def test_reference_entry_has_docstrings(name: str) -> None:
     if name.startswith("actorjobs.integrations.django.backend") and django.VERSION < (6, 0):
-        pytest.skip("django.tasks came with Django 6, for Python 3.12")
-    found = locate(name)
-    if get_origin(found):
-        return  # another name for a type: what is said about it stands below it, and Python forgets that
-    assert inspect.getdoc(found)
-    actions = [name for name, value in vars(found).items() if inspect.isroutine(value) or isinstance(value, property)]
-    assert [name for name in actions if not name.startswith("_") and not is_documented(found, name)] == []
+        pytest.skip("django.tasks requires Django 6 and Python 3.12")
+    target = locate(name)
+    if get_origin(target):
+        return  # A type alias has no docstring at runtime.
+    assert inspect.getdoc(target)
+    members = [name for name, value in vars(target).items() if inspect.isroutine(value) or isinstance(value, property)]
+    assert [name for name in members if not name.startswith("_") and not is_documented(target, name)] == []
 
 
-def is_documented(kind: type, action: str) -> bool:
-    """There, or where it comes from."""
-    return any(inspect.getdoc(vars(one).get(action)) for one in kind.__mro__ if action in vars(one))
+def is_documented(cls: type, member: str) -> bool:
+    """Return whether the member has a docstring in the class or in a base class."""
+    return any(inspect.getdoc(vars(base).get(member)) for base in cls.__mro__ if member in vars(base))

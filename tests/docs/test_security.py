@@ -1,4 +1,4 @@
-"""The threat model names a test for each promise."""
+"""Check that the threat model names a test for each guarantee."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from pathlib import Path
 TESTS = Path(__file__).parents[1]
 
 
-def test_each_promise_has_a_test_that_exists() -> None:
-    page = (TESTS.parent / "docs" / "security.md").read_text(encoding="utf-8")
-    promises = page.partition("| promise | test |\n|---|---|\n")[2].partition("\n\n")[0].splitlines()
-    assert promises
-    for promise in promises:
-        named, source = re.findall(r"`(\S*)::(\w+)`", promise), ""
-        assert named, promise
-        for file, name in named:
+def test_each_guarantee_names_an_existing_test() -> None:
+    page = (TESTS.parent / "docs" / "explanation" / "threat-model.md").read_text(encoding="utf-8")
+    guarantees = page.partition("| Guarantee | Test |\n|---|---|\n")[2].partition("\n\n")[0].splitlines()
+    assert guarantees
+    for guarantee in guarantees:
+        references = re.findall(r"`(\S*)::(\w+)`", guarantee)
+        source = ""
+        assert references, guarantee
+        for file, name in references:
             source = (TESTS / file).read_text(encoding="utf-8") if file else source
-            assert f"def {name}(" in source, promise
+            assert f"def {name}(" in source, guarantee

@@ -147,7 +147,7 @@ async def test_common_searches_find_the_right_page_first(browser: Browser, site:
         await field.press("End")
         # Each link carries the terms to highlight, which tells these results from the previous ones.
         await expect(results.first).to_have_attribute(
-            "href", re.compile(rf"[?&]h=[^#]*{re.split('[ -]', term.lower())[0]}"), timeout=120_000
+            "href", re.compile(rf"[?&]h=[^#]*{re.split('[ -]', term.lower())[-1]}"), timeout=120_000
         )
         path = urlsplit(await results.first.evaluate("link => link.href")).path
         first_pages[term] = path.removeprefix("/docs/").removesuffix("/")

@@ -1,4 +1,4 @@
-"""The tutorial from its first step to its last, and the shop that it ends with."""
+"""Test the tutorial from start to finish, and the shop application that it builds."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ TIMEOUT_SECONDS = 300.0
 
 
 @pytest.mark.system
-@pytest.mark.long  # so that all in this module run in one process: the tutorial has fixed ports
+@pytest.mark.long  # Keeps this module in one process, because the tutorial uses fixed ports.
 def test_every_step_works(tmp_path: Path) -> None:
     perform("docs/tutorial", tmp_path, seconds=290)
 
 
-def test_the_example_is_what_the_tutorial_ends_with() -> None:
+def test_shop_example_matches_the_end_of_the_tutorial() -> None:
     written = {
         block.file: block.text
         for page in sorted((ROOT / "docs" / "tutorial").glob("*.md"))
@@ -48,12 +48,12 @@ def empty_database(postgres_server: str) -> Iterator[str]:
 
 
 def commands() -> dict[str, list[str]]:
-    """What each container of the shop runs."""
-    base, own = (
+    """Return the command of each of the shop's containers."""
+    base, overrides = (
         yaml.safe_load(path.read_text(encoding="utf-8"))["services"]
         for path in (ROOT / "deploy" / "compose.yaml", SHOP / "compose.yaml")
     )
-    services: dict[str, Any] = {name: base.get(name, {}) | service for name, service in own.items()}
+    services: dict[str, Any] = {name: base.get(name, {}) | service for name, service in overrides.items()}
     return {
         name: [*service.get("entrypoint", ["actorjobs"]), *service["command"]] for name, service in services.items()
     }
@@ -62,7 +62,7 @@ def commands() -> dict[str, list[str]]:
 @pytest.mark.system
 @pytest.mark.long
 def test_the_deployed_shop_handles_an_order(empty_database: str, tmp_path: Path) -> None:
-    """The commands of the containers, without containers."""
+    """Run the containers' commands as local processes."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("ACTORJOBS_")}
     environment = inherited | {
         "ACTORJOBS_STORE_URL": empty_database,
@@ -81,24 +81,26 @@ def test_the_deployed_shop_handles_an_order(empty_database: str, tmp_path: Path)
             return process
 
         started = {name: start(name) for name in run}
-        until(lambda: answers("http://127.0.0.1:8000/docs"), tmp_path)
+        wait_until(lambda: is_responding("http://127.0.0.1:8000/docs"), tmp_path)
         order = {"email": "ada@example.org", "item": "A blue teapot", "cents": 4200}
         assert httpx.post("http://127.0.0.1:8000/orders", json=order).json() == {"order": 1}
-        until(lambda: "Subject: Invoice 1" in (tmp_path / "sandbox").read_text(), tmp_path)
+        wait_until(lambda: "Subject: Invoice 1" in (tmp_path / "sandbox").read_text(), tmp_path)
     assert started["worker"].returncode == 0, (tmp_path / "worker").read_text()
     assert (tmp_path / "sandbox").read_text().count("charged 4200 cents") == 1
 
 
-def answers(url: str) -> bool:
+def is_responding(url: str) -> bool:
     try:
         return httpx.get(url).is_success
     except httpx.TransportError:
         return False
 
 
-def until(is_so: Callable[[], bool], folder: Path) -> None:
+def wait_until(condition: Callable[[], bool], directory: Path) -> None:
     deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not is_so():
+    while not condition():
         if time.monotonic() > deadline:
-            pytest.fail("\n".join(f"{path.name}:\n{path.read_text()}" for path in folder.iterdir() if not path.suffix))
+            pytest.fail(
+                "\n".join(f"{path.name}:\n{path.read_text()}" for path in directory.iterdir() if not path.suffix)
+            )
         time.sleep(0.1)

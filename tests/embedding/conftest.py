@@ -4,7 +4,7 @@ import pytest
 
 import actorjobs as aj
 from tests.conftest import MakeRuntime
-from tests.embedding.life import JOBS
+from tests.embedding.scenario import JOBS
 
 
 @pytest.fixture

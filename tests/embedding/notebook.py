@@ -1,4 +1,4 @@
-"""IPython's shell performs these cells, each as a task on a loop that always runs, as a notebook's kernel does."""
+"""Run cells in IPython as tasks on a long-lived loop, as a notebook kernel does."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ await runtime.open()
 """,
     "run = await double.dispatch(21)",
     "print('result', await run.result(timeout=60))",
-    # A cell that is performed again, with another handler.
+    # Rerun the first cell with a different handler.
     """
 @aj.job("notebook:double")
 async def double(n: int) -> int:
@@ -30,7 +30,7 @@ await runtime.open()
 """,
     "print('redefined', await (await double.dispatch(21)).result(timeout=60))",
     "await runtime.close()",
-    # A block within one cell, and plain code in a cell after it.
+    # Use a context manager in one cell, followed by a synchronous cell.
     """
 async with runtime.client():
     print('listed', len(await runtime.runs.list()))

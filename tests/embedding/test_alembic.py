@@ -1,4 +1,4 @@
-"""An application's own migrations beside our tables."""
+"""An application's Alembic migrations in a database shared with actorjobs."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ import actorjobs as aj
 from actorjobs.integrations.alembic import include_name
 
 
-@pytest.mark.parametrize("is_told", [True, False])
-async def test_autogenerate_leaves_our_tables_alone(tmp_path: Path, *, is_told: bool) -> None:
+@pytest.mark.parametrize("filtered", [True, False])
+async def test_autogenerate_ignores_actorjobs_tables(tmp_path: Path, *, filtered: bool) -> None:
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/app.db").client():
         pass
-    own = MetaData()
-    Table("orders", own, Column("id", Integer, primary_key=True))
-    options: dict[str, Any] = {"include_name": include_name} if is_told else {}
+    metadata = MetaData()
+    Table("orders", metadata, Column("id", Integer, primary_key=True))
+    options: dict[str, Any] = {"include_name": include_name} if filtered else {}
     engine = create_engine(f"sqlite:///{tmp_path}/app.db")
     with engine.connect() as connection:
-        changes = compare_metadata(MigrationContext.configure(connection, opts=options), own)
+        changes = compare_metadata(MigrationContext.configure(connection, opts=options), metadata)
     engine.dispose()
     names = {change[0] for change in changes}
-    assert ("remove_table" in names) is not is_told
+    assert ("remove_table" in names) is not filtered
     assert "add_table" in names

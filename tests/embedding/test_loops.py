@@ -1,4 +1,4 @@
-"""A runtime in each kind of event loop, and in several of them."""
+"""Runtimes on different event loop implementations and on multiple loops."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 import actorjobs as aj
 from tests.conftest import MakeRuntime
-from tests.embedding.life import double, open_and_live
+from tests.embedding.scenario import double, open_and_exercise
 
 
 def uvloop() -> asyncio.AbstractEventLoop:
@@ -29,22 +29,24 @@ def eager() -> asyncio.AbstractEventLoop:
 
 
 def debugging() -> asyncio.AbstractEventLoop:
-    """It complains of calls from other threads, and of coroutines that nobody awaits."""
+    """Create a loop that reports calls from other threads and unawaited coroutines."""
     loop = asyncio.new_event_loop()
     loop.set_debug(True)
     return loop
 
 
 @pytest.mark.parametrize("make_loop", [asyncio.new_event_loop, debugging, uvloop, eager])
-def test_it_lives_on_each_kind_of_loop(runtime: aj.Runtime, make_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
+def test_runtime_works_on_each_kind_of_loop(
+    runtime: aj.Runtime, make_loop: Callable[[], asyncio.AbstractEventLoop]
+) -> None:
     with asyncio.Runner(loop_factory=make_loop) as runner:
-        runner.run(open_and_live(runtime))
+        runner.run(open_and_exercise(runtime))
 
 
-def test_the_same_object_opens_on_one_kind_after_the_other(runtime: aj.Runtime) -> None:
+def test_runtime_can_be_reopened_on_different_loops(runtime: aj.Runtime) -> None:
     for make_loop in (asyncio.new_event_loop, uvloop, asyncio.new_event_loop):
         with asyncio.Runner(loop_factory=make_loop) as runner:
-            runner.run(open_and_live(runtime))
+            runner.run(open_and_exercise(runtime))
     assert not runtime.is_open
 
 
@@ -53,16 +55,16 @@ async def square(n: int) -> int:
     return n * n
 
 
-class Elsewhere:
-    """A runtime that is open in a thread and a loop of its own."""
+class RuntimeThread:
+    """A runtime that is open on its own event loop in a separate thread."""
 
     def __init__(self, runtime: aj.Runtime) -> None:
         self._runtime = runtime
         self._opened: Future[asyncio.AbstractEventLoop] = Future()
         self._stop = asyncio.Event()
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._stay()))
+        self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()))
 
-    async def _stay(self) -> None:
+    async def _serve(self) -> None:
         async with self._runtime:
             self._opened.set_result(asyncio.get_running_loop())
             await self._stop.wait()
@@ -78,19 +80,20 @@ class Elsewhere:
 
 
 async def test_two_runtimes_on_two_loops_in_one_process(make_runtime: MakeRuntime) -> None:
-    """Each job finds its runtime; one on another loop is asked from a thread."""
-    here, there = make_runtime(double, namespace="here"), make_runtime(square, namespace="there")
-    with Elsewhere(there):
+    """Each job finds its runtime, and a thread can call a runtime on another loop."""
+    here = make_runtime(double, namespace="here")
+    there = make_runtime(square, namespace="there")
+    with RuntimeThread(there):
         async with here:
             assert await (await double.dispatch(4)).result(timeout=60) == 8
-            with pytest.raises(aj.InvalidOption, match="another event loop: use dispatch_sync"):
+            with pytest.raises(aj.InvalidOption, match=r"different event loop\. Call dispatch_sync"):
                 await square.dispatch(4)
-            id = (await asyncio.to_thread(square.dispatch_sync, 4)).id
-            ended = await asyncio.to_thread(there.run_sync, lambda: there.runs.wait(id, timeout=60))
-            assert (ended.result, ended.namespace) == (16, "there")
+            run_id = (await asyncio.to_thread(square.dispatch_sync, 4)).id
+            finished = await asyncio.to_thread(there.run_sync, lambda: there.runs.wait(run_id, timeout=60))
+            assert (finished.result, finished.namespace) == (16, "there")
 
 
-def test_clients_without_a_loop_in_many_threads(make_runtime: MakeRuntime) -> None:
+def test_sync_client_dispatches_from_many_threads(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(double)
     with runtime.client_sync(), ThreadPoolExecutor(8) as threads:
         ids = {handle.id for handle in threads.map(double.dispatch_sync, range(50))}

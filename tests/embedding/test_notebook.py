@@ -1,4 +1,4 @@
-"""A loop that runs already, and that nobody may run: cells await at their top level."""
+"""Notebook cells that use top-level await on an already running loop."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from pathlib import Path
 import pytest
 
 
-def performed(command: list[str], folder: Path) -> str:
-    variables = {"PYTHONPATH": str(Path(__file__).parents[2]), "IPYTHONDIR": str(folder), "NO_COLOR": "1"}
+def run_python(command: list[str], directory: Path) -> str:
+    variables = {"PYTHONPATH": str(Path(__file__).parents[2]), "IPYTHONDIR": str(directory), "NO_COLOR": "1"}
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("ACTORJOBS_")}
-    done = subprocess.run(
+    completed = subprocess.run(
         [sys.executable, *command],
-        cwd=folder,
+        cwd=directory,
         env=inherited | variables,
         capture_output=True,
         text=True,
         timeout=60,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "Traceback" not in done.stdout + done.stderr, done.stdout + done.stderr
-    return done.stdout
+    assert completed.returncode == 0, completed.stdout + completed.stderr
+    assert "Traceback" not in completed.stdout + completed.stderr, completed.stdout + completed.stderr
+    return completed.stdout
 
 
 @pytest.mark.long
 def test_cells_of_a_notebook_share_a_runtime(tmp_path: Path) -> None:
-    said = performed(["-m", "tests.embedding.notebook"], tmp_path)
-    assert said.splitlines() == ["result 42", "redefined 43", "listed 2", "is open False"]
+    output = run_python(["-m", "tests.embedding.notebook"], tmp_path)
+    assert output.splitlines() == ["result 42", "redefined 43", "listed 2", "is open False"]

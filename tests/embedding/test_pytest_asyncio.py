@@ -1,4 +1,4 @@
-"""Runtimes as fixtures of pytest-asyncio: one for each test, and one for all of a module, in the module's loop."""
+"""Runtimes as function-scoped and module-scoped pytest-asyncio fixtures."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 import pytest_asyncio
 
 import actorjobs as aj
-from tests.embedding.life import JOBS, double, live
+from tests.embedding.scenario import JOBS, double, exercise
 
 
 @pytest_asyncio.fixture
@@ -23,22 +23,22 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[aj.
         yield runtime
 
 
-async def test_a_runtime_of_the_tests_own(opened: aj.Runtime) -> None:
-    await live(opened)
+async def test_function_scoped_runtime(opened: aj.Runtime) -> None:
+    await exercise(opened)
 
 
 class TestShared:
-    """They take turns with one runtime, which lives on between them."""
+    """Tests that share one runtime, which stays open between them."""
 
     pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-    async def test_the_first(self, shared: aj.Runtime) -> None:
-        await live(shared)
+    async def test_first_use_of_the_shared_runtime(self, shared: aj.Runtime) -> None:
+        await exercise(shared)
 
-    async def test_the_second(self, shared: aj.Runtime) -> None:
+    async def test_second_use_of_the_shared_runtime(self, shared: aj.Runtime) -> None:
         assert await (await double.dispatch(3)).result(timeout=60) == 6
 
     @pytest.mark.asyncio(loop_scope="function")
-    async def test_one_on_another_loop_is_told_so(self, shared: aj.Runtime) -> None:
-        with pytest.raises(aj.InvalidOption, match="another event loop"):
+    async def test_dispatch_from_another_loop_is_rejected(self, shared: aj.Runtime) -> None:
+        with pytest.raises(aj.InvalidOption, match="different event loop"):
             await double.dispatch(3)

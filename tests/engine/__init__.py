@@ -1,1 +1,1 @@
-"""Dispatch, claim, perform and settle."""
+"""Tests for dispatching, claiming, performing and settling runs."""

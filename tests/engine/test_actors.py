@@ -1,4 +1,4 @@
-"""Actors of the application's own: started and stopped with their queue, renewed when a handler asks for it."""
+"""User-defined actors start and stop with their queue, and restart on request."""
 
 from __future__ import annotations
 
@@ -21,21 +21,23 @@ QUICK = aj.Retry(attempts=3, backoff=aj.Fixed(0.01))
 
 
 class Mailer(aj.Actor):
-    """Counts its lives instead of opening connections."""
+    """An actor that records its instances instead of opening connections."""
 
-    lives: list[Mailer]
-    refuses = 0
+    instances: list[Mailer]
+    failing_starts = 0
 
     def __init__(self) -> None:
         self.sent = 0
-        self.is_open = self.is_connected = False
+        self.is_open = False
+        self.is_connected = False
 
     async def on_start(self) -> None:
-        if type(self).refuses:
-            type(self).refuses -= 1
+        if type(self).failing_starts:
+            type(self).failing_starts -= 1
             raise ConnectionRefusedError("no mail server")
-        self.is_open = self.is_connected = True
-        type(self).lives.append(self)
+        self.is_open = True
+        self.is_connected = True
+        type(self).instances.append(self)
 
     async def is_alive(self) -> bool:
         return self.is_connected
@@ -45,22 +47,22 @@ class Mailer(aj.Actor):
 
 
 @pytest.fixture(autouse=True)
-def _no_lives() -> None:
-    Mailer.lives = []
-    Mailer.refuses = 0
+def _reset_mailer() -> None:
+    Mailer.instances = []
+    Mailer.failing_starts = 0
 
 
 @aj.job("mail:send", queue="smtp", retry=QUICK)
-async def send(ctx: aj.JobContext, what: str = "") -> int:
+async def send(ctx: aj.JobContext, behavior: str = "") -> int:
     mailer = ctx.actor(Mailer)
     assert mailer.is_open
     mailer.sent += 1
-    if what == "breaks" and ctx.attempt == 1:
+    if behavior == "breaks" and ctx.attempt == 1:
         await asyncio.sleep(0.1)
         raise aj.RestartActor("the connection is gone")
-    if what == "always breaks":
+    if behavior == "always breaks":
         raise aj.RestartActor("the connection is gone")
-    await asyncio.sleep(60 if what == "hangs" else 0.01)
+    await asyncio.sleep(60 if behavior == "hangs" else 0.01)
     return mailer.sent
 
 
@@ -78,32 +80,32 @@ def smtp(concurrency: int = 1, actor: Any = Mailer) -> dict[str, aj.Queue]:
     return {"smtp": aj.Queue(concurrency=concurrency, actor=actor)}
 
 
-async def test_an_actor_keeps_its_state_from_run_to_run(make_runtime: MakeRuntime) -> None:
+async def test_actor_keeps_state_between_runs(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, send_in_a_thread, queues=smtp()):
         results = [await (await send.dispatch()).result(timeout=60) for _ in range(3)]
         assert await (await send_in_a_thread.dispatch()).result(timeout=60)
         assert results == [1, 2, 3]
-        assert len(Mailer.lives) == 1
-        assert Mailer.lives[0].is_open
-    assert not Mailer.lives[0].is_open
+        assert len(Mailer.instances) == 1
+        assert Mailer.instances[0].is_open
+    assert not Mailer.instances[0].is_open
 
 
-async def test_each_actor_has_an_instance_of_its_own(make_runtime: MakeRuntime) -> None:
+async def test_each_slot_has_its_own_actor_instance(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, queues=smtp(4)) as runtime:
-        await until(lambda: len(Mailer.lives) == 4)
+        await until(lambda: len(Mailer.instances) == 4)
         handles = [await send.dispatch() for _ in range(40)]
         for handle in handles:
             await handle.result(timeout=60)
-        assert len(Mailer.lives) == 4
-        assert sum(mailer.sent for mailer in Mailer.lives) == 40
+        assert len(Mailer.instances) == 4
+        assert sum(mailer.sent for mailer in Mailer.instances) == 40
         assert runtime.statistics()["smtp"].busy == 0
 
 
-async def test_a_handler_may_have_its_actor_renewed(make_runtime: MakeRuntime) -> None:
+async def test_handler_can_restart_its_actor(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, queues=smtp()) as runtime:
         handle = await send.dispatch("breaks")
         assert await handle.result(timeout=60) == 1
-        first, second = Mailer.lives
+        first, second = Mailer.instances
         assert not first.is_open
         assert second.is_open
         [interrupted, _] = await runtime.runs.attempts(handle.id)
@@ -114,7 +116,7 @@ async def test_a_handler_may_have_its_actor_renewed(make_runtime: MakeRuntime) -
         assert runtime.health == {}
 
 
-async def test_a_run_for_which_no_actor_is_good_enough_fails(make_runtime: MakeRuntime) -> None:
+async def test_run_that_always_restarts_its_actor_fails(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, queues=smtp()) as runtime:
         handle = await send.dispatch("always breaks")
         with pytest.raises(aj.RunFailed):
@@ -124,93 +126,92 @@ async def test_a_run_for_which_no_actor_is_good_enough_fails(make_runtime: MakeR
         assert (await handle.run()).failures == 3
 
 
-async def test_a_run_begins_only_with_an_actor_that_is_alive(
-    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_run_starts_only_on_live_actor(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "IDLE_SECONDS", 0)
     async with make_runtime(send, queues=smtp(4)) as runtime:
-        await until(lambda: len(Mailer.lives) == 4)
-        for mailer in Mailer.lives:
+        await until(lambda: len(Mailer.instances) == 4)
+        for mailer in Mailer.instances:
             mailer.is_connected = False
         handle = await send.dispatch()
         assert await handle.result(timeout=60) == 1
         assert [attempt.number for attempt in await runtime.runs.attempts(handle.id)] == [1]
-        assert [mailer.sent for mailer in Mailer.lives[:4]] == [0] * 4
+        assert [mailer.sent for mailer in Mailer.instances[:4]] == [0] * 4
 
 
-async def test_a_run_whose_actor_cannot_be_replaced_goes_back_to_its_queue(
+async def test_run_is_requeued_if_actor_cannot_be_replaced(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool, "IDLE_SECONDS", 0)
     async with make_runtime(send, queues=smtp()) as runtime:
-        await until(lambda: Mailer.lives)
-        Mailer.lives[0].is_connected, Mailer.refuses = False, 1_000_000
+        await until(lambda: Mailer.instances)
+        Mailer.instances[0].is_connected = False
+        Mailer.failing_starts = 1_000_000
         handle = await send.dispatch()
         while (await runtime.runs.explain(handle.id)).status != "unavailable":
             await asyncio.sleep(0.01)
-        Mailer.refuses = 0
+        Mailer.failing_starts = 0
         assert await handle.result(timeout=60) == 1
         assert (await handle.run()).failures == 0
         assert runtime.health == {}
 
 
-async def test_a_run_whose_actor_was_being_asked_at_the_end_is_handed_back(
+async def test_shutdown_during_liveness_check_releases_run(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool, "IDLE_SECONDS", 0)
-    asked = asyncio.Event()
+    check_started = asyncio.Event()
 
-    class Thinker(aj.Actor):
+    class HangingCheck(aj.Actor):
         async def is_alive(self) -> bool:
-            asked.set()
+            check_started.set()
             return await asyncio.Event().wait()
 
-    async with make_runtime(send, queues=smtp(actor=Thinker), grace=0):
+    async with make_runtime(send, queues=smtp(actor=HangingCheck), grace=0):
         handle = await send.dispatch()
-        await asked.wait()
+        await check_started.wait()
     async with make_runtime(send, queues={"smtp": 1}).client() as runtime:
         assert (await runtime.runs.get(handle.id)).state is aj.RunState.QUEUED
 
 
-async def test_an_interrupted_actor_is_renewed_alone(make_runtime: MakeRuntime) -> None:
+async def test_timeout_restarts_only_the_interrupted_actor(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, queues=smtp(2)) as runtime:
-        await until(lambda: len(Mailer.lives) == 2)
+        await until(lambda: len(Mailer.instances) == 2)
         handle = await send.options(timeout=0.05, retry=aj.Retry(attempts=1)).dispatch("hangs")
         with pytest.raises(aj.RunFailed):
             await handle.result(timeout=60)
-        await until(lambda: len(Mailer.lives) == 3)
-        assert sorted(mailer.is_open for mailer in Mailer.lives) == [False, True, True]
+        await until(lambda: len(Mailer.instances) == 3)
+        assert sorted(mailer.is_open for mailer in Mailer.instances) == [False, True, True]
         assert runtime.health == {}
 
 
-async def test_what_one_actor_has_lost_the_others_have_lost_too(make_runtime: MakeRuntime) -> None:
+async def test_all_actors_can_restart_concurrently(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, queues=smtp(4)) as runtime:
-        await until(lambda: len(Mailer.lives) == 4)
+        await until(lambda: len(Mailer.instances) == 4)
         for handle in await runtime.dispatch_many([send.envelope("breaks") for _ in range(4)]):
             await handle.result(timeout=60)
-        await until(lambda: [mailer.is_open for mailer in Mailer.lives] == [False] * 4 + [True] * 4)
+        await until(lambda: [mailer.is_open for mailer in Mailer.instances] == [False] * 4 + [True] * 4)
 
 
-async def test_an_actor_that_cannot_start_holds_its_queue_with_a_reason(make_runtime: MakeRuntime) -> None:
-    Mailer.refuses = 1_000_000
+async def test_failed_actor_start_makes_queue_unavailable_with_reason(make_runtime: MakeRuntime) -> None:
+    Mailer.failing_starts = 1_000_000
     async with make_runtime(send, queues=smtp()) as runtime:
         await until(lambda: runtime.health)
         handle = await send.dispatch()
-        while (explained := await runtime.runs.explain(handle.id)).status != "unavailable":
-            assert explained.run.state is aj.RunState.QUEUED
+        while (explanation := await runtime.runs.explain(handle.id)).status != "unavailable":
+            assert explanation.run.state is aj.RunState.QUEUED
             await asyncio.sleep(0.01)
         assert "no mail server" in runtime.health["queue smtp"]
-        assert "no mail server" in explained.reasons[0]
-        Mailer.refuses = 0
+        assert "no mail server" in explanation.reasons[0]
+        Mailer.failing_starts = 0
         assert await handle.result(timeout=60) == 1
         assert runtime.health == {}
         assert runtime.statistics()["smtp"].unavailable_reason is None
 
 
-async def test_an_actor_has_the_application_s_context(make_runtime: MakeRuntime) -> None:
+async def test_actor_receives_app_context(make_runtime: MakeRuntime) -> None:
     seen: list[Any] = []
 
-    class Curious(aj.Actor):
+    class AppRecorder(aj.Actor):
         async def on_start(self) -> None:
             seen.append(self.app)
 
@@ -218,12 +219,12 @@ async def test_an_actor_has_the_application_s_context(make_runtime: MakeRuntime)
     async def services() -> AsyncIterator[str]:
         yield "services"
 
-    async with make_runtime(send, queues=smtp(2, Curious), context=services):
+    async with make_runtime(send, queues=smtp(2, AppRecorder), context=services):
         await until(lambda: len(seen) == 2)
         assert seen == ["services"] * 2
 
 
-async def test_an_actor_that_takes_long_to_start_holds_up_its_own_queue_alone(make_runtime: MakeRuntime) -> None:
+async def test_slow_actor_start_blocks_only_its_own_queue(make_runtime: MakeRuntime) -> None:
     class Slow(aj.Actor):
         async def on_start(self) -> None:
             await asyncio.sleep(3600)
@@ -240,11 +241,11 @@ async def test_an_actor_that_takes_long_to_start_holds_up_its_own_queue_alone(ma
 
 
 @pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt(), ValueError("smtp://user:hunter2@mail is down")])
-async def test_whatever_a_start_raises_ends_that_actor_alone(
+async def test_any_start_error_affects_only_that_actor(
     make_runtime: MakeRuntime, error: BaseException, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Closing raises after several failed starts, and their number depends on the test's duration.
-    monkeypatch.setattr(pool, "MOST_FAILED_STARTS", 1_000_000)
+    monkeypatch.setattr(pool, "MAX_FAILED_STARTS", 1_000_000)
 
     class Broken(aj.Actor):
         async def on_start(self) -> None:
@@ -261,19 +262,19 @@ async def test_whatever_a_start_raises_ends_that_actor_alone(
         assert type(error).__name__ in str(runtime.health)
 
 
-async def test_a_queue_without_that_actor_says_so(make_runtime: MakeRuntime) -> None:
+async def test_missing_actor_error_names_queue_and_class(make_runtime: MakeRuntime) -> None:
     async with make_runtime(plain):
-        with pytest.raises(aj.RunFailed, match=r"queue 'plain' has no actor of class Mailer"):
+        with pytest.raises(aj.RunFailed, match=r"Queue 'plain' has no actor of class Mailer"):
             await (await plain.dispatch()).result(timeout=60)
 
 
 @pytest.mark.parametrize("actor", [Mailer(), object, "Mailer", 5])
-def test_only_classes_of_actors_are_taken(actor: Any) -> None:
-    with pytest.raises(aj.InvalidOption, match="class derived from Actor"):
+def test_actor_option_requires_actor_subclass(actor: Any) -> None:
+    with pytest.raises(aj.InvalidOption, match="actor= must be a subclass of Actor"):
         aj.Queue(actor=actor)
 
 
-async def test_a_handler_is_tested_with_an_actor_of_the_test_s(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fake_context_accepts_actor(monkeypatch: pytest.MonkeyPatch) -> None:
     mailer = Mailer()
     await mailer.on_start()
     assert await send(fake_context(actor=mailer)) == 1
@@ -282,29 +283,29 @@ async def test_a_handler_is_tested_with_an_actor_of_the_test_s(monkeypatch: pyte
 async def test_scaling_starts_and_stops_actors(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send, queues=smtp(1)) as runtime:
         await runtime.queues.scale("smtp", 3)
-        while sum(mailer.is_open for mailer in Mailer.lives) != 3:
+        while sum(mailer.is_open for mailer in Mailer.instances) != 3:
             await asyncio.sleep(0.01)
         await runtime.queues.scale("smtp", 1)
-        while sum(mailer.is_open for mailer in Mailer.lives) != 1:
+        while sum(mailer.is_open for mailer in Mailer.instances) != 1:
             await asyncio.sleep(0.01)
         assert await (await send.dispatch()).result(timeout=60)
 
 
-async def test_a_start_that_hangs_is_canceled_and_retried(make_runtime: MakeRuntime) -> None:
+async def test_hanging_start_is_canceled_and_retried(make_runtime: MakeRuntime) -> None:
     class Hanging(Mailer):
         start_timeout = 0.01
 
         async def on_start(self) -> None:
             if not runtime.health:
                 await asyncio.Event().wait()
-            problems.append(runtime.health["queue smtp"])
+            errors.append(runtime.health["queue smtp"])
             await super().on_start()
 
-    problems: list[str] = []
+    errors: list[str] = []
     runtime = make_runtime(send, queues=smtp(1, Hanging))
     async with runtime:
         assert await (await send.dispatch()).result(timeout=20) == 1
-    assert "Increase Hanging.start_timeout" in problems[0]
+    assert "Increase Hanging.start_timeout" in errors[0]
 
 
 @pytest.mark.parametrize(
@@ -320,7 +321,7 @@ async def test_a_start_that_hangs_is_canceled_and_retried(make_runtime: MakeRunt
 async def test_a_retry_waits_for_the_thread_of_a_start_that_timed_out(
     make_runtime: MakeRuntime, in_thread: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pool, "START_AGAIN", aj.Fixed(0))
+    monkeypatch.setattr(pool, "START_BACKOFF", aj.Fixed(0))
     monkeypatch.setattr(actor_start, "THREAD_POLL_SECONDS", 0.001)
     release = threading.Event()
     loads: list[None] = []
@@ -358,5 +359,5 @@ def test_an_invalid_start_timeout_is_rejected(seconds: Any) -> None:
     class Model(aj.Actor):
         start_timeout = seconds
 
-    with pytest.raises(aj.InvalidOption, match=r"Model\.start_timeout must be a number"):
+    with pytest.raises(aj.InvalidOption, match=r"Expected Model\.start_timeout to be a number"):
         aj.Queue(actor=Model)

@@ -1,4 +1,4 @@
-"""Many runs with the same options: `job.envelopes(...)`."""
+"""Building many envelopes with the same options through `job.envelopes()`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.conftest import MakeRuntime
 
 class Order(BaseModel):
     id: int
-    customer: str = "nobody"
+    customer: str = "unknown"
 
 
 @aj.job("test:order", queue="orders")
@@ -21,7 +21,7 @@ async def order(payload: Order, ctx: aj.JobContext) -> list[object]:
     return [payload.id, ctx.tenant, ctx.trace_id]
 
 
-@aj.job("test:mail", limits=aj.Concurrency(1, by="customer"), queue="mails")
+@aj.job("test:mail", limits=aj.Concurrency(1, by="customer"), queue="emails")
 async def mail(payload: Order) -> int:
     return payload.id
 
@@ -39,7 +39,7 @@ async def export(report: int, fmt: str = "pdf") -> str:
 ORDERS = [Order(id=n, customer=f"c{n % 2}") for n in range(4)]
 
 
-async def test_each_run_has_its_payload_and_its_trace(make_runtime: MakeRuntime) -> None:
+async def test_each_run_has_its_own_payload_and_trace(make_runtime: MakeRuntime) -> None:
     async with make_runtime(order) as runtime:
         envelopes = order.envelopes(ORDERS, tenant="acme")
         runs = await runtime.dispatch_many(envelopes)
@@ -52,12 +52,12 @@ async def test_each_run_has_its_payload_and_its_trace(make_runtime: MakeRuntime)
         assert order.envelopes([]) == []
 
 
-def test_names_of_arguments_are_strings() -> None:
-    with pytest.raises(aj.PayloadInvalid, match="names of arguments are strings"):
+def test_argument_names_must_be_strings() -> None:
+    with pytest.raises(aj.PayloadInvalid, match="argument names must be strings"):
         export.envelopes([{1: 2}])  # type: ignore[dict-item]
 
 
-async def test_dispatches_of_a_handler_stay_in_its_trace(make_runtime: MakeRuntime) -> None:
+async def test_dispatches_from_handler_share_its_trace(make_runtime: MakeRuntime) -> None:
     @aj.job("test:parent", queue="parents")
     async def parent(ctx: aj.JobContext) -> list[object]:
         runs = await runtime.dispatch_many(order.envelopes(ORDERS))
@@ -67,27 +67,27 @@ async def test_dispatches_of_a_handler_stay_in_its_trace(make_runtime: MakeRunti
         assert len(set(await (await parent.dispatch()).result(timeout=60))) == 1
 
 
-async def test_what_depends_on_the_payload_is_done_for_each(make_runtime: MakeRuntime) -> None:
+async def test_limit_and_unique_keys_are_computed_per_payload(make_runtime: MakeRuntime) -> None:
     async with make_runtime(mail, once).client() as runtime:
-        mails = await runtime.dispatch_many(mail.envelopes(ORDERS))
-        assert [(await run.run()).limits for run in mails] == [(f"customer=c{n % 2}",) for n in range(4)]
+        emails = await runtime.dispatch_many(mail.envelopes(ORDERS))
+        assert [(await run.run()).limits for run in emails] == [(f"customer=c{n % 2}",) for n in range(4)]
         runs = await runtime.dispatch_many(once.envelopes([ORDERS[0], ORDERS[1], ORDERS[0]]))
         assert [run.existing for run in runs] == [False, False, True]
 
 
-async def test_middleware_sees_every_one(make_runtime: MakeRuntime) -> None:
+async def test_middleware_sees_every_envelope(make_runtime: MakeRuntime) -> None:
     seen: list[int] = []
 
-    async def watching(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
+    async def record(envelope: aj.Envelope, call_next: aj.DispatchNext) -> aj.Accepted:
         seen.append(envelope.payload["id"])
         return await call_next(envelope)
 
-    async with make_runtime(order, dispatch_middleware=[watching]).client() as runtime:
+    async with make_runtime(order, dispatch_middleware=[record]).client() as runtime:
         await runtime.dispatch_many(order.envelopes(ORDERS))
     assert sorted(seen) == [0, 1, 2, 3]
 
 
-async def test_they_go_into_a_batch(make_runtime: MakeRuntime) -> None:
+async def test_envelopes_can_be_added_to_batch(make_runtime: MakeRuntime) -> None:
     async with make_runtime(order) as runtime:
         async with runtime.batch("orders") as batch:
             runs = await batch.dispatch_many(order.envelopes(ORDERS))
@@ -96,7 +96,7 @@ async def test_they_go_into_a_batch(make_runtime: MakeRuntime) -> None:
         assert (await batch.progress()).total == 4
 
 
-async def test_calls_are_given_by_their_arguments(make_runtime: MakeRuntime) -> None:
+async def test_accepts_dicts_of_keyword_arguments(make_runtime: MakeRuntime) -> None:
     async with make_runtime(export) as runtime:
         envelopes = export.options(priority=9).envelopes([{"report": 1}, {"report": 2, "fmt": "csv"}])
         runs = await runtime.dispatch_many(envelopes)
@@ -106,23 +106,23 @@ async def test_calls_are_given_by_their_arguments(make_runtime: MakeRuntime) -> 
 
 async def test_a_generator_of_envelopes_is_dispatched_once(make_runtime: MakeRuntime) -> None:
     async with make_runtime(order).client() as runtime:
-        given: Any = (order.envelope(one) for one in ORDERS)
-        assert len(await runtime.dispatch_many(given)) == 4
+        envelopes: Any = (order.envelope(payload) for payload in ORDERS)
+        assert len(await runtime.dispatch_many(envelopes)) == 4
 
 
-@pytest.mark.parametrize("wrong", [ORDERS[0], {"report": 1}, 5])
-def test_one_payload_instead_of_a_list_is_refused(wrong: Any) -> None:
+@pytest.mark.parametrize("payloads", [ORDERS[0], {"report": 1}, 5])
+def test_rejects_single_payload_instead_of_list(payloads: Any) -> None:
     for job in (order, export):
-        with pytest.raises(aj.InvalidOption, match="takes a list"):
-            job.envelopes(wrong)
+        with pytest.raises(aj.InvalidOption, match="expects a list"):
+            job.envelopes(payloads)
 
 
-def test_the_error_of_a_bad_payload_names_its_index() -> None:
+def test_invalid_payload_error_includes_index() -> None:
     bad = Order.model_construct(id="seven")
-    with pytest.raises(aj.PayloadInvalid, match=r"^payload 2: payload\.id"):
+    with pytest.raises(aj.PayloadInvalid, match=r"^Payload at index 2: payload\.id"):
         order.envelopes([ORDERS[0], ORDERS[1], bad])
-    with pytest.raises(aj.PayloadInvalid, match=r"^payload 1: .*unexpected"):
-        export.envelopes([{"report": 1}, {"report": 1, "colour": "red"}])
-    not_named: Any = [{"report": 1}, (2,)]
-    with pytest.raises(aj.PayloadInvalid, match=r"^payload 1: .*dict of its arguments"):
-        export.envelopes(not_named)
+    with pytest.raises(aj.PayloadInvalid, match=r"^Payload at index 1: .*unexpected"):
+        export.envelopes([{"report": 1}, {"report": 1, "color": "red"}])
+    positional: Any = [{"report": 1}, (2,)]
+    with pytest.raises(aj.PayloadInvalid, match=r"^Payload at index 1: .*dict of keyword arguments"):
+        export.envelopes(positional)

@@ -1,4 +1,4 @@
-"""What becomes of a run, by what its handler does."""
+"""Run outcomes for each way in which a handler can return, fail or be canceled."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Work(BaseModel):
     what: str = ""
 
 
-async def outcome_of(handle: aj.RunHandle[Any], runtime: aj.Runtime) -> tuple[aj.RunState, list[aj.Outcome]]:
+async def wait_for_outcomes(handle: aj.RunHandle[Any], runtime: aj.Runtime) -> tuple[aj.RunState, list[aj.Outcome]]:
     run = await runtime.runs.wait(handle.id, timeout=60)
     return run.state, [attempt.outcome for attempt in await runtime.runs.attempts(handle.id)]
 
@@ -44,14 +44,14 @@ async def test_a_result_is_recorded_with_its_attempt(make_runtime: MakeRuntime) 
     assert str(run.script).endswith("add")
 
 
-async def test_failures_are_retried_until_the_attempts_are_used_up(make_runtime: MakeRuntime) -> None:
+async def test_failures_are_retried_until_attempts_are_exhausted(make_runtime: MakeRuntime) -> None:
     @aj.job("test:fail", retry=aj.Retry(attempts=3, backoff=aj.Fixed(0.01)))
     async def fail(payload: Work) -> None:
         raise ValueError("no\x00luck \ud800")
 
     async with make_runtime(fail):
         handle = await fail.dispatch(Work())
-        with pytest.raises(aj.RunFailed, match="dead_lettered after 3 attempts: ValueError") as failed:
+        with pytest.raises(aj.RunFailed, match="was dead-lettered after 3 attempts: ValueError") as failed:
             await handle.result(timeout=60)
         run = await handle.run()
     assert failed.value.state == aj.RunState.DEAD_LETTERED
@@ -61,7 +61,7 @@ async def test_failures_are_retried_until_the_attempts_are_used_up(make_runtime:
     assert run.failed_at is not None
 
 
-async def test_fail_is_for_good_and_retry_later_waits(make_runtime: MakeRuntime) -> None:
+async def test_fail_is_permanent_and_retry_later_overrides_backoff(make_runtime: MakeRuntime) -> None:
     @aj.job("test:steer", retry=aj.Retry(attempts=5, backoff=aj.Fixed(60)))
     async def steer(payload: Work, ctx: aj.JobContext) -> int:
         if ctx.attempt == 1:
@@ -70,13 +70,13 @@ async def test_fail_is_for_good_and_retry_later_waits(make_runtime: MakeRuntime)
 
     async with make_runtime(steer) as runtime:
         handle = await steer.dispatch(Work())
-        assert await outcome_of(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED] * 2)
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED] * 2)
         run = await handle.run()
     assert run.reason == "permanent"
     assert run.errors[-1].message == "bad account"
 
 
-async def test_snooze_uses_no_attempt_and_cancel_ends_the_run(make_runtime: MakeRuntime) -> None:
+async def test_snooze_is_not_a_failure_and_cancel_finishes_run(make_runtime: MakeRuntime) -> None:
     @aj.job("test:doze", retry=aj.Retry(attempts=1))
     async def doze(payload: Work, ctx: aj.JobContext) -> int:
         if ctx.attempt < 3:
@@ -85,7 +85,7 @@ async def test_snooze_uses_no_attempt_and_cancel_ends_the_run(make_runtime: Make
 
     async with make_runtime(doze) as runtime:
         handle = await doze.dispatch(Work())
-        state, outcomes = await outcome_of(handle, runtime)
+        state, outcomes = await wait_for_outcomes(handle, runtime)
         run = await handle.run()
     assert (state, outcomes) == (
         aj.RunState.CANCELED,
@@ -95,17 +95,17 @@ async def test_snooze_uses_no_attempt_and_cancel_ends_the_run(make_runtime: Make
     assert run.canceled_at is not None
 
 
-async def test_errors_that_may_not_be_retried_are_final(make_runtime: MakeRuntime) -> None:
+async def test_non_retryable_errors_are_permanent(make_runtime: MakeRuntime) -> None:
     @aj.job("test:never", retry=aj.Retry(attempts=9, never=(KeyError,)))
     async def never(payload: Work) -> None:
         raise KeyError("x")
 
     async with make_runtime(never) as runtime:
         handle = await never.dispatch(Work())
-        assert await outcome_of(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED])
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED])
 
 
-async def test_a_late_attempt_times_out_and_says_why(make_runtime: MakeRuntime) -> None:
+async def test_slow_attempt_times_out_with_cancel_reason(make_runtime: MakeRuntime) -> None:
     reasons: list[Any] = []
 
     @aj.job("test:late", timeout=0.1, retry=aj.Retry(attempts=1))
@@ -117,13 +117,13 @@ async def test_a_late_attempt_times_out_and_says_why(make_runtime: MakeRuntime) 
 
     async with make_runtime(late) as runtime:
         handle = await late.dispatch(Work())
-        assert await outcome_of(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.TIMED_OUT])
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.TIMED_OUT])
         run = await handle.run()
     assert reasons == [aj.CancelReason.TIMEOUT]
     assert run.errors[0].name == "AttemptTimedOut"
 
 
-async def test_a_value_wins_over_a_cancellation_that_came_meanwhile(make_runtime: MakeRuntime) -> None:
+async def test_returned_value_wins_over_concurrent_cancellation(make_runtime: MakeRuntime) -> None:
     @aj.job("test:stubborn", timeout=0.05)
     async def stubborn(payload: Work) -> str:
         try:
@@ -137,19 +137,19 @@ async def test_a_value_wins_over_a_cancellation_that_came_meanwhile(make_runtime
 
 
 async def test_a_running_run_is_canceled_with_its_reason(make_runtime: MakeRuntime) -> None:
-    began = asyncio.Event()
+    started = asyncio.Event()
 
     @aj.job("test:long")
     async def long(payload: Work, ctx: aj.JobContext) -> None:
-        began.set()
+        started.set()
         await asyncio.sleep(30)
 
     async with make_runtime(long) as runtime:
         handle = await long.dispatch(Work())
-        await began.wait()
-        asked = await handle.cancel(reason="not wanted")
-        assert asked.state is aj.RunState.RUNNING
-        assert await outcome_of(handle, runtime) == (aj.RunState.CANCELED, [aj.Outcome.CANCELED])
+        await started.wait()
+        canceling = await handle.cancel(reason="not wanted")
+        assert canceling.state is aj.RunState.RUNNING
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.CANCELED, [aj.Outcome.CANCELED])
         run = await handle.run()
         history = [entry.event for entry in await runtime.runs.history(handle.id)]
     assert run.reason == "not wanted"
@@ -157,19 +157,19 @@ async def test_a_running_run_is_canceled_with_its_reason(make_runtime: MakeRunti
 
 
 async def test_cancel_reaches_a_run_in_another_runtime(make_runtime: MakeRuntime) -> None:
-    began = asyncio.Event()
+    started = asyncio.Event()
 
     @aj.job("test:elsewhere")
     async def elsewhere(payload: Work) -> None:
-        began.set()
+        started.set()
         await asyncio.sleep(30)
 
     other = make_runtime(elsewhere)
     async with make_runtime(elsewhere) as runtime, other.client():
         handle = await runtime.dispatch(elsewhere, Work())
-        await began.wait()
+        await started.wait()
         await other.runs.cancel(handle.id)
-        state, _ = await outcome_of(handle, runtime)
+        state, _ = await wait_for_outcomes(handle, runtime)
     assert state is aj.RunState.CANCELED
 
 
@@ -177,13 +177,13 @@ async def test_a_handler_that_ignores_cancellation_loses_its_slot(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("actorjobs._engine.attempt.CANCEL_GRACE_SECONDS", 0.1)
-    let_go = asyncio.Event()
+    release = asyncio.Event()
 
     @aj.job("test:zombie", queue="one", timeout=0.05, retry=aj.Retry(attempts=1))
     async def zombie(payload: Work) -> None:
-        while not let_go.is_set():
+        while not release.is_set():
             try:
-                await let_go.wait()
+                await release.wait()
             except asyncio.CancelledError:
                 continue
 
@@ -193,17 +193,17 @@ async def test_a_handler_that_ignores_cancellation_loses_its_slot(
 
     async with make_runtime(zombie, following, queues={"one": 1}) as runtime:
         try:
-            dead = await zombie.dispatch(Work())
-            behind = await following.dispatch(Work())
-            assert await behind.result(timeout=60) == "served"
-            run = await runtime.runs.wait(dead.id, timeout=60)
+            abandoned = await zombie.dispatch(Work())
+            next_run = await following.dispatch(Work())
+            assert await next_run.result(timeout=60) == "served"
+            run = await runtime.runs.wait(abandoned.id, timeout=60)
         finally:
-            let_go.set()
+            release.set()
     assert (run.state, run.errors[0].name) == (aj.RunState.DEAD_LETTERED, "IgnoredCancellation")
-    assert "ignores that it was canceled" in caplog.text
+    assert "ignored its cancellation" in caplog.text
 
 
-async def test_functions_run_in_threads_with_tenant_context_and_reports(make_runtime: MakeRuntime) -> None:
+async def test_sync_handler_runs_in_thread_with_tenant_and_context(make_runtime: MakeRuntime) -> None:
     seen: dict[str, Any] = {}
 
     @aj.job("test:thread")
@@ -214,14 +214,14 @@ async def test_functions_run_in_threads_with_tenant_context_and_reports(make_run
         ctx.progress_sync(0.5, "half")
         ctx.checkpoint_sync(at=n)
         ctx.check_canceled()
-        child = ctx.dispatch_sync(child_of, 1)
+        child = ctx.dispatch_sync(child_job, 1)
         seen["child"] = child.id
         return n * 2
 
     @aj.job("test:child")
-    async def child_of(n: int) -> None: ...
+    async def child_job(n: int) -> None: ...
 
-    async with make_runtime(in_thread, child_of) as runtime:
+    async with make_runtime(in_thread, child_job) as runtime:
         handle = await in_thread.options(tenant="acme").dispatch(21)
         assert await handle.result(timeout=60) == 42
         run = await handle.run()
@@ -232,7 +232,7 @@ async def test_functions_run_in_threads_with_tenant_context_and_reports(make_run
     assert (child.parent, child.tenant, child.trace_id) == (run.id, "acme", run.trace_id)
 
 
-async def test_a_thread_is_told_to_end(make_runtime: MakeRuntime) -> None:
+async def test_sync_handler_observes_cancellation(make_runtime: MakeRuntime) -> None:
     @aj.job("test:polite", timeout=0.1, retry=aj.Retry(attempts=1))
     def polite(ctx: aj.JobContext) -> None:
         while True:
@@ -241,7 +241,7 @@ async def test_a_thread_is_told_to_end(make_runtime: MakeRuntime) -> None:
 
     async with make_runtime(polite) as runtime:
         handle = await polite.dispatch()
-        assert await outcome_of(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.TIMED_OUT])
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.TIMED_OUT])
 
 
 async def test_a_rejected_write_of_a_stale_attempt_does_not_cancel_its_successor(make_runtime: MakeRuntime) -> None:
@@ -254,7 +254,7 @@ async def test_a_rejected_write_of_a_stale_attempt_does_not_cancel_its_successor
             started.set()
             try:
                 await asyncio.Event().wait()
-            finally:  # the second attempt has started in the same process
+            finally:  # The second attempt has started in the same process.
                 await ctx.progress(0.5)
                 write_rejected.set()
         await write_rejected.wait()
@@ -263,15 +263,15 @@ async def test_a_rejected_write_of_a_stale_attempt_does_not_cancel_its_successor
     async with make_runtime(rescued) as runtime:
         handle = await rescued.dispatch()
         await started.wait()
-        async with runtime.store.engine.begin() as connection:  # what a rescue by another worker does
+        async with runtime.store.engine.begin() as connection:  # Simulate a rescue by another worker.
             await connection.execute(text("UPDATE actorjobs_runs SET state = 'queued', claimed_by = NULL"))
         runtime.broker.wake()
         assert await handle.result(timeout=60) == 2
 
 
-@pytest.mark.parametrize("ends", ["before the stream", "between its two reads"])
-async def test_the_end_of_a_run_is_its_last_event(
-    make_runtime: MakeRuntime, ends: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("finishes", ["before the stream", "between its two reads"])
+async def test_terminal_event_comes_last_in_stream(
+    make_runtime: MakeRuntime, finishes: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     may_finish = asyncio.Event()
 
@@ -290,7 +290,7 @@ async def test_the_end_of_a_run_is_its_last_event(
             return await read_history(run_id)
 
         monkeypatch.setattr(runtime.store.runs, "history", finish_first)
-        if ends == "before the stream":
+        if finishes == "before the stream":
             await finish_first(handle.id)
         entries = [entry async for entry in handle.events()]
     assert [entry.event for entry in entries] == ["accepted", "started", "progress", "succeeded"]
@@ -315,22 +315,22 @@ async def test_work_resumes_from_its_checkpoint(make_runtime: MakeRuntime) -> No
 
 @pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt(), GeneratorExit(), asyncio.CancelledError()])
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-async def test_what_would_end_a_process_ends_only_the_attempt(make_runtime: MakeRuntime, error: BaseException) -> None:
+async def test_base_exceptions_fail_only_the_attempt(make_runtime: MakeRuntime, error: BaseException) -> None:
     @aj.job("test:exit", retry=aj.Retry(attempts=1))
-    async def leave(payload: Work) -> None:
+    async def raise_error(payload: Work) -> None:
         raise error
 
     @aj.job("test:after")
     async def after(payload: Work) -> str:
         return "alive"
 
-    async with make_runtime(leave, after) as runtime:
-        handle = await leave.dispatch(Work())
-        assert await outcome_of(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED])
+    async with make_runtime(raise_error, after) as runtime:
+        handle = await raise_error.dispatch(Work())
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED])
         assert await (await after.dispatch(Work())).result(timeout=60) == "alive"
 
 
-async def test_hostile_exceptions_are_kept_as_they_can_be(make_runtime: MakeRuntime) -> None:
+async def test_unprintable_and_huge_exceptions_are_recorded(make_runtime: MakeRuntime) -> None:
     class Hostile(Exception):
         def __str__(self) -> str:
             raise RuntimeError("even this fails")
@@ -344,19 +344,20 @@ async def test_hostile_exceptions_are_kept_as_they_can_be(make_runtime: MakeRunt
         raise ValueError("x" * 10_000_000)
 
     async with make_runtime(hostile, huge) as runtime:
-        one, two = await hostile.dispatch(Work()), await huge.dispatch(Work())
-        first = (await runtime.runs.wait(one.id, timeout=60)).errors[0]
-        second = (await runtime.runs.wait(two.id, timeout=60)).errors[0]
+        hostile_run = await hostile.dispatch(Work())
+        huge_run = await huge.dispatch(Work())
+        first = (await runtime.runs.wait(hostile_run.id, timeout=60)).errors[0]
+        second = (await runtime.runs.wait(huge_run.id, timeout=60)).errors[0]
     assert first.name.endswith("Hostile")
     assert len(second.message) < 10_000
     assert "10000000" in second.message or "10,000,000" in second.message
 
 
-async def test_a_result_that_cannot_be_kept_ends_the_run_without_a_second_try(make_runtime: MakeRuntime) -> None:
+async def test_invalid_result_does_not_cause_retry(make_runtime: MakeRuntime) -> None:
     calls: list[int] = []
 
-    @aj.job("test:unfit")
-    async def unfit(payload: Work) -> int:
+    @aj.job("test:wrong_type")
+    async def wrong_type(payload: Work) -> int:
         calls.append(1)
         return "not a number"  # type: ignore[return-value]
 
@@ -367,16 +368,16 @@ async def test_a_result_that_cannot_be_kept_ends_the_run_without_a_second_try(ma
         loop.append(loop)
         return loop
 
-    async with make_runtime(unfit, circular) as runtime:
-        for handle in (await unfit.dispatch(Work()), await circular.dispatch(Work())):
-            assert await outcome_of(handle, runtime) == (aj.RunState.SUCCEEDED, [aj.Outcome.SUCCEEDED])
+    async with make_runtime(wrong_type, circular) as runtime:
+        for handle in (await wrong_type.dispatch(Work()), await circular.dispatch(Work())):
+            assert await wait_for_outcomes(handle, runtime) == (aj.RunState.SUCCEEDED, [aj.Outcome.SUCCEEDED])
             assert (await handle.run()).errors[0].name == "ResultInvalid"
             with pytest.raises(aj.ResultInvalid):
                 await handle.result()
     assert len(calls) == 2
 
 
-async def test_a_coroutine_as_a_result_fails_the_run_because_its_work_was_not_done(make_runtime: MakeRuntime) -> None:
+async def test_returning_coroutine_fails_run(make_runtime: MakeRuntime) -> None:
     async def send() -> None: ...
 
     @aj.job("test:forgotten-await")
@@ -385,7 +386,7 @@ async def test_a_coroutine_as_a_result_fails_the_run_because_its_work_was_not_do
 
     async with make_runtime(forgotten) as runtime:
         handle = await forgotten.dispatch(Work())
-        assert await outcome_of(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED])
+        assert await wait_for_outcomes(handle, runtime) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED])
         assert "so its work was not done" in (await handle.run()).errors[0].message
 
 
@@ -404,19 +405,19 @@ async def test_context_variables_do_not_leak_from_run_to_run(make_runtime: MakeR
     assert aj.current_tenant() is None
 
 
-async def test_tenants_are_kept_apart_in_a_thousand_interleaved_runs(make_runtime: MakeRuntime) -> None:
+async def test_tenants_stay_isolated_across_interleaved_runs(make_runtime: MakeRuntime) -> None:
     class Names(RootModel[str]): ...
 
-    wrong: list[str] = []
+    mismatches: list[str] = []
 
     @aj.job("test:tenant")
     async def check(payload: Names) -> None:
-        async def below() -> None:
+        async def check_tenant() -> None:
             await asyncio.sleep(0.001)
             if aj.current_tenant() != payload.root:
-                wrong.append(payload.root)
+                mismatches.append(payload.root)
 
-        await asyncio.gather(below(), asyncio.create_task(below()), asyncio.to_thread(aj.current_tenant))
+        await asyncio.gather(check_tenant(), asyncio.create_task(check_tenant()), asyncio.to_thread(aj.current_tenant))
 
     async with make_runtime(check, queues={"default": 50}) as runtime:
         envelopes = [check.envelope(Names(f"t{n % 7}"), tenant=f"t{n % 7}") for n in range(1000)]
@@ -424,11 +425,11 @@ async def test_tenants_are_kept_apart_in_a_thousand_interleaved_runs(make_runtim
         for handle in handles[-20:]:
             await handle.result(timeout=60)
         counts = await runtime.runs.count_by_state()
-    assert wrong == []
+    assert mismatches == []
     assert counts[aj.RunState.DEAD_LETTERED] == 0
 
 
-async def test_a_payload_that_no_longer_fits_is_dead_lettered_with_its_payload_kept(make_runtime: MakeRuntime) -> None:
+async def test_incompatible_payload_is_dead_lettered_and_preserved(make_runtime: MakeRuntime) -> None:
     @aj.job("test:evolve")
     async def old(payload: Work) -> None: ...
 
@@ -447,7 +448,7 @@ async def test_a_payload_that_no_longer_fits_is_dead_lettered_with_its_payload_k
     assert "secret-canary" not in run.errors[0].message
 
 
-async def test_a_damaged_retry_policy_ends_a_run_that_fails_and_no_other(make_runtime: MakeRuntime) -> None:
+async def test_corrupt_retry_policy_affects_only_failing_runs(make_runtime: MakeRuntime) -> None:
     @aj.job("test:fails", retry=aj.Retry(attempts=3))
     async def fails(payload: Work) -> None:
         raise ValueError
@@ -466,7 +467,7 @@ async def test_a_damaged_retry_policy_ends_a_run_that_fails_and_no_other(make_ru
     assert (done.state, done.errors) == (aj.RunState.SUCCEEDED, ())
 
 
-async def test_no_retry_starts_after_the_time_for_retries_is_over(make_runtime: MakeRuntime) -> None:
+async def test_no_retry_starts_after_max_elapsed(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
 
     @aj.job("test:later", retry=aj.Retry(attempts=50, max_elapsed=50))
@@ -479,21 +480,22 @@ async def test_no_retry_starts_after_the_time_for_retries_is_over(make_runtime: 
         raise ValueError
 
     async with make_runtime(later, slow, clock=clock):
-        first, second = await later.dispatch(Work()), await slow.dispatch(Work())
+        first = await later.dispatch(Work())
+        second = await slow.dispatch(Work())
         await clock.advance(minutes=5)
         for handle, attempts in ((first, 3), (second, 1)):
             run = await handle.run()
             assert (run.state, run.attempt) == (aj.RunState.DEAD_LETTERED, attempts)
 
 
-async def test_ctx_log_carries_the_run(make_runtime: MakeRuntime, caplog: pytest.LogCaptureFixture) -> None:
+async def test_ctx_log_records_include_run_fields(make_runtime: MakeRuntime, caplog: pytest.LogCaptureFixture) -> None:
     @aj.job("test:log")
-    async def speak(payload: Work, ctx: aj.JobContext) -> None:
+    async def log_hello(payload: Work, ctx: aj.JobContext) -> None:
         ctx.log.info("hello")
 
     with caplog.at_level(logging.INFO, "actorjobs.job"):
-        async with make_runtime(speak):
-            handle = await speak.dispatch(Work(), tenant="acme")
+        async with make_runtime(log_hello):
+            handle = await log_hello.dispatch(Work(), tenant="acme")
             await handle.result(timeout=60)
     [record] = [record for record in caplog.records if record.message == "hello"]
     assert (record.run_id, record.attempt, record.tenant) == (handle.id, 1, "acme")  # type: ignore[attr-defined]

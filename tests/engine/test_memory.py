@@ -1,4 +1,4 @@
-"""What a handler held in its variables is gone when its attempt is: by counting references, without the collector."""
+"""Reference counting alone frees a handler's locals when its attempt finishes."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from tests.worker import isolated_jobs
 
 
 class Held:
-    """What a download or a table of data would be."""
+    """A stand-in for a large object, such as a download or a data frame."""
 
 
 held: list[weakref.ref[Held]] = []
 
 
 def hold() -> Held:
-    new = Held()
-    held.append(weakref.ref(new))
-    return new
+    resource = Held()
+    held.append(weakref.ref(resource))
+    return resource
 
 
 @pytest.fixture(autouse=True)
@@ -42,17 +42,17 @@ def without_collector() -> Iterator[None]:
     gc.enable()
 
 
-async def all_gone(what: str = "it") -> None:
-    """Something was held, and none of it is left."""
+async def wait_until_freed(label: str = "the attempt") -> None:
+    """Wait until every object created by `hold()` has been freed."""
     assert held
     deadline = time.monotonic() + 60
-    while any(one() is not None for one in held):
-        assert time.monotonic() < deadline, f"{what} keeps what was held"
+    while any(ref() is not None for ref in held):
+        assert time.monotonic() < deadline, f"{label} still references a held object"
         await asyncio.sleep(0.01)
     held.clear()
 
 
-# how an attempt may end
+# Ways for an attempt to finish.
 
 
 def succeed() -> None: ...
@@ -69,14 +69,14 @@ def fail_from() -> None:
         raise KeyError("no luck") from error
 
 
-def fail_together() -> None:
+def fail_with_group() -> None:
     try:
         fail_from()
     except KeyError as error:
         raise ExceptionGroup("no luck", [error, ValueError("either")])  # noqa: B904
 
 
-def fail_for_good() -> None:
+def fail_permanently() -> None:
     raise aj.Fail("no luck")
 
 
@@ -92,20 +92,21 @@ def cancel() -> None:
     raise aj.Cancel("no need")
 
 
-def leave() -> None:
+def exit_process() -> None:
     raise SystemExit(1)
 
 
-ENDS = {
-    end.__name__: end for end in (succeed, fail, fail_from, fail_together, fail_for_good, retry_later, snooze, cancel)
+ENDINGS = {
+    function.__name__: function
+    for function in (succeed, fail, fail_from, fail_with_group, fail_permanently, retry_later, snooze, cancel)
 }
-ENDS["leave"] = leave
+ENDINGS["exit_process"] = exit_process
 
 
-# and with a frame that holds its own exception
+# Failures whose frame references its own exception, which creates a cycle.
 
 
-def fail_with_the_last() -> None:
+def fail_with_last_error() -> None:
     last = None
     for _ in range(2):
         try:
@@ -118,191 +119,191 @@ def fail_with_the_last() -> None:
 
 def fail_with_a_list() -> None:
     errors: list[Exception] = []
-    mine = hold()
+    resource = hold()
     try:
         fail()
     except ValueError as error:
         errors.append(error)
-    raise ValueError(f"{len(errors)} failures with {mine}")
+    raise ValueError(f"{len(errors)} failures with {resource}")
 
 
-ENDS_IN_A_CIRCLE: dict[str, Callable[[], None]] = {"the last": fail_with_the_last, "a list": fail_with_a_list}
+CYCLIC_ENDINGS: dict[str, Callable[[], None]] = {"the last": fail_with_last_error, "a list": fail_with_a_list}
 
 
 @aj.job("memory:async", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0.01)))
-async def on_loop(ctx: aj.JobContext, how: str) -> None:
-    mine = hold()
+async def on_loop(ctx: aj.JobContext, ending: str) -> None:
+    resource = hold()
     if ctx.attempt < 3:
-        (ENDS | ENDS_IN_A_CIRCLE)[how]()
-    del mine
+        (ENDINGS | CYCLIC_ENDINGS)[ending]()
+    del resource
 
 
 @aj.job("memory:thread", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0.01)))
-def in_thread(ctx: aj.JobContext, how: str) -> None:
-    mine = hold()
+def in_thread(ctx: aj.JobContext, ending: str) -> None:
+    resource = hold()
     if ctx.attempt < 3:
-        (ENDS | ENDS_IN_A_CIRCLE)[how]()
-    del mine
+        (ENDINGS | CYCLIC_ENDINGS)[ending]()
+    del resource
 
 
-both = pytest.mark.parametrize("job", [on_loop, in_thread], ids=["async def", "def"])
+async_and_sync = pytest.mark.parametrize("job", [on_loop, in_thread], ids=["async def", "def"])
 
 
-@both
-async def test_in_a_runtime(make_runtime: MakeRuntime, job: Any) -> None:
+@async_and_sync
+async def test_worker_frees_handler_locals(make_runtime: MakeRuntime, job: Any) -> None:
     async with make_runtime(job) as runtime:
-        for how in (*ENDS, *ENDS_IN_A_CIRCLE):
-            await runtime.runs.wait((await job.dispatch(how)).id, timeout=60)
-            await all_gone(how)
+        for ending in (*ENDINGS, *CYCLIC_ENDINGS):
+            await runtime.runs.wait((await job.dispatch(ending)).id, timeout=60)
+            await wait_until_freed(ending)
 
 
-@both
-async def test_performed_here(make_runtime: MakeRuntime, job: Any) -> None:
-    """As soon as the caller has let go of the exception, which comes with its traceback."""
+@async_and_sync
+async def test_inline_execution_frees_handler_locals(make_runtime: MakeRuntime, job: Any) -> None:
+    """The caller gets the traceback, so locals are freed once it drops the exception."""
     runtime = make_runtime(job)
-    for how in ENDS:
+    for ending in ENDINGS:
         has_traceback = None
         try:
-            await runtime.perform_envelope(job.envelope(how))
+            await runtime.perform_envelope(job.envelope(ending))
         except BaseException as error:
             has_traceback = error.__traceback__ is not None
-        assert has_traceback == (None if how == "succeed" else True)
-        await all_gone(how)
+        assert has_traceback == (None if ending == "succeed" else True)
+        await wait_until_freed(ending)
 
 
 @aj.job("memory:task", retry=aj.Retry(attempts=1))
 async def awaits_a_task() -> None:
-    mine = hold()
+    resource = hold()
     task = asyncio.create_task(asyncio.to_thread(fail))
     await task
-    del mine
+    del resource
 
 
 @aj.job("memory:late", timeout=0.05, retry=aj.Retry(attempts=1))
 async def late() -> None:
-    mine = hold()
+    resource = hold()
     await asyncio.sleep(30)
-    del mine
+    del resource
 
 
 @aj.job("memory:late-in-thread", timeout=0.05, retry=aj.Retry(attempts=1))
 def late_in_thread(ctx: aj.JobContext) -> None:
-    mine = hold()
+    resource = hold()
     while ctx.cancel_reason is None:
         time.sleep(0.01)
-    fail_with_the_last()
-    del mine
+    fail_with_last_error()
+    del resource
 
 
 @pytest.mark.parametrize("job", [awaits_a_task, late, late_in_thread], ids=lambda job: job.name)
-async def test_a_failed_task_and_time_outs(make_runtime: MakeRuntime, job: Any) -> None:
+async def test_failed_task_and_timeout_free_handler_locals(make_runtime: MakeRuntime, job: Any) -> None:
     async with make_runtime(job) as runtime:
         while not held:  # The attempt can time out before its thread has started.
             await runtime.runs.wait((await job.dispatch()).id, timeout=60)
-        await all_gone()
+        await wait_until_freed()
 
 
 @aj.job("memory:late-and-obedient", timeout=0.05)
-def late_and_obedient(ctx: aj.JobContext) -> None:
-    mine = hold()
+def late_and_cooperative(ctx: aj.JobContext) -> None:
+    resource = hold()
     while True:
         time.sleep(0.01)
         ctx.check_canceled()
-        assert mine
+        assert resource
 
 
-@pytest.mark.parametrize("job", [late, late_and_obedient], ids=["async def", "def"])
-async def test_a_time_out_of_what_is_performed_here(make_runtime: MakeRuntime, job: Any) -> None:
+@pytest.mark.parametrize("job", [late, late_and_cooperative], ids=["async def", "def"])
+async def test_inline_timeout_frees_handler_locals(make_runtime: MakeRuntime, job: Any) -> None:
     while not held:  # The attempt can time out before its thread has started.
         with pytest.raises(TimeoutError):
             await make_runtime(job).perform_envelope(job.envelope())
-    await all_gone()
+    await wait_until_freed()
 
 
-async def test_what_was_given_up_and_fails_after_all(
+async def test_abandoned_handler_frees_locals_when_it_fails(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("actorjobs._engine.attempt.CANCEL_GRACE_SECONDS", 0.05)
-    let_go = asyncio.Event()
+    release = asyncio.Event()
 
     @aj.job("memory:zombie", timeout=0.05, retry=aj.Retry(attempts=1))
     async def zombie() -> None:
-        mine = hold()
-        while not let_go.is_set():
+        resource = hold()
+        while not release.is_set():
             try:
-                await let_go.wait()
+                await release.wait()
             except asyncio.CancelledError:
                 continue
-        fail_with_the_last()
-        del mine
+        fail_with_last_error()
+        del resource
 
     async with make_runtime(zombie) as runtime:
         run = await runtime.runs.wait((await zombie.dispatch()).id, timeout=60)
         assert run.errors[-1].name == "IgnoredCancellation"
         assert held[0]() is not None
-        let_go.set()
-        await all_gone()
+        release.set()
+        await wait_until_freed()
 
 
-async def test_in_a_child_process(make_runtime: MakeRuntime) -> None:
+async def test_child_process_frees_handler_locals(make_runtime: MakeRuntime) -> None:
     async with make_runtime(isolated_jobs.hold_and_fail):
         handle = await isolated_jobs.hold_and_fail.dispatch()
-        assert await handle.result(timeout=60) == [True, True]  # of the two attempts before, in the same process
+        assert await handle.result(timeout=60) == [True, True]  # One per earlier attempt in the same process.
 
 
-# what the application keeps
+# Exceptions that the application keeps.
 
 
 async def test_middleware_sees_the_traceback_and_may_keep_the_exception(make_runtime: MakeRuntime) -> None:
-    kept: list[tuple[BaseException, bool]] = []
+    caught: list[tuple[BaseException, bool]] = []
 
-    async def keeping(ctx: aj.JobContext, call_next: Any) -> Any:
+    async def record_errors(ctx: aj.JobContext, call_next: Any) -> Any:
         try:
             return await call_next(ctx)
         except BaseException as error:
-            kept.append((error, error.__traceback__ is not None))
+            caught.append((error, error.__traceback__ is not None))
             raise
 
-    async with make_runtime(in_thread, middleware=[keeping]) as runtime:
+    async with make_runtime(in_thread, middleware=[record_errors]) as runtime:
         run = await runtime.runs.wait((await in_thread.dispatch("fail_from")).id, timeout=60)
-        await all_gone()
-    assert [(type(error), had_traceback) for error, had_traceback in kept] == [(KeyError, True)] * 2
+        await wait_until_freed()
+    assert [(type(error), had_traceback) for error, had_traceback in caught] == [(KeyError, True)] * 2
     assert "in fail_from" in run.errors[0].stack
 
 
-async def test_a_coroutine_that_has_passed_its_exception_on_lives_on(make_runtime: MakeRuntime) -> None:
-    """As the reader of a connection does, which tells all who wait for an answer, and connects again."""
-    asked: asyncio.Queue[asyncio.Future[None]] = asyncio.Queue()
-    answered: list[int] = []
+async def test_coroutine_that_forwards_its_exception_keeps_running(make_runtime: MakeRuntime) -> None:
+    """A connection's reader does this when it fails pending requests and reconnects."""
+    requests: asyncio.Queue[asyncio.Future[None]] = asyncio.Queue()
+    responses: list[int] = []
 
     async def read() -> None:
         while True:
-            waiter = await asked.get()
+            waiter = await requests.get()
             try:
                 fail()
             except ValueError as error:
                 waiter.set_exception(error)
-                answered.append(1)
+                responses.append(1)
 
-    @aj.job("memory:asks", retry=aj.Retry(attempts=3, backoff=aj.Fixed(0.01)))
-    async def asks() -> None:
-        mine = hold()
+    @aj.job("memory:request", retry=aj.Retry(attempts=3, backoff=aj.Fixed(0.01)))
+    async def request() -> None:
+        resource = hold()
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        await asked.put(waiter)
+        await requests.put(waiter)
         await waiter
-        del mine
+        del resource
 
     reader = asyncio.create_task(read())
-    async with make_runtime(asks) as runtime:
-        run = await runtime.runs.wait((await asks.dispatch()).id, timeout=60)
-        await all_gone()
-    assert (run.failures, len(answered)) == (3, 3)
+    async with make_runtime(request) as runtime:
+        run = await runtime.runs.wait((await request.dispatch()).id, timeout=60)
+        await wait_until_freed()
+    assert (run.failures, len(responses)) == (3, 3)
     assert not reader.done()
     reader.cancel()
 
 
-async def test_an_exception_around_the_event_loop_is_let_alone(make_runtime: MakeRuntime) -> None:
-    """A runtime that is opened while an exception is handled: each error of a handler has that one as its context."""
+async def test_exception_handled_outside_event_loop_keeps_traceback(make_runtime: MakeRuntime) -> None:
+    """If a runtime opens in an `except` block, that exception is every error's context."""
 
     async def perform() -> None:
         async with make_runtime(on_loop) as runtime:
@@ -319,7 +320,7 @@ async def test_an_exception_around_the_event_loop_is_let_alone(make_runtime: Mak
     assert await asyncio.to_thread(handle)
 
 
-# the memory of a real worker
+# Memory use of a real worker.
 
 APP = """
     import atexit
@@ -330,7 +331,7 @@ APP = """
 
     def work():
         data = bytearray(10_000_000)
-        data[::4096] = b"x" * len(data[::4096])  # else the system gives none of it
+        data[::4096] = b"x" * len(data[::4096])  # Touch every page so that the OS allocates it.
         raise ValueError("bad row")
 
     @aj.job("memory:async", retry=aj.Retry(attempts=1))
@@ -347,20 +348,20 @@ APP = """
 
 @pytest.mark.long
 @pytest.mark.system
-@pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("name", ["memory:async", "memory:thread"])
-def test_a_worker_whose_runs_fail_stays_small(make_runtime: MakeRuntime, tmp_path: Path, name: str) -> None:
+def test_worker_memory_stays_bounded_when_runs_fail(make_runtime: MakeRuntime, tmp_path: Path, name: str) -> None:
     (tmp_path / "failing.py").write_text(textwrap.dedent(APP))
 
-    async def fill() -> None:
+    async def dispatch_runs() -> None:
         async with make_runtime().client() as runtime:
             await runtime.dispatch_many([aj.Envelope(job=name, queue="default", payload={"n": n}) for n in range(100)])
 
-    asyncio.run(fill())
+    asyncio.run(dispatch_runs())
     command = [sys.executable, "-m", "actorjobs", "worker", "failing:runtime", "--burst", "--log-level", "critical"]
     store = {"ACTORJOBS_STORE_URL": f"sqlite:///{tmp_path}/runs.db", "ACTORJOBS_NAMESPACE": "default"}
     subprocess.run(command, cwd=tmp_path, env=os.environ | store, check=True, timeout=500)
-    # Not from `wait4`, which counts what the process that started it took at that moment.
+    # `wait4` is not used because it includes the parent's memory at the time of the fork.
     [peak] = [line.split()[1] for line in (tmp_path / "status").read_text().splitlines() if line.startswith("VmHWM:")]
-    # The interpreter with all that is imported takes 100 MB, two runs 20; what failed would take 1,000 together.
+    # The interpreter and imports use 100 MB and two runs use 20 MB. Leaking every run would add 1,000 MB.
     assert int(peak) < 400_000

@@ -1,8 +1,9 @@
-"""Policy, middleware and observers: what an application puts around dispatches, handlers and operators' acts."""
+"""Policies, middleware and observers around dispatches, handlers and admin actions."""
 
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -43,13 +44,13 @@ def double_in_thread(payload: Work) -> int:
 
 
 class OwnTenantOnly:
-    """Runs of one's own tenant; everything for whoever acts for none."""
+    """A policy that restricts callers to their tenant, unless they have none."""
 
     def __init__(self) -> None:
-        self.asked: list[aj.Access] = []
+        self.requests: list[aj.Access] = []
 
     async def allows(self, access: aj.Access) -> bool:
-        self.asked.append(access)
+        self.requests.append(access)
         return access.caller in (None, access.tenant)
 
 
@@ -61,18 +62,18 @@ class Denies:
         return access.action not in self.actions
 
 
-async def test_a_tenant_gets_at_its_own_runs_only(make_runtime: MakeRuntime) -> None:
+async def test_tenant_can_access_only_its_own_runs(make_runtime: MakeRuntime) -> None:
     policy = OwnTenantOnly()
     async with make_runtime(double, policy=policy).client() as runtime:
         with aj.tenant("acme"):
-            ours = await double.dispatch(Work(n=1))
+            acme_run = await double.dispatch(Work(n=1))
         with aj.tenant("rival"):
-            theirs = await double.dispatch(Work(n=2))
-            with pytest.raises(aj.PolicyDenied, match="does not allow to enqueue 'test:double'"):
+            rival_run = await double.dispatch(Work(n=2))
+            with pytest.raises(aj.PolicyDenied, match="denied the 'enqueue' action on 'test:double'"):
                 await double.dispatch(Work(), tenant="acme")
         with aj.tenant("acme"):
-            assert (await ours.run()).tenant == "acme"
-            for forbidden in _everything(runtime, theirs.id):
+            assert (await acme_run.run()).tenant == "acme"
+            for forbidden in _run_operations(runtime, rival_run.id):
                 with pytest.raises(aj.PolicyDenied):
                     await forbidden()
             with pytest.raises(aj.PolicyDenied):
@@ -81,36 +82,36 @@ async def test_a_tenant_gets_at_its_own_runs_only(make_runtime: MakeRuntime) -> 
                 await runtime.runs.list(tenant="rival")
             with pytest.raises(aj.PolicyDenied):
                 await runtime.runs.count_by_state()
-            assert [run.id for run in await runtime.runs.list(tenant="acme")] == [ours.id]
+            assert [run.id for run in await runtime.runs.list(tenant="acme")] == [acme_run.id]
             assert (await runtime.runs.count_by_state(tenant="acme"))[aj.RunState.QUEUED] == 1
-        assert (await theirs.run()).state is aj.RunState.QUEUED
+        assert (await rival_run.run()).state is aj.RunState.QUEUED
         assert len(await runtime.runs.list()) == 2
-        assert {access.action for access in policy.asked} >= {"enqueue", "read", "cancel", "replay", "retry"}
+        assert {access.action for access in policy.requests} >= {"enqueue", "read", "cancel", "replay", "retry"}
 
 
-async def test_nobody_gets_at_a_run_by_way_of_another(make_runtime: MakeRuntime) -> None:
-    """What waits for a run gets its result; a list that leaves runs out, a reason or a group of errors names it."""
+async def test_run_cannot_be_accessed_through_another_run(make_runtime: MakeRuntime) -> None:
+    """Dependencies, replays, filtered pages and error groups could all leak a run."""
     async with make_runtime(double, policy=OwnTenantOnly()) as runtime:
         with aj.tenant("rival"):
-            theirs = await double.dispatch(Work(n=21))
+            rival_run = await double.dispatch(Work(n=21))
             failed = await double.dispatch(Work(n=-1))
-        assert await theirs.result(timeout=60) == 42
+        assert await rival_run.result(timeout=60) == 42
         await runtime.runs.wait(failed.id, 60)
         [group] = await runtime.errors.list()
         with aj.tenant("acme"):
-            ours = await double.dispatch(Work(n=1))
-            taking = double.envelope(Work(), after=theirs.id)
-            first = double.envelope(Work()).model_copy(update={"id": theirs.id})
+            acme_run = await double.dispatch(Work(n=1))
+            dependent = double.envelope(Work(), after=rival_run.id)
+            first = double.envelope(Work()).model_copy(update={"id": rival_run.id})
             replaying = double.envelope(Work()).model_copy(update={"replay_of": failed.id})
             for forbidden in (
-                lambda: runtime.dispatch(taking),
-                lambda: runtime.dispatch_many([taking]),
-                lambda: runtime.dispatch_many([first, taking]),
+                lambda: runtime.dispatch(dependent),
+                lambda: runtime.dispatch_many([dependent]),
+                lambda: runtime.dispatch_many([first, dependent]),
                 lambda: runtime.dispatch(replaying),
             ):
                 with pytest.raises(aj.PolicyDenied):
                     await forbidden()
-            follower = await double.options(after=ours.id).dispatch(Work(n=2))
+            follower = await double.options(after=acme_run.id).dispatch(Work(n=2))
             assert await follower.result(timeout=60) == 4
         assert (await runtime.runs.get(failed.id)).replayed_as is None
     async with make_runtime(double, policy=HidesRival()).client() as runtime:
@@ -128,20 +129,20 @@ async def spy(ctx: aj.JobContext, run_id: str) -> int | None:
 
 async def test_a_handler_waits_only_for_runs_that_it_may_read(make_runtime: MakeRuntime) -> None:
     async with make_runtime(double, spy, policy=OwnTenantOnly()) as runtime:
-        theirs = await double.options(tenant="rival").dispatch(Work(n=21))
-        assert await (await spy.options(tenant="rival").dispatch(theirs.id)).result(timeout=60) == 42
-        ended = await runtime.runs.wait((await spy.options(tenant="acme").dispatch(theirs.id)).id, 60)
-        assert (ended.state, ended.errors[-1].name) == (aj.RunState.DEAD_LETTERED, "PolicyDenied")
+        rival_run = await double.options(tenant="rival").dispatch(Work(n=21))
+        assert await (await spy.options(tenant="rival").dispatch(rival_run.id)).result(timeout=60) == 42
+        finished = await runtime.runs.wait((await spy.options(tenant="acme").dispatch(rival_run.id)).id, 60)
+        assert (finished.state, finished.errors[-1].name) == (aj.RunState.DEAD_LETTERED, "PolicyDenied")
 
 
 class HidesRival:
-    """Lets anybody list runs, but not those of one tenant."""
+    """A policy that allows everything except access to one tenant's runs."""
 
     def allows(self, access: aj.Access) -> bool:
         return access.tenant != "rival"
 
 
-def _everything(runtime: aj.Runtime, run_id: str) -> list[Callable[[], Awaitable[Any]]]:
+def _run_operations(runtime: aj.Runtime, run_id: str) -> list[Callable[[], Awaitable[Any]]]:
     runs = runtime.runs
 
     async def events() -> None:
@@ -164,13 +165,14 @@ def _everything(runtime: aj.Runtime, run_id: str) -> list[Callable[[], Awaitable
 
 
 @pytest.mark.parametrize("action", ["enqueue", "read", "cancel", "replay", "retry", "reschedule", "delete", "pause"])
-async def test_each_entry_asks_for_its_own_action(make_runtime: MakeRuntime, action: str) -> None:
+async def test_each_operation_checks_its_own_action(make_runtime: MakeRuntime, action: str) -> None:
     async with make_runtime(double).client():
         handle = await double.dispatch(Work(n=1), delay=60)
     async with make_runtime(double, policy=Denies(action)).client() as runtime:
-        runs, queues = runtime.runs, runtime.queues
+        runs = runtime.runs
+        queues = runtime.queues
         later = datetime.now(UTC) + timedelta(hours=1)
-        entries: dict[str, list[Callable[[], Awaitable[Any]]]] = {
+        operations: dict[str, list[Callable[[], Awaitable[Any]]]] = {
             "enqueue": [
                 lambda: runtime.perform_envelope(double.envelope(Work())),
                 lambda: double.dispatch(Work()),
@@ -197,21 +199,21 @@ async def test_each_entry_asks_for_its_own_action(make_runtime: MakeRuntime, act
             "retry": [lambda: runs.retry(handle.id)],
             "delete": [lambda: runs.delete(handle.id)],
         }
-        for name, calls in entries.items():
+        for name, calls in operations.items():
             for call in calls:
                 if name == action:
                     with pytest.raises(aj.PolicyDenied):
                         await call()
                 else:
-                    with suppress(aj.RunStateConflict):  # the state is not what this test is about
+                    with suppress(aj.RunStateConflict):  # The run's state is irrelevant here.
                         await call()
 
 
-@pytest.mark.parametrize("answer", ["error", "nothing", "a yes", "never", "late"])
-async def test_whatever_goes_wrong_in_a_policy_denies(
-    make_runtime: MakeRuntime, answer: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("behavior", ["error", "nothing", "a yes", "never", "late"])
+async def test_any_policy_failure_denies_access(
+    make_runtime: MakeRuntime, behavior: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(policies, "ANSWER_SECONDS", 0.05)
+    monkeypatch.setattr(policies, "POLICY_TIMEOUT", 0.05)
 
     class Late:
         def allows(self, access: aj.Access) -> bool:
@@ -220,28 +222,28 @@ async def test_whatever_goes_wrong_in_a_policy_denies(
 
     class Broken:
         async def allows(self, access: aj.Access) -> Any:
-            if answer == "error":
+            if behavior == "error":
                 raise RuntimeError("the directory is down: password=hunter2")
-            if answer == "never":
+            if behavior == "never":
                 await asyncio.sleep(60)
-            return "yes" if answer == "a yes" else None
+            return "yes" if behavior == "a yes" else None
 
-    policy: aj.Policy = Late() if answer == "late" else Broken()
+    policy: aj.Policy = Late() if behavior == "late" else Broken()
     async with make_runtime(double, policy=policy).client() as runtime:
-        with pytest.raises(aj.PolicyDenied) as refusal:
+        with pytest.raises(aj.PolicyDenied) as denied:
             await double.dispatch(Work())
-        assert "hunter2" not in str(refusal.value)
+        assert "hunter2" not in str(denied.value)
     async with make_runtime(double).client() as runtime:
         assert len(await runtime.runs.list()) == 0
 
 
-async def test_a_bulk_dispatch_is_refused_as_a_whole(make_runtime: MakeRuntime) -> None:
+async def test_bulk_dispatch_is_denied_atomically(make_runtime: MakeRuntime) -> None:
     class NoSevens:
         def allows(self, access: aj.Access) -> bool:
             return access.envelope is None or access.envelope.payload["n"] != 7
 
     async with make_runtime(double, policy=NoSevens()).client() as runtime:
-        with pytest.raises(aj.PolicyDenied, match="envelope 1"):
+        with pytest.raises(aj.PolicyDenied, match="Envelope 1"):
             await runtime.dispatch_many([double.envelope(Work(n=n)) for n in (1, 7, 3)])
         assert len(await runtime.runs.list()) == 0
 
@@ -255,20 +257,20 @@ async def test_handlers_dispatch_for_their_own_tenant(make_runtime: MakeRuntime)
     async with make_runtime(parent, double, policy=policy) as runtime:
         child = await (await parent.options(tenant="acme").dispatch()).result(timeout=60)
         assert (await runtime.runs.wait(child, timeout=60)).result == 8
-    assert ("enqueue", "acme", "acme") in [(a.action, a.caller, a.tenant) for a in policy.asked]
+    assert ("enqueue", "acme", "acme") in [(access.action, access.caller, access.tenant) for access in policy.requests]
 
 
-def test_a_policy_has_a_method_to_ask() -> None:
+def test_policy_requires_allows_method() -> None:
     with pytest.raises(aj.InvalidOption, match="allows"):
         aj.Runtime(policy=object())  # type: ignore[arg-type]
 
 
 # --- middleware ------------------------------------------------------------------------------------------------------
 
-user: ContextVar[str] = ContextVar("user", default="nobody")
+user: ContextVar[str] = ContextVar("user", default="anonymous")
 
 
-async def test_middleware_goes_around_every_attempt_in_order(make_runtime: MakeRuntime) -> None:
+async def test_middleware_wraps_every_attempt_in_order(make_runtime: MakeRuntime) -> None:
     seen: list[str] = []
 
     def named(name: str) -> Any:
@@ -294,7 +296,7 @@ async def test_middleware_goes_around_every_attempt_in_order(make_runtime: MakeR
         assert len(seen) == 4
 
 
-async def test_middleware_may_change_answer_refuse_and_set_context(make_runtime: MakeRuntime) -> None:
+async def test_middleware_can_change_result_fail_and_set_context(make_runtime: MakeRuntime) -> None:
     @aj.job("test:who", retry=aj.Retry(attempts=1))
     def who(n: int) -> str:
         return user.get()
@@ -312,10 +314,10 @@ async def test_middleware_may_change_answer_refuse_and_set_context(make_runtime:
         assert await (await who.options(tenant="short").dispatch(1)).result(timeout=60) == "cut short"
         with pytest.raises(aj.RunFailed, match="closed for this tenant"):
             await (await who.options(tenant="closed").dispatch(1)).result(timeout=60)
-    assert user.get() == "nobody"
+    assert user.get() == "anonymous"
 
 
-async def test_middleware_for_dispatch_may_change_count_and_refuse(make_runtime: MakeRuntime) -> None:
+async def test_dispatch_middleware_can_modify_observe_and_reject(make_runtime: MakeRuntime) -> None:
     seen: list[str] = []
 
     async def stamp(envelope: aj.Envelope, call_next: Any) -> aj.Accepted:
@@ -326,12 +328,12 @@ async def test_middleware_for_dispatch_may_change_count_and_refuse(make_runtime:
         return accepted
 
     async with make_runtime(double, dispatch_middleware=[stamp]).client() as runtime:
-        one = await double.dispatch(Work(n=1))
-        two = await asyncio.to_thread(double.dispatch_sync, Work(n=2))
+        first = await double.dispatch(Work(n=1))
+        second = await asyncio.to_thread(double.dispatch_sync, Work(n=2))
         many = await runtime.dispatch_many([double.envelope(Work(n=n)) for n in range(3, 6)])
-        assert seen == [one.id, two.id, *(handle.id for handle in many)]
+        assert seen == [first.id, second.id, *(handle.id for handle in many)]
         assert {run.tags for run in await runtime.runs.list()} == {("stamped",)}
-        assert (await (await one.replay()).run()).tags == ("stamped",)
+        assert (await (await first.replay()).run()).tags == ("stamped",)
         with pytest.raises(aj.InvalidOption, match="unlucky"):
             await double.dispatch(Work(n=13))
         with pytest.raises(aj.InvalidOption, match="unlucky"):
@@ -339,21 +341,21 @@ async def test_middleware_for_dispatch_may_change_count_and_refuse(make_runtime:
         assert len(await runtime.runs.list()) == 6
 
 
-async def test_what_a_middleware_hands_on_is_checked(make_runtime: MakeRuntime) -> None:
-    async def spoil(envelope: aj.Envelope, call_next: Any) -> aj.Accepted:
+async def test_envelope_from_middleware_is_validated(make_runtime: MakeRuntime) -> None:
+    async def invalidate(envelope: aj.Envelope, call_next: Any) -> aj.Accepted:
         accepted: aj.Accepted = await call_next(envelope.model_copy(update={"payload": {"n": "many"}}))
         return accepted
 
-    async with make_runtime(double, dispatch_middleware=[spoil]).client() as runtime:
+    async with make_runtime(double, dispatch_middleware=[invalidate]).client() as runtime:
         with pytest.raises(aj.PayloadInvalid):
             await double.dispatch(Work())
-        with pytest.raises(aj.PayloadInvalid, match="envelope 0"):
+        with pytest.raises(aj.PayloadInvalid, match="Envelope 0"):
             await runtime.dispatch_many([double.envelope(Work())])
         assert len(await runtime.runs.list()) == 0
 
 
 @pytest.mark.parametrize("kind", ["middleware", "dispatch_middleware"])
-def test_middleware_is_an_async_function(kind: str) -> None:
+def test_middleware_must_be_async_function(kind: str) -> None:
     with pytest.raises(aj.InvalidOption, match="async def"):
         aj.Runtime(**{kind: [lambda ctx, call_next: None]})  # type: ignore[arg-type]
 
@@ -361,36 +363,36 @@ def test_middleware_is_an_async_function(kind: str) -> None:
 # --- observers -------------------------------------------------------------------------------------------------------
 
 
-async def test_observers_are_told_of_every_transition(make_runtime: MakeRuntime) -> None:
-    told: list[aj.Observation] = []
+async def test_observers_receive_every_transition(make_runtime: MakeRuntime) -> None:
+    observed: list[aj.Observation] = []
 
     async def until(*events: str, run_id: str | None) -> list[aj.Observation]:
         async with asyncio.timeout(60):
             while True:
-                mine = [one for one in told if one.run_id == run_id]
-                if [one.event for one in mine] == list(events):
-                    return mine
+                matching = [observation for observation in observed if observation.run_id == run_id]
+                if [observation.event for observation in matching] == list(events):
+                    return matching
                 await asyncio.sleep(0.01)
 
-    async with make_runtime(double, observers=[told.append]) as runtime:
+    async with make_runtime(double, observers=[observed.append]) as runtime:
         good = await double.dispatch(Work(n=1), tenant="acme", idempotency_key="k")
-        first, started, ended = await until("accepted", "started", "succeeded", run_id=good.id)
-        assert {(one.job, one.queue, one.tenant) for one in (first, started, ended)} == {
-            ("test:double", "work", "acme")
-        }
-        assert (started.state, ended.state, ended.attempt) == (aj.RunState.RUNNING, aj.RunState.SUCCEEDED, 1)
-        assert ended.seconds is not None
+        first, started, finished = await until("accepted", "started", "succeeded", run_id=good.id)
+        assert {
+            (observation.job, observation.queue, observation.tenant) for observation in (first, started, finished)
+        } == {("test:double", "work", "acme")}
+        assert (started.state, finished.state, finished.attempt) == (aj.RunState.RUNNING, aj.RunState.SUCCEEDED, 1)
+        assert finished.seconds is not None
         await double.dispatch(Work(n=1), tenant="acme", idempotency_key="k")
         await until("accepted", "started", "succeeded", "existing", run_id=good.id)
 
         bad = await double.dispatch(Work(n=-1))
         steps = await until("accepted", "started", "failed", "started", "failed", run_id=bad.id)
-        assert [one.state for one in steps[2:]] == [
+        assert [observation.state for observation in steps[2:]] == [
             aj.RunState.RETRYING,
             aj.RunState.RUNNING,
             aj.RunState.DEAD_LETTERED,
         ]
-        assert {one.error for one in steps if one.event == "failed"} == {"ValueError"}
+        assert {observation.error for observation in steps if observation.event == "failed"} == {"ValueError"}
 
         waiting = await double.dispatch(Work(n=1), delay=60)
         await runtime.runs.reschedule(waiting.id, datetime.now(UTC) + timedelta(hours=1))
@@ -412,14 +414,14 @@ async def test_observers_are_told_of_every_transition(make_runtime: MakeRuntime)
         await runtime.queues.scale("work", 2)
         await runtime.queues.resume("work")
         queues = await until("queue_paused", "queue_scaled", "queue_resumed", run_id=None)
-        assert {one.queue for one in queues} == {"work"}
+        assert {observation.queue for observation in queues} == {"work"}
 
 
-async def test_observers_that_fail_or_hang_disturb_nobody(
+async def test_failing_or_hanging_observer_does_not_affect_others(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(observers_module, "ANSWER_SECONDS", 0.05)
-    told: list[str] = []
+    monkeypatch.setattr(observers_module, "CALL_TIMEOUT", 0.05)
+    observed: list[str] = []
 
     def broken(observation: aj.Observation) -> None:
         raise RuntimeError("no")
@@ -428,21 +430,21 @@ async def test_observers_that_fail_or_hang_disturb_nobody(
         await asyncio.sleep(60)
 
     def good(observation: aj.Observation) -> None:
-        told.append(observation.event)
+        observed.append(observation.event)
 
     async with make_runtime(double, observers=[broken, slow, good]):
         assert await (await double.dispatch(Work(n=1))).result(timeout=60) == 2
-    assert told == ["accepted", "started", "succeeded"]
-    assert "an observer failed on 'accepted'" in caplog.text
+    assert observed == ["accepted", "started", "succeeded"]
+    assert re.search(r"Observer \S+ failed on event 'accepted'", caplog.text)
 
 
 # --- escape hatches --------------------------------------------------------------------------------------------------
 
 
-async def test_the_store_s_engine_is_at_hand(make_runtime: MakeRuntime) -> None:
+async def test_store_engine_and_broker_are_accessible(make_runtime: MakeRuntime) -> None:
     async with make_runtime(double).client() as runtime:
         handle = await double.dispatch(Work(n=1))
         async with runtime.store.engine.connect() as connection:
-            found = await connection.execute(text("SELECT id, state FROM actorjobs_runs"))
-            assert [tuple(row) for row in found] == [(handle.id, "queued")]
+            rows = await connection.execute(text("SELECT id, state FROM actorjobs_runs"))
+            assert [tuple(row) for row in rows] == [(handle.id, "queued")]
         assert "Notifier" in repr(runtime.broker)

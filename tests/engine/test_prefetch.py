@@ -1,4 +1,4 @@
-"""Where runs are quick, more are claimed than there are places; that must not hold up any of them."""
+"""A pool prefetches quick runs beyond its slots without delaying any of them."""
 
 from __future__ import annotations
 
@@ -14,36 +14,36 @@ from actorjobs._engine import pool as pools
 from tests.conftest import MakeRuntime
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
-PLACES = 4
+SLOTS = 4
 QUICK_RUNS = 200
 
 
-class Limiter:
-    """Where handlers wait until they are let through."""
+class Latch:
+    """A latch that blocks handlers until the test opens it."""
 
     def __init__(self) -> None:
         self.opened = asyncio.Event()
-        self.inside = 0
-        self.most_inside = 0
-        self.begun = Counter[str]()
+        self.waiting = 0
+        self.max_waiting = 0
+        self.starts = Counter[str]()
 
-    async def through(self, run_id: str) -> None:
-        self.begun[run_id] += 1
-        self.inside += 1
-        self.most_inside = max(self.most_inside, self.inside)
+    async def wait(self, run_id: str) -> None:
+        self.starts[run_id] += 1
+        self.waiting += 1
+        self.max_waiting = max(self.max_waiting, self.waiting)
         try:
             await self.opened.wait()
         finally:
-            self.inside -= 1
+            self.waiting -= 1
 
 
-gate = Limiter()
+latch = Latch()
 
 
 @pytest.fixture(autouse=True)
-def _new_gate() -> None:
-    global gate
-    gate = Limiter()
+def _reset_latch() -> None:
+    global latch
+    latch = Latch()
 
 
 @pytest.fixture(autouse=True)
@@ -55,19 +55,19 @@ def _scale_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pools, "PREFETCH_SECONDS", TIMEOUT_SECONDS)
 
 
-@aj.job("ahead:work", queue="work")
+@aj.job("prefetch:work", queue="work")
 async def work(ctx: aj.JobContext, is_slow: bool) -> None:
     if is_slow:
-        await gate.through(ctx.run_id)
+        await latch.wait(ctx.run_id)
 
 
-async def _made_quick(runtime: aj.Runtime) -> None:
-    """Have so many quick runs performed that the pool claims ahead."""
+async def _warm_up(runtime: aj.Runtime) -> None:
+    """Perform enough quick runs for the pool to start prefetching."""
     handles = await runtime.dispatch_many([work.envelope(is_slow=False) for _ in range(QUICK_RUNS)])
     await asyncio.gather(*(handle.result(timeout=60) for handle in handles))
 
 
-async def _slow(runtime: aj.Runtime, count: int) -> list[aj.RunHandle[None]]:
+async def _dispatch_slow(runtime: aj.Runtime, count: int) -> list[aj.RunHandle[None]]:
     return await runtime.dispatch_many([work.envelope(is_slow=True) for _ in range(count)])
 
 
@@ -75,61 +75,61 @@ async def _until_running(runtime: aj.Runtime, count: int) -> None:
     async with asyncio.timeout(60):
         while len((await runtime.runs.list(state="running")).runs) < count:
             await asyncio.sleep(0.01)
-    await until(lambda: gate.inside >= PLACES)
+    await until(lambda: latch.waiting >= SLOTS)
 
 
-async def test_more_are_claimed_than_performed(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(work, queues={"work": PLACES}) as runtime:
-        await _made_quick(runtime)
-        handles = await _slow(runtime, PLACES * 4)
-        await _until_running(runtime, PLACES * 2)
-        assert gate.inside == PLACES
-        gate.opened.set()
+async def test_pool_claims_more_runs_than_it_has_slots(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(work, queues={"work": SLOTS}) as runtime:
+        await _warm_up(runtime)
+        handles = await _dispatch_slow(runtime, SLOTS * 4)
+        await _until_running(runtime, SLOTS * 2)
+        assert latch.waiting == SLOTS
+        latch.opened.set()
         await asyncio.gather(*(handle.result(timeout=60) for handle in handles))
-    assert gate.most_inside == PLACES
+    assert latch.max_waiting == SLOTS
 
 
-async def test_what_finds_no_place_is_handed_back_for_others(
+async def test_prefetched_run_without_slot_is_released_to_other_workers(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pools, "PREFETCH_SECONDS", 0.2)
-    async with make_runtime(work, queues={"work": PLACES}) as runtime:
-        await _made_quick(runtime)
-        handles = await _slow(runtime, PLACES * 2)
+    async with make_runtime(work, queues={"work": SLOTS}) as runtime:
+        await _warm_up(runtime)
+        handles = await _dispatch_slow(runtime, SLOTS * 2)
         for handle in handles:  # A prefetched run may already have been released.
             await becomes(partial(runtime.runs.attempts, handle.id))
-        await until(lambda: gate.inside >= PLACES)
-        assert gate.inside == PLACES
-        async with make_runtime(work, queues={"work": PLACES}):
+        await until(lambda: latch.waiting >= SLOTS)
+        assert latch.waiting == SLOTS
+        async with make_runtime(work, queues={"work": SLOTS}):
             async with asyncio.timeout(60):
-                while gate.inside < PLACES * 2:
+                while latch.waiting < SLOTS * 2:
                     await asyncio.sleep(0.01)
-            gate.opened.set()
+            latch.opened.set()
             await asyncio.gather(*(handle.result(timeout=60) for handle in handles))
         for handle in handles:
             attempts = await runtime.runs.attempts(handle.id)
             outcomes = [attempt.outcome for attempt in attempts]
             assert outcomes in (["succeeded"], ["interrupted", "succeeded"])
             assert (await handle.run()).failures == 0
-    assert set(gate.begun.values()) == {1}
+    assert set(latch.starts.values()) == {1}
 
 
-async def test_closing_hands_back_what_was_not_begun(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(work, queues={"work": PLACES}, grace=0.1) as runtime:
-        await _made_quick(runtime)
-        handles = await _slow(runtime, PLACES * 2)
-        await _until_running(runtime, PLACES * 2)
-    assert sum(gate.begun.values()) == PLACES
+async def test_closing_releases_prefetched_runs(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(work, queues={"work": SLOTS}, grace=0.1) as runtime:
+        await _warm_up(runtime)
+        handles = await _dispatch_slow(runtime, SLOTS * 2)
+        await _until_running(runtime, SLOTS * 2)
+    assert sum(latch.starts.values()) == SLOTS
     async with make_runtime(work).client() as client:
         states = [(await client.runs.get(handle.id)).state for handle in handles]
-    assert states == ["queued"] * (PLACES * 2)
+    assert states == ["queued"] * (SLOTS * 2)
 
 
-async def test_slow_runs_are_not_claimed_ahead(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(work, queues={"work": PLACES}) as runtime:
-        handles = await _slow(runtime, PLACES * 4)
-        await _until_running(runtime, PLACES)
+async def test_slow_runs_are_not_prefetched(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(work, queues={"work": SLOTS}) as runtime:
+        handles = await _dispatch_slow(runtime, SLOTS * 4)
+        await _until_running(runtime, SLOTS)
         await asyncio.sleep(0.2)
-        assert len((await runtime.runs.list(state="running")).runs) == PLACES
-        gate.opened.set()
+        assert len((await runtime.runs.list(state="running")).runs) == SLOTS
+        latch.opened.set()
         await asyncio.gather(*(handle.result(timeout=60) for handle in handles))

@@ -1,8 +1,12 @@
-"""The application that faults happen to: its handler writes what it does to a file, behind the runtime's back.
+"""The application of the fault tests.
 
-FAULTS_EFFECTS   the folder of those files         FAULTS_AT_ONCE   how many runs a worker performs at once
-FAULTS_DIE       where this process kills itself, as in `settle:after:3`: after its third settle
-FAULTS_CLOCK     how many seconds this host's wall clock is off
+Its handler logs its effects to a file, independently of the runtime. Environment
+variables configure the process:
+
+FAULTS_EFFECTS       The directory of the log files.
+FAULTS_CONCURRENCY   The worker's concurrency.
+FAULTS_DIE           When to kill the process. `settle:after:3` is after the third settle.
+FAULTS_CLOCK         The offset of the wall clock, in seconds.
 """
 
 from __future__ import annotations
@@ -26,20 +30,20 @@ from actorjobs._store.engine.dispatches import Dispatches
 from actorjobs._support.clock import SystemClock
 
 WALL = time.time
-"""Right, whatever FAULTS_CLOCK does to the process."""
+"""The real wall clock, unaffected by `FAULTS_CLOCK`."""
 _files: dict[Path, int] = {}
 effects = Path(os.environ.get("FAULTS_EFFECTS", "/tmp"))
 
 
 class Work(BaseModel):
-    """What to do: work so long, fail so often first, or hold up the whole event loop."""
+    """Instructions to work for `seconds`, fail `failures` times first, or block the event loop."""
 
     seconds: float = 0.0
     failures: int = 0
     blocks: float = 0.0
 
 
-def note(event: str, ctx: aj.JobContext) -> None:
+def log_effect(event: str, ctx: aj.JobContext) -> None:
     if effects not in _files:
         _files[effects] = os.open(effects / f"{os.getpid()}.jsonl", os.O_APPEND | os.O_CREAT | os.O_WRONLY)
     line = {"event": event, "run": ctx.run_id, "attempt": ctx.attempt, "pid": os.getpid()}
@@ -49,61 +53,61 @@ def note(event: str, ctx: aj.JobContext) -> None:
 
 @aj.job("faults:work", queue="work", retry=aj.Retry(attempts=4, backoff=aj.Fixed(0.5)))
 async def work(payload: Work, ctx: aj.JobContext) -> str:
-    note("start", ctx)
+    log_effect("start", ctx)
     try:
         time.sleep(payload.blocks)
-        until = time.monotonic() + payload.seconds
-        while (left := until - time.monotonic()) > 0:
+        deadline = time.monotonic() + payload.seconds
+        while (left := deadline - time.monotonic()) > 0:
             await asyncio.sleep(min(0.1, left))
-            note("tick", ctx)
+            log_effect("tick", ctx)
         if ctx.failures < payload.failures:
-            raise RuntimeError("as asked")
+            raise RuntimeError("injected failure")
     except asyncio.CancelledError:
-        note("canceled", ctx)
+        log_effect("canceled", ctx)
         raise
-    note("end", ctx)
+    log_effect("end", ctx)
     return f"{ctx.run_id}/{ctx.attempt}"
 
 
 def make_runtime(**options: Any) -> aj.Runtime:
-    options = {"queues": {"work": int(os.environ.get("FAULTS_AT_ONCE", "10"))}, "grace": 5} | options
+    options = {"queues": {"work": int(os.environ.get("FAULTS_CONCURRENCY", "10"))}, "grace": 5} | options
     return aj.Runtime(jobs=[work], **options)
 
 
-Verb = Callable[..., Awaitable[Any]]
+AsyncMethod = Callable[..., Awaitable[Any]]
 
 
-def dying(verb: Verb, *, when: str, number: int) -> Verb:
-    """The same, but the process is gone at its call of this number, before or after."""
+def kill_on_call(method: AsyncMethod, *, when: str, number: int) -> AsyncMethod:
+    """Wrap a method so that the process is killed before or after call number `number`."""
     calls = 0
 
-    async def called(*args: Any, **options: Any) -> Any:
+    async def wrapper(*args: Any, **options: Any) -> Any:
         nonlocal calls
         calls += 1
         if calls == number and when == "before":
             os.kill(os.getpid(), signal.SIGKILL)
-        answer = await verb(*args, **options)
+        result = await method(*args, **options)
         if calls >= number and when == "after":
-            await asyncio.sleep(0.02)  # for what was written to leave
+            await asyncio.sleep(0.02)  # Let buffered writes reach the network.
             os.kill(os.getpid(), signal.SIGKILL)
-        return answer
+        return result
 
-    return called
+    return wrapper
 
 
-def set_trap(where: str) -> None:
-    verb, when, number = where.split(":")
+def install_kill_point(spec: str) -> None:
+    name, when, number = spec.split(":")
     owners: dict[str, Any] = {"_publish": Publisher, "insert": Dispatches}
-    owner = owners.get(verb, Attempts)
-    setattr(owner, verb, dying(getattr(owner, verb), when=when, number=int(number)))
+    owner = owners.get(name, Attempts)
+    setattr(owner, name, kill_on_call(getattr(owner, name), when=when, number=int(number)))
 
 
 if "FAULTS_DIE" in os.environ:
-    set_trap(os.environ["FAULTS_DIE"])
+    install_kill_point(os.environ["FAULTS_DIE"])
 if "FAULTS_CLOCK" in os.environ:
-    off = float(os.environ["FAULTS_CLOCK"])
-    right: Callable[[SystemClock], datetime] = SystemClock.now
-    SystemClock.now = lambda clock: right(clock) + timedelta(seconds=off)  # type: ignore[method-assign]
-    time.time = lambda: WALL() + off
+    offset = float(os.environ["FAULTS_CLOCK"])
+    real_now: Callable[[SystemClock], datetime] = SystemClock.now
+    SystemClock.now = lambda clock: real_now(clock) + timedelta(seconds=offset)  # type: ignore[method-assign]
+    time.time = lambda: WALL() + offset
 
 runtime = make_runtime()

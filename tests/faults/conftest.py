@@ -1,6 +1,7 @@
-"""Benches on the shared servers, and on nodes of the tests' own.
+"""Test benches on the shared servers and on private RabbitMQ nodes.
 
-Tests marked `faults` take minutes together: they are left out unless `-m` names the mark (`make faults`).
+The tests marked `faults` take several minutes in total, so they run only when `-m`
+selects that marker (`make faults`).
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def namespace() -> str:
 
 @pytest.fixture
 async def stack() -> AsyncGenerator[AsyncExitStack]:
-    """What a test has opened; closed before its topology is deleted and its database emptied."""
+    """Yield an exit stack that closes before the topology is deleted and the database emptied."""
     async with AsyncExitStack() as stack:
         yield stack
 
@@ -38,9 +39,9 @@ OpenBench = Callable[..., Awaitable[Bench]]
 
 @pytest.fixture
 async def bench(postgres_url: str, rabbitmq_server: str, namespace: str, tmp_path: Path) -> AsyncGenerator[Bench]:
-    """On the shared servers, with a client."""
+    """Yield a bench with an open client on the shared servers."""
     async with AsyncExitStack() as stack:
-        bench = Bench(store=postgres_url, broker=rabbitmq_server, namespace=namespace, folder=tmp_path, stack=stack)
+        bench = Bench(store=postgres_url, broker=rabbitmq_server, namespace=namespace, directory=tmp_path, stack=stack)
         await bench.open_client()
         yield bench
     await forget(rabbitmq_server, namespace)
@@ -48,23 +49,23 @@ async def bench(postgres_url: str, rabbitmq_server: str, namespace: str, tmp_pat
 
 @pytest.fixture
 async def proxy(rabbitmq_server: str) -> AsyncGenerator[Proxy]:
-    """A way to the shared RabbitMQ on which faults happen on demand."""
+    """Yield a fault-injecting proxy to the shared RabbitMQ server."""
     async with Proxy(rabbitmq_server) as proxy:
         yield proxy
 
 
 @pytest.fixture
 async def store_proxy(postgres_url: str) -> AsyncGenerator[Proxy]:
-    """A way to PostgreSQL on which faults happen on demand."""
+    """Yield a fault-injecting proxy to PostgreSQL."""
     async with Proxy(postgres_url) as proxy:
         yield proxy
 
 
 @pytest.fixture
-async def own_bench(postgres_url: str, node: Node, namespace: str, tmp_path: Path) -> AsyncGenerator[Bench]:
-    """On a RabbitMQ node of the test's own, with a client."""
+async def node_bench(postgres_url: str, node: Node, namespace: str, tmp_path: Path) -> AsyncGenerator[Bench]:
+    """Yield a bench with an open client on a private RabbitMQ node."""
     async with AsyncExitStack() as stack:
-        bench = Bench(store=postgres_url, broker=node.url, namespace=namespace, folder=tmp_path, stack=stack)
+        bench = Bench(store=postgres_url, broker=node.url, namespace=namespace, directory=tmp_path, stack=stack)
         await bench.open_client()
         yield bench
         node.resume()

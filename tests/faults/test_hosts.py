@@ -1,5 +1,8 @@
-"""Several hosts: worker processes in network namespaces of their own. One is cut off from everything, one loses the
-host of its database."""
+"""Simulate several hosts by running workers in separate network namespaces.
+
+One test partitions a worker from the network. The other makes the database host
+unreachable.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ import pytest
 
 import actorjobs as aj
 from tests.faults.app import Work
-from tests.faults.bench import ELSEWHERE, Bench, becomes, canceled, end, until
+from tests.faults.bench import ON_OTHER_HOST, Bench, becomes, canceled_run_ids, kill_process, until
 
 pytestmark = [
     pytest.mark.faults,
@@ -34,18 +37,20 @@ async def ip(*arguments: str) -> None:
 
 
 class Host:
-    """A network namespace that reaches `gateway` and `other`, two addresses of this host, and nothing else."""
+    """A network namespace that can reach only two IP addresses of this host, `gateway` and `other`."""
 
     def __init__(self, number: int) -> None:
-        self.gateway, self.other = f"10.211.{number}.1", f"10.211.{number}.5"
+        self.gateway = f"10.211.{number}.1"
+        self.other = f"10.211.{number}.5"
         self._addresses = f"10.211.{number}.2", f"10.211.{number}.6"
         self.name = f"aj-{token_hex(3)}"
-        self._outside, self._inside = f"{self.name}o", f"{self.name}i"
+        self._outside = f"{self.name}o"
+        self._inside = f"{self.name}i"
         self._exits = AsyncExitStack()
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        return ("ip", "netns", "exec", self.name, *ELSEWHERE)
+        return ("ip", "netns", "exec", self.name, *ON_OTHER_HOST)
 
     async def __aenter__(self) -> Host:
         try:
@@ -61,37 +66,33 @@ class Host:
                 await ip("-n", self.name, "link", "set", device, "up")
         except OSError as error:
             await self._exits.aclose()
-            pytest.skip(f"no network namespaces here: {error}")
+            pytest.skip(f"Network namespaces are unavailable: {error}")
         return self
 
     async def __aexit__(self, *_error: object) -> None:
         await self._exits.aclose()
 
-    async def cut_off(self) -> None:
+    async def disconnect(self) -> None:
         await ip("link", "set", self._outside, "down")
 
-    async def lose(self, gateway: str) -> None:
-        """Let this address vanish without a trace: what is sent there gets no answer."""
-        nobody = (
-            "lladdr",
-            "02:00:00:00:00:01",
-            "nud",
-            "permanent",
-        )  # else the kernel would say that no such host is there
-        await ip("-n", self.name, "neigh", "replace", gateway, "dev", self._inside, *nobody)
+    async def black_hole(self, gateway: str) -> None:
+        """Make an IP address silently drop all packets."""
+        # Without a permanent neighbor entry, the kernel would report the host as unreachable.
+        neighbor = ("lladdr", "02:00:00:00:00:01", "nud", "permanent")
+        await ip("-n", self.name, "neigh", "replace", gateway, "dev", self._inside, *neighbor)
         await ip("addr", "del", f"{gateway}/30", "dev", self._outside)
 
     async def connect(self) -> None:
         await ip("link", "set", self._outside, "up")
 
     @asynccontextmanager
-    async def way_to(self, url: str, gateway: str | None = None) -> AsyncGenerator[str]:
-        """The address, as seen from there, of a server that listens on this host's 127.0.0.1."""
+    async def forward(self, url: str, gateway: str | None = None) -> AsyncGenerator[str]:
+        """Forward to a server on 127.0.0.1, and yield its URL as seen from the namespace."""
         gateway = gateway or self.gateway
         parts = urlsplit(url)
         assert parts.port is not None
 
-        async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with suppress(OSError):
                 while chunk := await reader.read(65536):
                     writer.write(chunk)
@@ -99,14 +100,14 @@ class Host:
             writer.close()
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            its = writer.get_extra_info("socket")  # notices a dead host as soon as the server would
-            its.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            client_socket = writer.get_extra_info("socket")  # Detect a dead host as quickly as the server would.
+            client_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for option, value in ((socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 2)):
-                its.setsockopt(socket.IPPROTO_TCP, option, value)
+                client_socket.setsockopt(socket.IPPROTO_TCP, option, value)
             from_server, to_server = await asyncio.open_connection("127.0.0.1", parts.port)
             async with asyncio.TaskGroup() as group:
-                group.create_task(carry(reader, to_server))
-                group.create_task(carry(from_server, writer))
+                group.create_task(relay(reader, to_server))
+                group.create_task(relay(from_server, writer))
 
         async with await asyncio.start_server(serve, gateway, 0) as server:
             port = server.sockets[0].getsockname()[1]
@@ -114,62 +115,67 @@ class Host:
             yield parts._replace(netloc=f"{login}@{gateway}:{port}").geturl()
 
 
-async def worker_on(bench: Bench, host: Host, stack: AsyncExitStack) -> asyncio.subprocess.Process:
-    store = await stack.enter_async_context(host.way_to(bench.store))
-    broker = await stack.enter_async_context(host.way_to(bench.broker))
-    return await bench.process(*host.prefix, ACTORJOBS_STORE_URL=store, ACTORJOBS_BROKER_URL=broker, FAULTS_AT_ONCE="5")
+async def start_worker_on(bench: Bench, host: Host, stack: AsyncExitStack) -> asyncio.subprocess.Process:
+    store = await stack.enter_async_context(host.forward(bench.store))
+    broker = await stack.enter_async_context(host.forward(bench.broker))
+    return await bench.process(
+        *host.prefix, ACTORJOBS_STORE_URL=store, ACTORJOBS_BROKER_URL=broker, FAULTS_CONCURRENCY="5"
+    )
 
 
-async def are_there(bench: Bench, number: int) -> bool:
+async def has_worker_count(bench: Bench, number: int) -> bool:
     return len(await bench.client.store.workers.list()) == number
 
 
 async def are_rescued(bench: Bench, runs: list[str]) -> bool:
     attempts = [await bench.client.runs.attempts(run_id) for run_id in runs]
-    return all(one[0].outcome is aj.Outcome.LOST for one in attempts)
+    return all(run_attempts[0].outcome is aj.Outcome.LOST for run_attempts in attempts)
 
 
-async def test_runs_of_a_host_that_is_cut_off_are_rescued_by_another(bench: Bench) -> None:
+async def test_runs_of_partitioned_host_are_rescued_by_another(bench: Bench) -> None:
     async with AsyncExitStack() as stack:
-        one, other = [await stack.enter_async_context(Host(number)) for number in (17, 18)]
-        lonely, rescuer = [await worker_on(bench, host, stack) for host in (one, other)]
-        await becomes(lambda: are_there(bench, 2))
-        await asyncio.sleep(17)  # until the other has lived long enough to judge
-        both = await bench.dispatch_many(10, Work(seconds=20))  # five for each
-        await bench.started(both)
-        runs = [run_id for run_id in both if lonely.pid in bench.effects()[run_id][1].pids]
+        first, second = [await stack.enter_async_context(Host(number)) for number in (17, 18)]
+        isolated, rescuer = [await start_worker_on(bench, host, stack) for host in (first, second)]
+        await becomes(lambda: has_worker_count(bench, 2))
+        await asyncio.sleep(17)  # A worker must be up this long before it declares others dead.
+        all_runs = await bench.dispatch_many(10, Work(seconds=20))  # Five runs per worker.
+        await bench.wait_until_started(all_runs)
+        runs = [run_id for run_id in all_runs if isolated.pid in bench.effects()[run_id][1].pids]
         assert len(runs) == 5
-        await one.cut_off()
+        await first.disconnect()
         began = time.monotonic()
-        await becomes(lambda: are_rescued(bench, runs), within=60)
-        print(f"\nrescued {time.monotonic() - began:.1f} s after the cut", end="")
-        await until(lambda: all(2 in bench.effects()[run_id] for run_id in runs), within=60)
-        print(f", at work again {time.monotonic() - began:.1f} s after it")
-        assert set(canceled(bench.effects())) == set(runs)
+        await becomes(lambda: are_rescued(bench, runs), timeout=60)
+        print(f"\nrescued {time.monotonic() - began:.1f} s after the partition", end="")
+        await until(lambda: all(2 in bench.effects()[run_id] for run_id in runs), timeout=60)
+        print(f", running again after {time.monotonic() - began:.1f} s")
+        assert set(canceled_run_ids(bench.effects())) == set(runs)
         await asyncio.sleep(max(0.0, 25 - (time.monotonic() - began)))
-        await one.connect()
+        await first.connect()
         await bench.dispatch_many(100, Work(seconds=0.5))
-        await bench.judge(120)
+        await bench.check_history(120)
         for run_id in runs:
             outcomes = [attempt.outcome for attempt in await bench.client.runs.attempts(run_id)]
             assert outcomes == [aj.Outcome.LOST, aj.Outcome.SUCCEEDED]
-        assert lonely.returncode is None
-        for process in (lonely, rescuer):
-            await end(process)
+        assert isolated.returncode is None
+        for process in (isolated, rescuer):
+            await kill_process(process)
 
 
-async def test_work_goes_on_when_the_host_of_the_database_vanishes(bench: Bench) -> None:
-    """It is named first, and the next one takes writes at once, before anybody has noticed."""
+async def test_worker_fails_over_when_database_host_is_unreachable(bench: Bench) -> None:
+    """The lost host is first in the URL. The second accepts writes before the loss is detected."""
     async with AsyncExitStack() as stack:
         host = await stack.enter_async_context(Host(19))
-        ways = [await stack.enter_async_context(host.way_to(bench.store, one)) for one in (host.gateway, host.other)]
-        one, other = [urlsplit(way).netloc.rpartition("@")[2] for way in ways]
-        store = ways[0].replace(one, f"{one},{other}")
+        urls = [
+            await stack.enter_async_context(host.forward(bench.store, gateway))
+            for gateway in (host.gateway, host.other)
+        ]
+        first, second = [urlsplit(url).netloc.rpartition("@")[2] for url in urls]
+        store = urls[0].replace(first, f"{first},{second}")
         worker = await bench.process(*host.prefix, ACTORJOBS_STORE_URL=store, ACTORJOBS_BROKER_URL="embedded")
-        await bench.started(await bench.dispatch_many(10, Work(seconds=0.1)))
-        await host.lose(host.gateway)
+        await bench.wait_until_started(await bench.dispatch_many(10, Work(seconds=0.1)))
+        await host.black_hole(host.gateway)
         began = time.monotonic()
-        await bench.started(await bench.dispatch_many(10), within=60)
-        print(f"\nat work again {time.monotonic() - began:.1f} s after the host had vanished")
-        await bench.judge(90)
-        await end(worker)
+        await bench.wait_until_started(await bench.dispatch_many(10), timeout=60)
+        print(f"\nrunning again {time.monotonic() - began:.1f} s after the host was lost")
+        await bench.check_history(90)
+        await kill_process(worker)

@@ -1,4 +1,4 @@
-"""RabbitMQ nodes that are killed, wiped, cut off, or out of memory; on nodes of the tests' own."""
+"""Private RabbitMQ nodes that are killed, wiped, partitioned, or out of memory."""
 
 from __future__ import annotations
 
@@ -12,103 +12,103 @@ import pytest
 
 from actorjobs._brokers.rabbitmq import connect_first, parse_broker_url
 from tests.faults.app import Work
-from tests.faults.bench import Bench, canceled
+from tests.faults.bench import Bench, canceled_run_ids
 from tests.support.rabbitmq.nodes import Cluster, Node
 
 pytestmark = pytest.mark.faults
 
 
-@pytest.mark.parametrize("how", ["killed", "wiped"])
-async def test_runs_go_on_while_a_node_is_away(own_bench: Bench, node: Node, how: str) -> None:
-    worker = await own_bench.worker(at_once=5)
-    long = [await own_bench.dispatch(Work(seconds=10)) for _ in range(2)]
-    await own_bench.started(long)
-    await own_bench.dispatch_many(300, Work(seconds=0.05))
-    await own_bench.dispatch_many(50, delay=4)
+@pytest.mark.parametrize("fault", ["killed", "wiped"])
+async def test_runs_continue_while_node_is_down(node_bench: Bench, node: Node, fault: str) -> None:
+    worker = await node_bench.worker(concurrency=5)
+    long = [await node_bench.dispatch(Work(seconds=10)) for _ in range(2)]
+    await node_bench.wait_until_started(long)
+    await node_bench.dispatch_many(300, Work(seconds=0.05))
+    await node_bench.dispatch_many(50, delay=4)
     node.kill()
-    await own_bench.started([await own_bench.dispatch()])
-    if how == "wiped":
+    await node_bench.wait_until_started([await node_bench.dispatch()])
+    if fault == "wiped":
         await node.wipe()
     await node.start()
-    await own_bench.notifies(worker)
-    await own_bench.judge(most_attempts=1)
-    assert not canceled(own_bench.effects())
+    await node_bench.wait_for_notification(worker)
+    await node_bench.check_history(max_attempts=1)
+    assert not canceled_run_ids(node_bench.effects())
 
 
-async def test_runs_go_on_while_a_node_has_no_memory_left(own_bench: Bench, node: Node) -> None:
-    worker = await own_bench.worker(at_once=5)
-    await own_bench.notifies(worker)
+async def test_runs_continue_during_memory_alarm(node_bench: Bench, node: Node) -> None:
+    worker = await node_bench.worker(concurrency=5)
+    await node_bench.wait_for_notification(worker)
     await node.set_alarm(True)
     began = time.monotonic()
     while time.monotonic() - began < 8:
-        await own_bench.started([await own_bench.dispatch(via=worker), await own_bench.dispatch()])
+        await node_bench.wait_until_started([await node_bench.dispatch(via=worker), await node_bench.dispatch()])
         await asyncio.sleep(0.1)
     assert "blocked" in worker.health["broker publish"]
-    assert "blocked" in own_bench.client.health["broker publish"]
+    assert "blocked" in node_bench.client.health["broker publish"]
     await node.set_alarm(False)
-    await own_bench.notifies(worker)
-    await own_bench.judge(most_attempts=1)
+    await node_bench.wait_for_notification(worker)
+    await node_bench.check_history(max_attempts=1)
 
 
 @pytest.fixture
-async def three(postgres_url: str, cluster: Cluster, namespace: str, tmp_path: Path) -> AsyncGenerator[Bench]:
-    """A bench on a cluster: every runtime knows all hosts."""
+async def cluster_bench(postgres_url: str, cluster: Cluster, namespace: str, tmp_path: Path) -> AsyncGenerator[Bench]:
+    """Yield a bench on a cluster, with all nodes in the broker URL."""
     first = cluster.nodes[0]
     hosts = ",".join(f"127.0.0.1:{node.port}" for node in cluster.nodes)
-    address = f"{first.url.rpartition('@')[0]}@{hosts}/"
+    url = f"{first.url.rpartition('@')[0]}@{hosts}/"
     async with AsyncExitStack() as stack:
-        bench = Bench(store=postgres_url, broker=address, namespace=namespace, folder=tmp_path, stack=stack)
+        bench = Bench(store=postgres_url, broker=url, namespace=namespace, directory=tmp_path, stack=stack)
         await bench.open_client()
         yield bench
 
 
 async def work_for(bench: Bench, seconds: float) -> None:
-    """Dispatch for so long; each run must start soon."""
-    until = time.monotonic() + seconds
-    while time.monotonic() < until:
+    """Dispatch runs for `seconds`, and check that each starts promptly."""
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
         later = await bench.dispatch(delay=0.5)
-        await bench.started([await bench.dispatch(Work(seconds=0.05)), later])
+        await bench.wait_until_started([await bench.dispatch(Work(seconds=0.05)), later])
 
 
-@pytest.mark.parametrize("how", ["killed", "cut off", "isolated from its peers"])
-async def test_a_leader_that_is_gone_is_replaced(three: Bench, cluster: Cluster, how: str) -> None:
-    worker = await three.worker(at_once=10)
-    await three.notifies(worker)
-    leader = await cluster.leader_of(three.work_queue)
-    if how == "killed":
+@pytest.mark.parametrize("fault", ["killed", "paused", "isolated from its peers"])
+async def test_lost_queue_leader_is_replaced(cluster_bench: Bench, cluster: Cluster, fault: str) -> None:
+    worker = await cluster_bench.worker(concurrency=10)
+    await cluster_bench.wait_for_notification(worker)
+    leader = await cluster.leader_of(cluster_bench.work_queue)
+    if fault == "killed":
         leader.kill()
-    elif how == "cut off":
+    elif fault == "paused":
         leader.pause()
     else:
         await cluster.isolate(leader)
-    await work_for(three, seconds=15)
+    await work_for(cluster_bench, seconds=15)
     await cluster.restore()
-    await three.notifies(worker)
-    await three.judge(most_attempts=1)
+    await cluster_bench.wait_for_notification(worker)
+    await cluster_bench.check_history(max_attempts=1)
 
 
-async def test_runs_go_on_without_a_quorum(three: Bench, cluster: Cluster) -> None:
-    worker = await three.worker(at_once=10)
-    await three.notifies(worker)
+async def test_runs_continue_without_quorum(cluster_bench: Bench, cluster: Cluster) -> None:
+    worker = await cluster_bench.worker(concurrency=10)
+    await cluster_bench.wait_for_notification(worker)
     for node in cluster.nodes[1:]:
         node.kill()
-    await work_for(three, seconds=15)
+    await work_for(cluster_bench, seconds=15)
     await cluster.restore()
-    await three.notifies(worker)
-    await three.judge(most_attempts=1)
+    await cluster_bench.wait_for_notification(worker)
+    await cluster_bench.check_history(max_attempts=1)
 
 
-async def test_a_queue_whose_only_node_is_down_comes_back_with_it(three: Bench, cluster: Cluster) -> None:
-    """A classic queue lives on one node. While that is down, the others answer that the queue is not found."""
+async def test_classic_queue_recovers_when_its_node_restarts(cluster_bench: Bench, cluster: Cluster) -> None:
+    """A classic queue lives on one node. While that node is down, the others report it as not found."""
     home = cluster.nodes[0]
-    async with connect_first(parse_broker_url(home.url), name="test:classic") as link:
-        channel = await link.channel()
-        await channel.queue_declare(three.work_queue, durable=True, arguments={"x-queue-type": "classic"})
-    assert await cluster.leader_of(three.work_queue) is home
-    worker = await three.worker(at_once=10)
-    await three.notifies(worker)
+    async with connect_first(parse_broker_url(home.url), name="test:classic") as connection:
+        channel = await connection.channel()
+        await channel.queue_declare(cluster_bench.work_queue, durable=True, arguments={"x-queue-type": "classic"})
+    assert await cluster.leader_of(cluster_bench.work_queue) is home
+    worker = await cluster_bench.worker(concurrency=10)
+    await cluster_bench.wait_for_notification(worker)
     home.kill()
-    await work_for(three, seconds=10)
+    await work_for(cluster_bench, seconds=10)
     await cluster.restore()
-    await three.notifies(worker)
-    await three.judge(most_attempts=1)
+    await cluster_bench.wait_for_notification(worker)
+    await cluster_bench.check_history(max_attempts=1)

@@ -15,10 +15,10 @@ async def row() -> None: ...
 
 
 @aj.job("test:report")
-async def report(ctx: aj.JobContext, word: str) -> None:
+async def report(ctx: aj.JobContext, callback: str) -> None:
     assert ctx.batch is not None
     progress = await ctx.batch.progress()
-    calls.append(f"{word}: {progress.done} of {progress.total}")
+    calls.append(f"{callback}: {progress.done} of {progress.total}")
 
 
 @pytest.mark.parametrize(

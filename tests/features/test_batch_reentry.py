@@ -1,4 +1,4 @@
-"""Work that is filled in, retried or replayed by several attempts or callers: none is lost, and none is done twice."""
+"""Work that several attempts or callers add, retry or replay is done exactly once."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ import actorjobs as aj
 TENANTS = ("acme", "globex", "other", "third", "admin")
 
 done: list[str] = []
-is_mended = False
-filling: list[Callable[[int], Awaitable[object]]] = []
-"""What the handler `fill` does in this test. It gets the number of failures before."""
+is_fixed = False
+fill_bodies: list[Callable[[int], Awaitable[object]]] = []
+"""The body of the `fill` handler for this test. It receives the failure count."""
 
 
-def mend() -> None:
-    """From now on, bad work succeeds."""
-    global is_mended
-    is_mended = True
+def fix() -> None:
+    """Make runs with `bad=True` succeed from now on."""
+    global is_fixed
+    is_fixed = True
 
 
 @aj.job("filling:work", retry=aj.Retry(attempts=1))
 async def work(label: str, bad: bool = False) -> None:
-    if bad and not is_mended:
+    if bad and not is_fixed:
         raise ValueError(label)
     done.append(label)
 
@@ -37,7 +37,7 @@ async def once(label: str) -> None:
 
 @aj.job("filling:hourly", retry=aj.Retry(attempts=1), unique=aj.Unique(period=3600))
 async def hourly(label: str) -> None:
-    if label == "bad" and not is_mended:
+    if label == "bad" and not is_fixed:
         raise ValueError(label)
     done.append(label)
 
@@ -49,16 +49,16 @@ async def latest(label: str, version: int) -> None:
 
 @aj.job("filling:fill", retry=aj.Retry(attempts=2, backoff=aj.Fixed(10)))
 async def fill(ctx: aj.JobContext) -> None:
-    """Its first attempt fails when all is done."""
-    await filling[-1](ctx.failures)
-    if not ctx.failures and not is_mended:
+    """Run the test's body, then fail if this is the first attempt."""
+    await fill_bodies[-1](ctx.failures)
+    if not ctx.failures and not is_fixed:
         raise ConnectionError("after the work")
 
 
 @pytest.fixture(autouse=True)
-def _begin() -> None:
-    global is_mended
-    is_mended = False
+def _reset() -> None:
+    global is_fixed
+    is_fixed = False
     done.clear()
 
 
@@ -68,21 +68,19 @@ async def runtime(url: str, clock: aj.VirtualClock) -> AsyncGenerator[aj.Runtime
         yield runtime
 
 
-async def filled_twice(clock: aj.VirtualClock, how: Callable[[int], Awaitable[object]]) -> None:
-    """Let a handler fill a batch in two attempts."""
-    filling[:] = [how]
+async def fill_twice(clock: aj.VirtualClock, body: Callable[[int], Awaitable[object]]) -> None:
+    """Run a handler that fills a batch in two attempts."""
+    fill_bodies[:] = [body]
     run = await fill.dispatch()
     await clock.advance(minutes=1)
     assert (await run.run()).state == "succeeded", (await run.run()).errors
 
 
-# --- the next attempt of a handler ------------------------------------------------------------------------------------
+# --- handler retries --------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("is_compact", [False, True])
-async def test_the_next_attempt_adds_only_what_is_new(
-    runtime: aj.Runtime, clock: aj.VirtualClock, is_compact: bool
-) -> None:
+async def test_retry_adds_only_new_runs(runtime: aj.Runtime, clock: aj.VirtualClock, is_compact: bool) -> None:
     async def rows(failures: int) -> None:
         labels = [f"row {n}" for n in range(2 + failures)]
         async with runtime.batch("B") as batch:
@@ -94,14 +92,14 @@ async def test_the_next_attempt_adds_only_what_is_new(
             if not failures:
                 raise ConnectionError
 
-    await filled_twice(clock, rows)
+    await fill_twice(clock, rows)
     assert done == ["row 0", "row 1", "row 2"]
 
 
-async def test_what_is_new_follows_what_was_there(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+async def test_retry_links_new_runs_to_existing_runs(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def chains(failures: int) -> None:
         async with runtime.batch("B") as batch:
-            if failures:  # its second step is not that of the other chain, which looks the same
+            if failures:  # The second link looks like the other chain's, but is a separate run.
                 await batch.dispatch(aj.chain(work.step("new"), work.step("last")))
             first = work.envelope("first")
             await batch.dispatch(first)
@@ -110,52 +108,52 @@ async def test_what_is_new_follows_what_was_there(runtime: aj.Runtime, clock: aj
             if not failures:
                 raise ConnectionError
 
-    await filled_twice(clock, chains)
+    await fill_twice(clock, chains)
     assert sorted(done) == ["first", "last", "last", "more", "new"]
 
 
 @pytest.mark.parametrize("job", [work.options(idempotency_key="1"), once.options(delay=30), hourly])
-async def test_the_next_attempt_goes_past_runs_that_were_there_before(
+async def test_retry_skips_preexisting_runs(
     runtime: aj.Runtime, clock: aj.VirtualClock, job: aj.ArgsDispatchable[[str], None]
 ) -> None:
     async def add(failures: int) -> None:
         async with runtime.batch("B") as batch:
             runs = [await batch.dispatch(job, "row") for _ in range(2)]
-        assert {run.id for run in runs} == {there.id}
+        assert {run.id for run in runs} == {existing.id}
 
-    there = await job.dispatch("row")
-    await filled_twice(clock, add)
+    existing = await job.dispatch("row")
+    await fill_twice(clock, add)
     assert done == ["row"]
     [info] = await runtime.batches.list()
     assert (info.state, info.total) == ("succeeded", 1)
 
 
-async def test_the_same_unique_work_again_is_not_lost(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+async def test_repeated_unique_work_is_not_lost(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def add(failures: int) -> None:
         async with runtime.batch("B") as batch:
             for _ in range(1 + failures):
                 await batch.dispatch(once, "index")
 
-    await filled_twice(clock, add)
+    await fill_twice(clock, add)
     assert done == ["index", "index"]
 
 
-async def test_the_next_attempt_goes_on_with_what_is_left(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
-    left = ["a", "b"]
+async def test_retry_continues_with_remaining_work(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+    remaining = ["a", "b"]
 
     async def add(failures: int) -> None:
-        for name in [*left]:
+        for name in list(remaining):
             if not failures and name == "b":
                 raise ConnectionError
             async with runtime.batch("pages", then=work.envelope("then")) as batch:
                 await batch.dispatch_many([work.envelope(f"{name}{page}") for page in "12"])
-            left.remove(name)
+            remaining.remove(name)
 
-    await filled_twice(clock, add)
+    await fill_twice(clock, add)
     assert done == ["a1", "a2", "then", "b1", "b2", "then"]
 
 
-async def test_after_a_snooze_a_handler_begins_anew(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+async def test_handler_creates_new_batch_after_snooze(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     rounds = iter(range(3))
 
     async def add(failures: int) -> None:
@@ -164,19 +162,19 @@ async def test_after_a_snooze_a_handler_begins_anew(runtime: aj.Runtime, clock: 
         if next(rounds, None) is not None:
             raise aj.Snooze(60)
 
-    filling[:] = [add]
+    fill_bodies[:] = [add]
     await fill.options(retry=aj.Retry(attempts=1)).dispatch()
     await clock.advance(minutes=10)
     assert done == ["round"] * 4
 
 
-async def test_a_snooze_in_the_block_of_a_batch_interrupts_it(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+async def test_snooze_inside_batch_block_keeps_batch_open(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     pages = ["1", "2", "3"]
 
     async def add(failures: int) -> None:
         async with runtime.batch("before") as before:
             await before.dispatch(work, "before")
-        calls = {word: work.envelope(word) for word in ("then", "catch", "finally_")}
+        calls = {kind: work.envelope(kind) for kind in ("then", "catch", "finally_")}
         async with runtime.batch("B", **calls) as batch:
             await batch.dispatch(work, "first")
             if pages:
@@ -185,8 +183,8 @@ async def test_a_snooze_in_the_block_of_a_batch_interrupts_it(runtime: aj.Runtim
         async with runtime.batch("after") as after:
             await after.dispatch(work, "after")
 
-    mend()
-    filling[:] = [add]
+    fix()
+    fill_bodies[:] = [add]
     await fill.dispatch()
     await clock.advance(minutes=10)
     assert sorted(done) == ["1", "2", "3", "after", "before", "finally_", "first", "then"]
@@ -200,7 +198,7 @@ async def test_a_member_adds_to_its_batch_once(runtime: aj.Runtime, clock: aj.Vi
         for label in "12":
             await aj.current_context().batch.dispatch(work, label)  # type: ignore[union-attr]
 
-    filling[:] = [add]
+    fill_bodies[:] = [add]
     async with runtime.batch("B") as batch:
         await batch.dispatch(fill)
     await clock.advance(minutes=1)
@@ -208,15 +206,15 @@ async def test_a_member_adds_to_its_batch_once(runtime: aj.Runtime, clock: aj.Vi
     assert (await batch.progress()).total == 3
 
 
-async def test_a_replay_finds_what_the_failed_run_has_made(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+async def test_replay_reuses_what_failed_run_created(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def add(failures: int) -> None:
         ctx = aj.current_context()
         assert ctx.batch is not None
-        await ctx.batch.dispatch(work, "beside")
-        async with runtime.batch("own") as own:
-            await own.dispatch(work, "inside")
+        await ctx.batch.dispatch(work, "sibling")
+        async with runtime.batch("own") as own_batch:
+            await own_batch.dispatch(work, "inside")
 
-    filling[:] = [add]
+    fill_bodies[:] = [add]
     async with runtime.batch("B") as batch:
         run = await batch.dispatch(fill.options(retry=aj.Retry(attempts=1)))
     await clock.advance(minutes=1)
@@ -224,10 +222,10 @@ async def test_a_replay_finds_what_the_failed_run_has_made(runtime: aj.Runtime, 
     for _ in range(2):
         run = await run.replay()
         await clock.advance(minutes=1)
-    mend()
+    fix()
     run = await run.replay()
     await clock.advance(minutes=1)
-    assert ((await run.run()).state, done) == ("succeeded", ["beside", "inside"])
+    assert ((await run.run()).state, done) == ("succeeded", ["sibling", "inside"])
     assert ((await batch.progress()).state, (await batch.progress()).total) == ("succeeded", 2)
 
 
@@ -236,50 +234,48 @@ async def test_a_handler_and_its_child_are_replayed_together(runtime: aj.Runtime
         batch = aj.current_context().batch
         assert batch is not None
         child = await batch.dispatch(work, "child", bad=True)
-        await child.result()  # which may fail once more: the replay of the handler may start before that of the child
+        await child.result()  # This may fail again if the handler's replay starts before the child's.
 
-    filling[:] = [add]
+    fill_bodies[:] = [add]
     async with runtime.batch("B") as batch:
         await batch.dispatch(fill)
     await clock.advance(minutes=1)
-    mend()
+    fix()
     assert (await runtime.runs.replay_many(batch=batch.id)).done == 2
     await clock.advance(minutes=1)
     info = await batch.progress()
     assert (done, info.state, info.total) == (["child"], "succeeded", 2)
 
 
-async def test_the_next_attempt_adds_one_more_inner_batch(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+async def test_retry_adds_another_inner_batch(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def nested(failures: int) -> None:
         async with runtime.batch("outer") as outer:
             for part in range(1 + failures):
                 async with outer.batch("inner") as inner:
                     await inner.dispatch(work, f"part {part}")
 
-    await filled_twice(clock, nested)
+    await fill_twice(clock, nested)
     assert done == ["part 0", "part 1"]
     assert {info.state for info in await runtime.batches.list()} == {"succeeded"}
 
 
-async def test_a_new_run_with_the_same_key_takes_the_place_of_a_dead_member(
-    runtime: aj.Runtime, clock: aj.VirtualClock
-) -> None:
+async def test_new_run_with_same_key_replaces_dead_lettered_member(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def add(failures: int) -> None:
         if failures:
-            mend()
+            fix()
         async with runtime.batch("B") as batch:
             part = await batch.dispatch(work.options(idempotency_key="1"), "part", bad=True)
         if failures:
             await part.result()
 
-    await filled_twice(clock, add)
+    await fill_twice(clock, add)
     assert done == ["part"]
     [info] = await runtime.batches.list()
     assert (info.state, info.total) == ("succeeded", 1)
 
 
 @pytest.mark.parametrize("versions", [[1, 2], [1, 2, 1]])
-async def test_the_latest_version_of_the_next_attempt_is_kept(
+async def test_retry_keeps_latest_payload_version(
     runtime: aj.Runtime, clock: aj.VirtualClock, versions: list[int]
 ) -> None:
     async def add(failures: int) -> None:
@@ -287,17 +283,17 @@ async def test_the_latest_version_of_the_next_attempt_is_kept(
             for version in versions:
                 await batch.dispatch(latest.options(delay=60), "row", version)
 
-    await filled_twice(clock, add)
+    await fill_twice(clock, add)
     await clock.advance(minutes=1)
     assert done == [f"row {versions[-1]}"]
 
 
-async def test_the_replay_of_old_content_does_not_stand_for_newer_content(url: str, clock: aj.VirtualClock) -> None:
+async def test_replay_of_old_payload_does_not_replace_newer_run(url: str, clock: aj.VirtualClock) -> None:
     newest = aj.Unique(("name",), while_="queued", on_conflict="replace")
 
     @aj.job("filling:page", retry=aj.Retry(attempts=1), unique=newest)
     async def write(name: str, version: int) -> None:
-        if not is_mended:
+        if not is_fixed:
             raise ValueError(name)
         done.append(f"{name} {version}")
 
@@ -307,7 +303,7 @@ async def test_the_replay_of_old_content_does_not_stand_for_newer_content(url: s
         async with runtime.batch("B", then=work.envelope("then")) as batch:
             new = await batch.dispatch(write, "page", 2)
         await clock.advance(1)
-        mend()
+        fix()
         await old.replay()
         await clock.advance(1)
         assert ((await batch.progress()).state, done) == ("failed", ["page 1"])
@@ -316,7 +312,7 @@ async def test_the_replay_of_old_content_does_not_stand_for_newer_content(url: s
         assert ((await batch.progress()).state, done) == ("succeeded", ["page 1", "page 2", "then"])
 
 
-async def test_each_step_and_each_round_of_a_handler_adds_its_own(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+async def test_each_step_and_loop_iteration_adds_its_own_runs(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def one_day() -> None:
         async with runtime.batch("day") as batch:
             await batch.dispatch(work, "in a step")
@@ -329,23 +325,23 @@ async def test_each_step_and_each_round_of_a_handler_adds_its_own(runtime: aj.Ru
                 await ctx.step(f"day {day}", one_day)
                 await ctx.sleep(3600)
 
-    mend()
-    filling[:] = [add]
+    fix()
+    fill_bodies[:] = [add]
     await fill.dispatch()
     await clock.advance(hours=5)
     assert sorted(done) == ["between steps"] * 3 + ["in a step"] * 3
     assert {str(info.state) for info in await runtime.batches.list()} == {"succeeded"}
 
 
-async def test_a_batch_ends_when_its_handler_goes_on_without_it(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+async def test_batch_finishes_when_handler_continues_without_it(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def add(failures: int) -> None:
         with suppress(ConnectionError):
             async with runtime.batch("B", finally_=work.envelope("finally")) as batch:
                 await batch.dispatch(work, "row")
                 raise ConnectionError
 
-    mend()
-    filling[:] = [add]
+    fix()
+    fill_bodies[:] = [add]
     await fill.dispatch()
     await clock.advance(minutes=5)
     assert (sorted(done), [str(info.state) for info in await runtime.batches.list()]) == (
@@ -354,9 +350,7 @@ async def test_a_batch_ends_when_its_handler_goes_on_without_it(runtime: aj.Runt
     )
 
 
-async def test_the_next_attempt_does_not_fill_a_batch_that_was_canceled(
-    runtime: aj.Runtime, clock: aj.VirtualClock
-) -> None:
+async def test_retry_does_not_fill_canceled_batch(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async def add(failures: int) -> None:
         async with runtime.batch("B", then=work.envelope("then")) as batch:
             await batch.dispatch(work, "1")
@@ -364,7 +358,7 @@ async def test_the_next_attempt_does_not_fill_a_batch_that_was_canceled(
                 raise ConnectionError
             await batch.dispatch(work, "2")
 
-    filling[:] = [add]
+    fill_bodies[:] = [add]
     run = await fill.dispatch()
     await clock.advance(1)
     [info] = await runtime.batches.list()
@@ -373,12 +367,10 @@ async def test_the_next_attempt_does_not_fill_a_batch_that_was_canceled(
     assert (done, (await run.run()).state) == (["1"], "dead_lettered")
 
 
-# --- filling again with a key -----------------------------------------------------------------------------------------
+# --- reentering a batch by key ----------------------------------------------------------------------------------------
 
 
-async def test_catch_comes_once_although_the_batch_is_entered_again(
-    runtime: aj.Runtime, clock: aj.VirtualClock
-) -> None:
+async def test_catch_runs_once_when_batch_is_reentered(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     for n in range(3):
         with suppress(ConnectionError):
             async with runtime.batch("B", key="k", catch=work.envelope(f"catch {n}")) as batch:
@@ -390,11 +382,11 @@ async def test_catch_comes_once_although_the_batch_is_entered_again(
 
 
 @pytest.mark.parametrize("job", [work.options(idempotency_key="1"), hourly])
-@pytest.mark.parametrize("is_there", [False, True])
-async def test_filling_again_goes_past_what_is_there(
-    runtime: aj.Runtime, clock: aj.VirtualClock, job: aj.ArgsDispatchable[[str], None], is_there: bool
+@pytest.mark.parametrize("exists", [False, True])
+async def test_refilling_skips_existing_runs(
+    runtime: aj.Runtime, clock: aj.VirtualClock, job: aj.ArgsDispatchable[[str], None], exists: bool
 ) -> None:
-    if is_there:
+    if exists:
         await job.dispatch("row")
     for _ in range(2):
         async with runtime.batch("B", key="k") as batch:
@@ -402,14 +394,12 @@ async def test_filling_again_goes_past_what_is_there(
         await clock.advance(minutes=1)
         info = await batch.progress()
         assert (info.state, info.total) == ("succeeded", 1)
-    with pytest.raises(aj.RunStateConflict, match="is over"):
+    with pytest.raises(aj.RunStateConflict, match="has finished and cannot accept more runs"):
         await batch.dispatch(work, "other")
     assert done == ["row"]
 
 
-async def test_a_run_that_takes_the_place_of_an_older_one_counts_once(
-    runtime: aj.Runtime, clock: aj.VirtualClock
-) -> None:
+async def test_run_that_replaces_older_run_counts_once(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     job = work.options(idempotency_key="1")
     await job.dispatch("row", bad=True)
     totals: list[tuple[int, int]] = []
@@ -419,16 +409,16 @@ async def test_a_run_that_takes_the_place_of_an_older_one_counts_once(
         await clock.advance(minutes=1)
         info = await batch.progress()
         totals.append((info.done, info.total))
-        mend()
+        fix()
     assert totals == [(0, 1), (1, 1)]
 
 
-# --- members that were there before -----------------------------------------------------------------------------------
+# --- preexisting members ----------------------------------------------------------------------------------------------
 
 
-async def test_a_batch_goes_on_without_a_member_that_is_deleted(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+async def test_batch_continues_without_deleted_member(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     job = once.options(delay=5)
-    there = [await job.dispatch("good"), await job.dispatch("deleted")]
+    existing = [await job.dispatch("good"), await job.dispatch("deleted")]
     async with runtime.batch("outer", then=work.envelope("then")) as outer:
         async with outer.batch("inner") as inner:
             for label in ("good", "deleted"):
@@ -436,35 +426,33 @@ async def test_a_batch_goes_on_without_a_member_that_is_deleted(runtime: aj.Runt
             await inner.dispatch(work, "inner", bad=True)
         await outer.dispatch(work, "outer", bad=True)
     await clock.advance(1)
-    await runtime.runs.delete(there[1].id)
+    await runtime.runs.delete(existing[1].id)
     await clock.advance(minutes=1)
     assert done == ["good"]
-    mend()
+    fix()
     await runtime.batches.retry(outer.id)
     await clock.advance(minutes=1)
     assert sorted(done) == ["good", "inner", "outer", "then"]
-    assert [(await one.progress()).state for one in (inner, outer)] == ["succeeded", "succeeded"]
+    assert [(await batch.progress()).state for batch in (inner, outer)] == ["succeeded", "succeeded"]
 
 
-async def test_a_retried_batch_goes_on_with_the_unique_run_that_has_done_the_work(
-    runtime: aj.Runtime, clock: aj.VirtualClock
-) -> None:
+async def test_retried_batch_adopts_unique_run_that_succeeded(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async with runtime.batch("first", then=work.envelope("then")) as first:
         failed = await first.dispatch(hourly, "bad")
     await clock.advance(1)
-    mend()
+    fix()
     async with runtime.batch("second") as second:
-        there = await second.dispatch(hourly, "bad")
+        existing = await second.dispatch(hourly, "bad")
     await clock.advance(1)
-    assert there.id != failed.id
+    assert existing.id != failed.id
     await runtime.batches.retry(first.id)
     await clock.advance(minutes=1)
     assert done == ["bad", "then"]
-    assert [(await one.progress()).done for one in (first, second)] == [1, 1]
+    assert [(await batch.progress()).done for batch in (first, second)] == [1, 1]
 
 
 @pytest.mark.parametrize("delay", [0, 600])
-async def test_a_batch_goes_on_without_the_handler_that_filled_it(
+async def test_batch_continues_after_its_filling_run_is_deleted(
     runtime: aj.Runtime, clock: aj.VirtualClock, delay: int
 ) -> None:
     async def add(failures: int) -> None:
@@ -474,7 +462,7 @@ async def test_a_batch_goes_on_without_the_handler_that_filled_it(
             await inner.dispatch(work.options(delay=delay), "row")
             raise ConnectionError
 
-    filling[:] = [add]
+    fill_bodies[:] = [add]
     async with runtime.batch("outer", then=work.envelope("then")) as outer:
         run = await outer.dispatch(fill.options(retry=aj.Retry(attempts=1)))
     await clock.advance(minutes=1)
@@ -483,10 +471,10 @@ async def test_a_batch_goes_on_without_the_handler_that_filled_it(
     assert (done, (await outer.progress()).state) == (["row", "then"], "succeeded")
 
 
-async def test_members_are_kept_as_long_as_a_batch_that_they_were_added_to(
+async def test_members_are_retained_as_long_as_any_of_their_batches(
     runtime: aj.Runtime, clock: aj.VirtualClock
 ) -> None:
-    """A batch that has succeeded is kept for a shorter time than one that has failed."""
+    """A succeeded batch has a shorter retention period than a failed batch."""
     jobs = [work.options(idempotency_key=key) for key in "12"]
     async with runtime.batch("short") as short, runtime.batch("long") as long:
         await short.dispatch(jobs[0], "1")
@@ -508,10 +496,10 @@ async def test_members_are_kept_as_long_as_a_batch_that_they_were_added_to(
 
 @pytest.mark.parametrize("is_sealed", [True, False])
 @pytest.mark.parametrize("is_run_retried", [True, False])
-async def test_a_batch_that_was_canceled_at_once_ends_after_a_retry(
+async def test_immediately_canceled_batch_finishes_after_retry(
     runtime: aj.Runtime, clock: aj.VirtualClock, is_sealed: bool, is_run_retried: bool
 ) -> None:
-    """If it was still being filled, a retry of the whole batch opens it again."""
+    """Retrying the whole batch reopens it if it was still being filled."""
     with suppress(ConnectionError):
         async with runtime.batch("B", key="k", finally_=work.envelope("finally")) as batch:
             run = await batch.dispatch(work.options(delay=5), "row")
@@ -529,8 +517,8 @@ async def test_a_batch_that_was_canceled_at_once_ends_after_a_retry(
     assert ((await batch.progress()).state, done) == ("succeeded", ["finally", "row", "finally"])
 
 
-async def test_a_canceled_batch_does_not_call_later(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
-    calls = {word: work.options(delay=60).envelope(word) for word in ("then", "finally_")}
+async def test_canceled_batch_does_not_run_delayed_then_callback(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+    calls = {kind: work.options(delay=60).envelope(kind) for kind in ("then", "finally_")}
     async with runtime.batch("B", **calls) as batch:
         await batch.dispatch(work, "row")
     await clock.advance(10)
@@ -546,7 +534,7 @@ async def test_a_canceled_batch_does_not_call_later(runtime: aj.Runtime, clock: 
 
 
 @pytest.mark.parametrize("how", ["replay_many", "replay each", "the same keys"])
-async def test_a_canceled_chain_is_done_once(runtime: aj.Runtime, clock: aj.VirtualClock, how: str) -> None:
+async def test_canceled_chain_is_replayed_once(runtime: aj.Runtime, clock: aj.VirtualClock, how: str) -> None:
     async def dispatch() -> None:
         steps = [work.options(idempotency_key=label).step(label, bad=False) for label in "abc"]
         await aj.chain(work.options(idempotency_key="first", delay=60).step("first"), *steps).dispatch()
@@ -565,7 +553,7 @@ async def test_a_canceled_chain_is_done_once(runtime: aj.Runtime, clock: aj.Virt
     assert sorted(done) == ["a", "b", "c", "first"]
 
 
-async def test_a_replay_gives_way_to_a_retry(url: str, clock: aj.VirtualClock) -> None:
+async def test_replay_is_skipped_after_concurrent_retry(url: str, clock: aj.VirtualClock) -> None:
     class RetriesFirst:
         async def allows(self, access: aj.Access) -> bool:
             if access.action == "replay":
@@ -576,16 +564,16 @@ async def test_a_replay_gives_way_to_a_retry(url: str, clock: aj.VirtualClock) -
     async with aj.Runtime(store=url, jobs=[work], clock=clock, policy=RetriesFirst()) as runtime:
         dead = await work.dispatch("row", bad=True)
         await clock.advance(1)
-        mend()
+        fix()
         assert (await runtime.runs.replay_many(job=work.name)).done == 0
         await clock.advance(1)
     assert done == ["row"]
 
 
-async def test_a_schedule_skips_a_tick_while_the_replay_of_its_run_works(url: str, clock: aj.VirtualClock) -> None:
+async def test_schedule_skips_tick_while_replay_is_unfinished(url: str, clock: aj.VirtualClock) -> None:
     @aj.job("filling:report", retry=aj.Retry(attempts=1))
     async def report(ctx: aj.JobContext) -> None:
-        if not is_mended:
+        if not is_fixed:
             raise ConnectionError
         await ctx.step("begin", done.append, f"{clock.now():%H:%M}")
         await ctx.sleep(1800)
@@ -593,14 +581,14 @@ async def test_a_schedule_skips_a_tick_while_the_replay_of_its_run_works(url: st
     async with aj.Runtime(store=url, jobs=[report], clock=clock) as runtime:
         await runtime.schedules.put(aj.Schedule("hourly", job=report, every=3600, overlap="skip"))
         await clock.advance(minutes=110)
-        mend()
+        fix()
         [dead] = await runtime.runs.list()
         await runtime.runs.replay(dead.id)
         await clock.advance(minutes=80)
     assert done == ["01:50", "03:00"]
 
 
-async def test_a_replay_has_the_attempts_of_the_dispatch(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+async def test_replay_has_original_attempt_limit(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     run = await work.dispatch("row", bad=True)
     for _ in range(3):
         await clock.advance(1)
@@ -614,9 +602,7 @@ async def test_a_replay_has_the_attempts_of_the_dispatch(runtime: aj.Runtime, cl
 
 
 @pytest.mark.parametrize("how", ["retry", "replay"])
-async def test_only_the_batches_after_a_step_are_made_again_with_it(
-    runtime: aj.Runtime, clock: aj.VirtualClock, how: str
-) -> None:
+async def test_from_step_recreates_only_later_batches(runtime: aj.Runtime, clock: aj.VirtualClock, how: str) -> None:
     async def add(failures: int) -> None:
         ctx = aj.current_context()
         assert ctx.batch is not None
@@ -626,12 +612,12 @@ async def test_only_the_batches_after_a_step_are_made_again_with_it(
         await ctx.sleep(60)
         await ctx.step("mail", done.append, "mail")
 
-    filling[:] = [add]
+    fill_bodies[:] = [add]
     async with runtime.batch("outer", then=work.envelope("all")) as outer:
         run = await outer.dispatch(fill.options(retry=aj.Retry(attempts=1)))
     await clock.advance(minutes=5)
     assert ((await run.run()).state, done) == ("dead_lettered", ["pay", "row", "then", "mail"])
-    mend()
+    fix()
     new = await getattr(runtime.runs, how)(run.id, from_step="pay")
     await clock.advance(minutes=5)
     assert done[4:] == ["pay", "row", "then", "mail", "all"]
@@ -642,9 +628,7 @@ async def test_only_the_batches_after_a_step_are_made_again_with_it(
 
 
 @pytest.mark.parametrize("how", ["retry", "replay"])
-async def test_the_block_around_a_step_is_done_again_with_it(
-    runtime: aj.Runtime, clock: aj.VirtualClock, how: str
-) -> None:
+async def test_from_step_repeats_enclosing_batch_block(runtime: aj.Runtime, clock: aj.VirtualClock, how: str) -> None:
     async def add(failures: int) -> None:
         ctx = aj.current_context()
         await ctx.step("begin", done.append, "begin")
@@ -654,11 +638,11 @@ async def test_the_block_around_a_step_is_done_again_with_it(
                 await ctx.step("load", done.append, "load")
                 await inner.dispatch(work, "row")
 
-    filling[:] = [add]
+    fill_bodies[:] = [add]
     run = await fill.options(retry=aj.Retry(attempts=1)).dispatch()
     await clock.advance(minutes=1)
     assert sorted(done) == ["begin", "first", "load", "row"]
-    mend()
+    fix()
     new = await getattr(runtime.runs, how)(run.id, from_step="load")
     await clock.advance(minutes=1)
     assert ((await runtime.runs.get(new.id)).state, sorted(done[4:])) == ("succeeded", ["first", "load", "row"])
@@ -667,23 +651,25 @@ async def test_the_block_around_a_step_is_done_again_with_it(
 
 
 @pytest.mark.parametrize("how", ["retry", "replay"])
-async def test_a_batch_ends_when_its_handler_is_given_up(runtime: aj.Runtime, clock: aj.VirtualClock, how: str) -> None:
+async def test_batch_finishes_when_its_handler_is_dead_lettered(
+    runtime: aj.Runtime, clock: aj.VirtualClock, how: str
+) -> None:
     async def add(failures: int) -> None:
         batch = aj.current_context().batch
         assert batch is not None
         async with batch.batch("pages") as pages:
             await pages.dispatch(work, "page 1")
-            if not is_mended:
+            if not is_fixed:
                 raise ConnectionError
             await pages.dispatch(work, "page 2")
 
-    filling[:] = [add]
-    calls = {word: work.envelope(word) for word in ("then", "catch", "finally_")}
+    fill_bodies[:] = [add]
+    calls = {kind: work.envelope(kind) for kind in ("then", "catch", "finally_")}
     async with runtime.batch("B", **calls) as batch:
         await batch.dispatch(fill.options(retry=aj.Retry(attempts=1)))
     await clock.advance(minutes=5)
     assert ((await batch.progress()).state, done) == ("failed", ["page 1", "catch", "finally_"])
-    mend()
+    fix()
     [dead] = await runtime.runs.list(state="dead_lettered")
     await getattr(runtime.runs, how)(dead.id)
     await clock.advance(minutes=5)
@@ -694,9 +680,7 @@ async def test_a_batch_ends_when_its_handler_is_given_up(runtime: aj.Runtime, cl
 
 
 @pytest.mark.parametrize("caller", [None, "admin"])
-async def test_what_is_in_a_batch_has_its_tenant(
-    runtime: aj.Runtime, clock: aj.VirtualClock, caller: str | None
-) -> None:
+async def test_members_inherit_tenant_of_batch(runtime: aj.Runtime, clock: aj.VirtualClock, caller: str | None) -> None:
     with aj.tenant(caller):
         for owner in ("acme", "globex"):
             async with runtime.batch("B", tenant=owner, then=work.envelope("then")) as batch:
@@ -710,10 +694,10 @@ async def test_what_is_in_a_batch_has_its_tenant(
                     await batch.dispatch(work, "third")
     await clock.advance(minutes=1)
     labels = {name: [run.payload["label"] for run in await runtime.runs.list(tenant=name)] for name in TENANTS}
-    own = ["many", "part", "run", "step", "then"]
-    assert {name: sorted(some) for name, some in labels.items()} == {
-        "acme": own,
-        "globex": own,
+    expected = ["many", "part", "run", "step", "then"]
+    assert {name: sorted(names) for name, names in labels.items()} == {
+        "acme": expected,
+        "globex": expected,
         "other": ["other"] * 2,
         "third": ["third"] * 2,
         "admin": [],

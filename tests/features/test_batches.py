@@ -1,4 +1,4 @@
-"""Batches, as an application fills, follows and steers them."""
+"""Filling, monitoring and managing batches through the public API."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ seen: list[str] = []
 
 
 @pytest.fixture(autouse=True)
-def _nothing_seen() -> None:
+def _reset() -> None:
     seen.clear()
 
 
@@ -36,9 +36,9 @@ async def part(payload: Part, ctx: aj.JobContext) -> int:
 @aj.job("test:total", queue="callbacks")
 async def total(ctx: aj.JobContext, title: str = "total") -> int:
     assert ctx.batch is not None
-    found = sum([run.result async for run in ctx.batch.runs("succeeded")])
-    seen.append(f"{title} {found}")
-    return found
+    result = sum([run.result async for run in ctx.batch.runs("succeeded")])
+    seen.append(f"{title} {result}")
+    return result
 
 
 @aj.job("test:alert", queue="callbacks")
@@ -63,9 +63,9 @@ async def ended(runtime: aj.Runtime, batch: aj.Batch) -> aj.BatchInfo:
 async def test_callbacks_start_when_all_have_succeeded(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("sum", then=total.envelope(title="sum"), catch=alert, finally_=clean_up) as batch:
-            await batch.dispatch(part, Part(n=100))  # adds another one
+            await batch.dispatch(part, Part(n=100))  # This run adds another member.
             await batch.dispatch_many([part.envelope(Part(n=n)) for n in range(2, 5)])
-            run = await part.dispatch(Part(n=1000))  # is no part of it
+            run = await part.dispatch(Part(n=1000))  # This run is not a member.
         info = await ended(runtime, batch)
         assert (info.name, info.state, info.done, info.failed, info.total) == ("sum", "succeeded", 5, 0, 5)
         assert seen == ["sum 110", "clean-up"]
@@ -74,7 +74,7 @@ async def test_callbacks_start_when_all_have_succeeded(make_runtime: MakeRuntime
         assert await (await part.dispatch(Part(n=3), after=batch)).result(timeout=60) == 3
 
 
-async def test_what_has_failed_is_retried_and_the_batch_goes_on(make_runtime: MakeRuntime) -> None:
+async def test_batch_continues_after_failed_runs_are_retried(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("sum", then=total, catch=alert, finally_=clean_up) as batch:
             for n in (-1, -2, 3):
@@ -82,13 +82,13 @@ async def test_what_has_failed_is_retried_and_the_batch_goes_on(make_runtime: Ma
         info = await ended(runtime, batch)
         assert (info.state, info.done, info.failed) == ("failed", 1, 2)
         assert seen in (["alert, 2 failed", "clean-up"], ["alert, 1 failed", "clean-up"])
-        for _ in range(2):  # the second time there is nothing to do
+        for _ in range(2):  # The second retry is a no-op.
             await runtime.batches.retry(batch.id)
             assert (await ended(runtime, batch)).state is aj.BatchState.SUCCEEDED
             assert seen[2:] == ["total 0", "clean-up"]
 
 
-async def test_a_batch_goes_on_without_the_runs_that_are_deleted(make_runtime: MakeRuntime) -> None:
+async def test_batch_continues_without_deleted_runs(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("sum", then=total) as batch:
             for n in (-1, 3):
@@ -101,7 +101,7 @@ async def test_a_batch_goes_on_without_the_runs_that_are_deleted(make_runtime: M
         assert seen == ["total 3"]
 
 
-async def test_an_empty_batch_is_over_at_once_and_an_error_leaves_it_open(make_runtime: MakeRuntime) -> None:
+async def test_empty_batch_finishes_immediately_and_error_leaves_batch_open(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("empty", then=total) as batch:
             pass
@@ -118,12 +118,12 @@ async def test_an_empty_batch_is_over_at_once_and_an_error_leaves_it_open(make_r
         assert again.id == first.id
         await ended(runtime, again)
         assert seen == ["total 0", "total 15"]
-        with pytest.raises(aj.RunStateConflict, match="is over"):
+        with pytest.raises(aj.RunStateConflict, match="has finished and cannot accept more runs"):
             await again.dispatch(part, Part(n=8))
         assert [info.id for info in await runtime.batches.list(name="import")] == [first.id]
 
 
-async def test_a_batch_inside_another_counts_until_its_callbacks_are_over(make_runtime: MakeRuntime) -> None:
+async def test_inner_batch_counts_until_its_callbacks_finish(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("outer", then=clean_up) as outer, outer.batch("inner", then=total) as inner:
             await inner.dispatch(part, Part(n=-5))
@@ -164,9 +164,9 @@ async def test_a_virtual_clock_waits_for_batches(make_runtime: MakeRuntime) -> N
         assert (await batch.progress()).state is aj.BatchState.SUCCEEDED
 
 
-async def test_what_is_no_callback_is_refused(make_runtime: MakeRuntime) -> None:
+async def test_rejects_callback_that_requires_arguments(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS).client() as runtime:
-        with pytest.raises(aj.InvalidOption, match="then takes a job without arguments"):
+        with pytest.raises(aj.InvalidOption, match="then must be a job that takes no arguments"):
             async with runtime.batch("import", then=part):  # type: ignore[arg-type]
                 pass
         assert await runtime.batches.list() == []

@@ -1,4 +1,4 @@
-"""Chains: runs that follow each other, of which each gets the result of the one before."""
+"""Chains run in sequence and pass each result to the next link."""
 
 from __future__ import annotations
 
@@ -55,10 +55,10 @@ async def add_one(n: int) -> int:
 JOBS = (fetch, resize, publish, join, fail, add_one)
 
 
-async def test_each_step_takes_what_it_was_not_given_from_the_result_before(make_runtime: MakeRuntime) -> None:
+async def test_link_takes_missing_fields_from_previous_result(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
-        steps = (fetch.step("a"), resize.step(width=800), publish.step(title="new"), join.step())
-        run = await aj.chain(*steps).dispatch()
+        links = (fetch.step("a"), resize.step(width=800), publish.step(title="new"), join.step())
+        run = await aj.chain(*links).dispatch()
         assert await run.result(timeout=60) == "a 800, new, 0"
         assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 4
         run = await aj.chain(fetch.step("a"), resize.step(Image(url="b")), publish.step(width=1)).dispatch()
@@ -79,8 +79,8 @@ async def invoice(paid: dict[str, int], language: str = "en") -> str:
 
 
 @aj.job("test:archive")
-async def archive(order: Any, folder: str = "new") -> str:
-    return f"{folder} {order}"
+async def archive(order: Any, directory: str = "new") -> str:
+    return f"{directory} {order}"
 
 
 @aj.job("test:remind")
@@ -92,7 +92,7 @@ class Parcel(BaseModel):
     label: dict[str, int]
 
 
-async def test_a_dict_in_a_model_takes_the_field_of_its_name(make_runtime: MakeRuntime) -> None:
+async def test_dict_field_of_model_takes_field_of_same_name(make_runtime: MakeRuntime) -> None:
     @aj.job("test:pack")
     async def pack(parcel: Parcel) -> Parcel:
         return parcel
@@ -102,48 +102,52 @@ async def test_a_dict_in_a_model_takes_the_field_of_its_name(make_runtime: MakeR
         assert await run.result(timeout=60) == Parcel(label={"grams": 7})
 
 
-async def test_a_parameter_that_may_be_an_object_takes_the_whole_result(make_runtime: MakeRuntime) -> None:
-    """As in Celery. Unless it is a dict, a field of the same name comes first, and what has a default needs nothing."""
+async def test_object_parameter_takes_whole_result(make_runtime: MakeRuntime) -> None:
+    """This matches Celery.
+
+    A field of the same name takes precedence unless the parameter is a dict, and a
+    parameter with a default keeps it.
+    """
     async with make_runtime(charge, invoice, archive, remind):
-        for step, result in (
+        for link, result in (
             (invoice.step(), "en {'order': 7, 'paid': 4200}"),
             (invoice.step(language="de"), "de {'order': 7, 'paid': 4200}"),
             (archive.step(), "new 7"),
             (remind.step(), "None"),
         ):
-            run = await aj.chain(charge.step(7), step).dispatch()
+            run = await aj.chain(charge.step(7), link).dispatch()
             assert await run.result(timeout=60) == result
 
 
-async def test_the_same_step_may_come_again(make_runtime: MakeRuntime) -> None:
+async def test_same_link_can_be_repeated(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         run = await aj.chain(add_one.step(0), *[add_one.step()] * 3).dispatch()
         assert await run.result(timeout=60) == 4
         assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 4
 
 
-async def test_a_payload_that_does_not_fit_is_a_dead_letter_that_says_why(make_runtime: MakeRuntime) -> None:
+async def test_invalid_payload_is_dead_lettered_with_reason(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS):
         run = await aj.chain(publish.step("a"), resize.step()).dispatch()
         with pytest.raises(aj.RunFailed, match=r"payload\.url: Input should be a valid string"):
             await run.result(timeout=60)
 
 
-async def test_what_cannot_work_is_refused_before_the_dispatch(make_runtime: MakeRuntime) -> None:
+async def test_invalid_chain_is_rejected_before_dispatch(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS).client() as runtime:
-        for make, words in (
+        for make, message in (
             (lambda: aj.chain(fetch.step()), "payload.url"),
             (lambda: aj.chain(fetch.step(size=1)), "unexpected keyword argument 'size'"),
             (lambda: resize.step(width="wide"), "payload.width"),
             (lambda: resize.step(height=1), "no field 'height'"),
-            (lambda: aj.chain(fetch.step("a"), resize.options(delay=5).step()), "leave out delay="),
+            (lambda: aj.chain(fetch.step("a"), resize.options(delay=5).step()), "Remove delay="),
         ):
-            with pytest.raises((aj.PayloadInvalid, aj.InvalidOption), match=words):
+            with pytest.raises((aj.PayloadInvalid, aj.InvalidOption), match=message):
                 make()
         assert sum((await runtime.runs.count_by_state()).values()) == 0
 
 
-async def test_a_chain_in_a_batch_is_a_part_of_it(make_runtime: MakeRuntime) -> None:
+async def test_chain_links_are_members_of_batch(make_runtime: MakeRuntime) -> None:
     async with make_runtime(*JOBS) as runtime:
         async with runtime.batch("images", then=publish.envelope("all done")) as batch:
             run = await batch.dispatch(aj.chain(fetch.step("a"), resize.step()))
@@ -153,7 +157,7 @@ async def test_a_chain_in_a_batch_is_a_part_of_it(make_runtime: MakeRuntime) -> 
         assert then.result == ["all done", "none", "0"]
 
 
-async def test_stand_ins_take_chains_too() -> None:
+async def test_fake_dispatchers_support_chains() -> None:
     with InlineDispatcher(jobs=JOBS, on_error=lambda error, job: None):
         run = await aj.chain(fetch.step("a"), resize.step(width=8)).dispatch()
         assert await run.result() == "a 8"

@@ -1,4 +1,4 @@
-"""Events and their listeners, and success in a transaction of the application."""
+"""Events, listeners, and completing a run in the application's transaction."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def index(event: PostPublished) -> str:
     return f"post {event.post_id}"
 
 
-async def test_each_listener_has_a_run_of_its_own(make_runtime: MakeRuntime) -> None:
+async def test_each_listener_gets_its_own_run(make_runtime: MakeRuntime) -> None:
     async with make_runtime(send_mail, index) as runtime:
         runs = await events.emit(PostPublished(post_id=7))
         assert [await run.result(timeout=60) for run in runs] == [7, "post 7"]
@@ -48,46 +48,51 @@ async def test_an_event_is_recorded_with_the_callers_transaction(make_runtime: M
         assert len((await runtime.runs.list()).runs) == 2
 
 
-async def test_what_is_no_listener_or_event_is_refused(make_runtime: MakeRuntime) -> None:
-    class Unheard(aj.Event):
+async def test_rejects_invalid_listener_or_event(make_runtime: MakeRuntime) -> None:
+    class Unhandled(aj.Event):
         pass
 
-    with pytest.raises(aj.InvalidOption, match="annotate the first parameter of this listener with PostPublished"):
+    with pytest.raises(
+        aj.InvalidOption, match="first parameter of listener 'posts:wrong' must be annotated with PostPublished"
+    ):
 
         @aj.listener(PostPublished, name="posts:wrong")
-        async def wrong(event: Unheard) -> None: ...
+        async def wrong(event: Unhandled) -> None: ...
 
-    with pytest.raises(aj.InvalidOption, match="subclass of Event"):
+    with pytest.raises(aj.InvalidOption, match="Expected an instance of an Event subclass"):
         await events.emit("published")  # type: ignore[arg-type]
     async with make_runtime(index).client():
-        assert await events.emit(Unheard()) == []
+        assert await events.emit(Unhandled()) == []
 
 
-async def completes(url: str) -> None:
-    """The handler's row and its success are there together, also if the worker's own record never comes."""
+async def check_complete_in(url: str) -> None:
+    """Check that the handler's row and the run's success are committed atomically."""
 
     @aj.job("tx:count", retry=aj.Retry(attempts=3, backoff=aj.Fixed(0)))
-    async def count(ctx: aj.JobContext, how: str) -> str:
+    async def count(ctx: aj.JobContext, scenario: str) -> str:
         async with AsyncSession(runtime.store.engine) as session:
             await session.execute(text("INSERT INTO effects VALUES (:run)"), {"run": ctx.run_id})
-            await ctx.complete_in(session, f"counted {how}")
-            if how == "fails before" and ctx.attempt == 1:
+            await ctx.complete_in(session, f"counted {scenario}")
+            if scenario == "fails before" and ctx.attempt == 1:
                 raise ConnectionError("before the commit")
             await session.commit()
-        if how == "fails after":
+        if scenario == "fails after":
             raise ConnectionError("after the commit")
-        return None  # type: ignore[return-value]  # what it returns is ignored
+        return None  # type: ignore[return-value]  # The return value is ignored.
 
     runtime = aj.Runtime(store=url, jobs=[count])
     async with runtime:
         async with runtime.store.engine.begin() as connection:
             await connection.execute(text("DROP TABLE IF EXISTS effects"))
             await connection.execute(text("CREATE TABLE effects (run VARCHAR(36))"))
-        runs = {how: await count.dispatch(how) for how in ("plainly", "fails before", "fails after")}
-        for how, run in runs.items():
-            assert await run.result(timeout=60) == f"counted {how}"
-        outcomes = {how: [a.outcome for a in await runtime.runs.attempts(run.id)] for how, run in runs.items()}
-        assert outcomes == {how: ["succeeded"] for how in runs} | {"fails before": ["failed", "succeeded"]}
+        runs = {scenario: await count.dispatch(scenario) for scenario in ("plainly", "fails before", "fails after")}
+        for scenario, run in runs.items():
+            assert await run.result(timeout=60) == f"counted {scenario}"
+        outcomes = {
+            scenario: [attempt.outcome for attempt in await runtime.runs.attempts(run.id)]
+            for scenario, run in runs.items()
+        }
+        assert outcomes == {scenario: ["succeeded"] for scenario in runs} | {"fails before": ["failed", "succeeded"]}
         async with runtime.store.engine.begin() as connection:
             effects = list((await connection.execute(text("SELECT run FROM effects"))).scalars())
             await connection.execute(text("DROP TABLE effects"))
@@ -95,16 +100,16 @@ async def completes(url: str) -> None:
 
 
 async def test_a_run_is_completed_in_the_callers_transaction(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
-    await completes(sqlite_url)
-    assert "its result cannot be kept" not in caplog.text
+    await check_complete_in(sqlite_url)
+    assert "its result could not be stored" not in caplog.text
 
 
-async def test_it_is_so_on_each_server(any_url: str) -> None:
-    await completes(any_url)
+async def test_complete_in_works_on_every_server(any_url: str) -> None:
+    await check_complete_in(any_url)
 
 
 async def test_a_lost_run_cannot_be_completed(sqlite_url: str) -> None:
-    """Another worker has the run by now, so the transaction must not be committed."""
+    """Another worker now owns the run, so the transaction must not be committed."""
     errors: list[str] = []
 
     @aj.job("tx:lost", retry=aj.Retry(attempts=1))
@@ -124,4 +129,4 @@ async def test_a_lost_run_cannot_be_completed(sqlite_url: str) -> None:
         async with asyncio.timeout(60):
             while not errors:
                 await asyncio.sleep(0.01)
-    assert "do not commit" in errors[0]
+    assert "Do not commit" in errors[0]

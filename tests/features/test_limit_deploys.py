@@ -23,11 +23,11 @@ async def test_the_newer_limits_win_once(
     make_runtime: MakeRuntime, every_url: str, monkeypatch: pytest.MonkeyPatch, before: Any, after: Any
 ) -> None:
     moves: list[tuple[str, str]] = []
-    place = PartitionSql.assign
+    assign = PartitionSql.assign
 
     def record(self: PartitionSql, connection: Any, run_ids: Sequence[str], partition_key: str) -> None:
         moves.extend((run_id, partition_key) for run_id in run_ids)
-        place(self, connection, run_ids, partition_key)
+        assign(self, connection, run_ids, partition_key)
 
     monkeypatch.setattr(PartitionSql, "assign", record)
     running: set[str] = set()

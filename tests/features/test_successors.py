@@ -1,4 +1,4 @@
-"""A run that does the work of another one takes its place: batch, chain, callbacks and results follow it."""
+"""A successor replaces an earlier run in its batch, chain, callbacks and results."""
 
 from __future__ import annotations
 
@@ -12,51 +12,51 @@ import actorjobs as aj
 from tests.features.test_batches import ended
 from tests.support.waiting import becomes
 
-is_mended = False
+is_fixed = False
 seen: list[str] = []
-here: list[aj.Runtime] = []
+runtimes: list[aj.Runtime] = []
 done: dict[str, str] = {}
 
 
-@aj.job("places:work", retry=aj.Retry(attempts=1))
+@aj.job("successors:work", retry=aj.Retry(attempts=1))
 async def work(label: str) -> str:
-    if label == "bad" and not is_mended:
+    if label == "bad" and not is_fixed:
         raise ValueError(label)
     return label
 
 
-@aj.job("places:follow")
+@aj.job("successors:follow")
 async def follow(label: str) -> str:
     return f"{label}, then more"
 
 
-@aj.job("places:then")
+@aj.job("successors:then")
 async def then(ctx: aj.JobContext) -> None:
     assert ctx.batch is not None
     seen.extend(sorted([run.result async for run in ctx.batch.runs("succeeded")]))
 
 
-@aj.job("places:call")
+@aj.job("successors:call")
 async def call(name: str) -> None:
     seen.append(name)
 
 
-@aj.job("places:once", unique=aj.Unique(("name",), on_conflict="replace"))
+@aj.job("successors:once", unique=aj.Unique(("name",), on_conflict="replace"))
 async def once(name: str, text: str) -> str:
     return text
 
 
-@aj.job("places:resize", unique=aj.Unique(("width",)))
+@aj.job("successors:resize", unique=aj.Unique(("width",)))
 async def resize(image: str, width: int = 800) -> str:
     return f"{image} at {width}"
 
 
-@aj.job("places:load", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
+@aj.job("successors:load", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
 async def load(ctx: aj.JobContext, files: int) -> list[str]:
-    """Fills a batch for each file, and fails after that."""
+    """Fill one batch per file, then fail the first attempt."""
     ids: list[str] = []
     for file in range(files):
-        async with here[0].batch("pages", then=then) as batch:
+        async with runtimes[0].batch("pages", then=then) as batch:
             for page in range(3):
                 name = f"{file}-{page}"
                 await batch.dispatch(work.options(idempotency_key=name), name)
@@ -66,10 +66,10 @@ async def load(ctx: aj.JobContext, files: int) -> list[str]:
     return ids
 
 
-@aj.job("places:load-plain", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
+@aj.job("successors:load-plain", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
 async def load_plain(ctx: aj.JobContext) -> list[str]:
-    """Fills a batch without any keys, and fails after that."""
-    async with here[0].batch("pages") as batch:
+    """Fill a batch without keys, then fail the first attempt."""
+    async with runtimes[0].batch("pages") as batch:
         runs = [await batch.dispatch(call, "same") for _ in range(2)]
         runs += await batch.dispatch_many([call.envelope("many")])
         runs.append(await batch.dispatch(aj.chain(work.step("first"), follow.step())))
@@ -78,74 +78,75 @@ async def load_plain(ctx: aj.JobContext) -> list[str]:
     return [run.id for run in runs]
 
 
-@aj.job("places:load-rest", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
+@aj.job("successors:load-rest", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
 async def load_rest(ctx: aj.JobContext) -> list[str]:
-    """Goes past the file that the first attempt has done."""
+    """Skip the file that the first attempt has processed."""
     for file in "xy":
         if file not in done:
-            async with here[0].batch("pages", then=call.envelope(f"{file} done")) as batch:
+            async with runtimes[0].batch("pages", then=call.envelope(f"{file} done")) as batch:
                 await batch.dispatch(work.options(idempotency_key=file), file)
             done[file] = batch.id
             if ctx.attempt == 1:
                 raise ConnectionError("after the first file")
-    return [*done.values()]
+    return list(done.values())
 
 
-latest_may_end = asyncio.Event()
+latest_may_finish = asyncio.Event()
 
 
-@aj.job("places:latest", unique=aj.Unique(("name",), while_="queued", on_conflict="replace"))
+@aj.job("successors:latest", unique=aj.Unique(("name",), while_="queued", on_conflict="replace"))
 async def latest(name: str, text: str) -> str:
     if text != "newest":
-        await latest_may_end.wait()
+        await latest_may_finish.wait()
     return text
 
 
 @pytest.fixture(params=["sqlite_url", pytest.param("postgres_url", marks=pytest.mark.long)])
 def url(request: pytest.FixtureRequest) -> str:
-    found: str = request.getfixturevalue(request.param)
-    return found
+    store_url: str = request.getfixturevalue(request.param)
+    return store_url
 
 
 @pytest.fixture
 async def runtime(url: str) -> AsyncGenerator[aj.Runtime]:
-    global is_mended, latest_may_end
-    is_mended, latest_may_end = False, asyncio.Event()
+    global is_fixed, latest_may_finish
+    is_fixed = False
+    latest_may_finish = asyncio.Event()
     seen.clear()
     done.clear()
     async with aj.Runtime(
         store=url, jobs=[work, follow, then, latest, resize, call, once, load, load_rest, load_plain], grace=1
     ) as runtime:
-        here[:] = [runtime]
+        runtimes[:] = [runtime]
         yield runtime
 
 
-async def failed(runtime: aj.Runtime) -> None:
-    """Wait for the dead letter of this test. From now on its work succeeds."""
-    global is_mended
-    await becomes(lambda: _is_any(runtime, "dead_lettered"))
-    is_mended = True
+async def fail_then_fix(runtime: aj.Runtime) -> None:
+    """Wait for a dead letter, then make the failing work succeed."""
+    global is_fixed
+    await becomes(lambda: _has_runs(runtime, "dead_lettered"))
+    is_fixed = True
 
 
-async def _is_any(runtime: aj.Runtime, state: str) -> bool:
+async def _has_runs(runtime: aj.Runtime, state: str) -> bool:
     return bool((await runtime.runs.list(state=state)).runs)
 
 
 @pytest.mark.parametrize("how", ["replay", "the same key", "replay of a replay"])
-async def test_its_batch_and_its_chain_go_on(runtime: aj.Runtime, how: str) -> None:
+async def test_successor_continues_batch_and_chain(runtime: aj.Runtime, how: str) -> None:
     keyed = work.options(idempotency_key="k")
     async with runtime.batch("b", then=then) as batch:
         await batch.dispatch(work, "good")
         old = await batch.dispatch(keyed, "bad")
     after = await follow.options(after=old).dispatch("first")
-    await failed(runtime)
+    await fail_then_fix(runtime)
     if how == "the same key":
         new = await keyed.dispatch("bad")
     else:
         new = await old.replay()
     if how == "replay of a replay":
         assert await new.result(timeout=60) == "bad"
-        await old.replay()  # a copy, which belongs to nothing
+        await old.replay()  # This creates an independent copy.
     info = await ended(runtime, batch)
     assert (info.state, info.done, info.failed, info.total) == ("succeeded", 2, 0, 2)
     assert seen == ["bad", "good"]
@@ -154,9 +155,9 @@ async def test_its_batch_and_its_chain_go_on(runtime: aj.Runtime, how: str) -> N
     assert (await old.run()).replayed_as == new.id
 
 
-async def test_who_waits_later_waits_for_the_new_one(runtime: aj.Runtime) -> None:
+async def test_later_dependent_waits_for_successor(runtime: aj.Runtime) -> None:
     old = await work.dispatch("bad")
-    await failed(runtime)
+    await fail_then_fix(runtime)
     new = await old.replay()
     assert await new.result(timeout=60) == "bad"
     assert await (await follow.options(after=old).dispatch("late")).result(timeout=60) == "late, then more"
@@ -165,19 +166,19 @@ async def test_who_waits_later_waits_for_the_new_one(runtime: aj.Runtime) -> Non
 async def test_the_work_is_not_done_twice(runtime: aj.Runtime) -> None:
     async with runtime.batch("b") as batch:
         old = await batch.dispatch(work, "bad")
-    await failed(runtime)
+    await fail_then_fix(runtime)
     new = await old.replay()
-    with pytest.raises(aj.DuplicateRun, match=f"run {new.id} does its work now: retry that one"):
+    with pytest.raises(aj.DuplicateRun, match=f"replaced by run {new.id}. Retry the newer run instead"):
         await runtime.runs.retry(old.id)
     await runtime.batches.retry(batch.id)
     assert (await ended(runtime, batch)).total == 1
     assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 1
 
 
-async def test_the_newest_of_unique_runs_stands_for_the_others(runtime: aj.Runtime) -> None:
+async def test_newest_unique_run_supersedes_older_runs(runtime: aj.Runtime) -> None:
     async with runtime.batch("b", then=then) as batch:
         old = await batch.dispatch(latest, "a", "old")
-        await becomes(lambda: _is_any(runtime, "running"))
+        await becomes(lambda: _has_runs(runtime, "running"))
         await batch.dispatch(latest, "a", "new")
         await latest.dispatch("a", "newest")
     await old.cancel()
@@ -186,103 +187,111 @@ async def test_the_newest_of_unique_runs_stands_for_the_others(runtime: aj.Runti
     assert seen == ["newest"]
 
 
-async def test_nothing_waits_for_itself(runtime: aj.Runtime) -> None:
-    one, two = work.envelope("one"), work.envelope("two")
-    after = {name: work.options(after=envelope.id).envelope(name) for name, envelope in (("one", two), ("two", one))}
-    both = [after[name].model_copy(update={"id": envelope.id}) for name, envelope in (("one", one), ("two", two))]
-    with pytest.raises(aj.InvalidOption, match=f"{one.id} after {two.id} after {one.id}|{two.id} after {one.id}"):
+async def test_rejects_dependency_cycles(runtime: aj.Runtime) -> None:
+    first = work.envelope("one")
+    second = work.envelope("two")
+    after = {
+        name: work.options(after=envelope.id).envelope(name) for name, envelope in (("one", second), ("two", first))
+    }
+    both = [after[name].model_copy(update={"id": envelope.id}) for name, envelope in (("one", first), ("two", second))]
+    with pytest.raises(
+        aj.InvalidOption, match=f"{first.id} after {second.id} after {first.id}|{second.id} after {first.id}"
+    ):
         await runtime.dispatch_many(both)
     async with runtime.batch("outer") as outer, outer.batch("inner") as inner:
         for batch in (outer, inner):
-            with pytest.raises(aj.InvalidOption, match=f"{batch.id}, which cannot end before this run"):
+            with pytest.raises(aj.InvalidOption, match=f"{batch.id} cannot finish before this run"):
                 await inner.dispatch(work.options(after=batch), "good")
         await outer.dispatch(work.options(after=inner), "good")
     assert (await ended(runtime, outer)).state == "succeeded"
 
 
-async def test_a_canceled_batch_takes_no_more_runs(runtime: aj.Runtime) -> None:
+async def test_canceled_batch_rejects_new_runs(runtime: aj.Runtime) -> None:
     async with runtime.batch("b") as batch:
         waiting = await batch.dispatch(work.options(delay=3600), "good")
         await batch.dispatch(latest, "a", "old")
-        await becomes(lambda: _is_any(runtime, "running"))
+        await becomes(lambda: _has_runs(runtime, "running"))
         await runtime.batches.cancel(batch.id)
-        with pytest.raises(aj.RunStateConflict, match="was canceled, and takes no more runs"):
+        with pytest.raises(aj.RunStateConflict, match="was canceled and cannot accept more runs"):
             await batch.dispatch(work, "good")
     assert (await ended(runtime, batch)).state == "failed"
     await runtime.runs.retry(waiting.id)
     assert (await ended(runtime, batch)).done == 1
 
 
-async def test_a_delay_ends_before_the_run_expires(runtime: aj.Runtime) -> None:
-    with pytest.raises(aj.InvalidOption, match="would expire before its delay is over"):
+async def test_rejects_delay_that_outlasts_expiry(runtime: aj.Runtime) -> None:
+    with pytest.raises(aj.InvalidOption, match="would expire before its delay has elapsed"):
         await work.options(delay=60, expires_in=60).dispatch("good")
 
 
-async def test_a_batch_is_filled_again_by_many_at_once(runtime: aj.Runtime) -> None:
+async def test_batch_is_refilled_by_concurrent_dispatches(runtime: aj.Runtime) -> None:
     async with runtime.batch("b", then=then) as batch:
         keyed = [work.options(idempotency_key=f"k{n}") for n in range(20)]
-        olds = [await batch.dispatch(one, "bad") for one in keyed]
-        for old in olds:
+        old_runs = [await batch.dispatch(job, "bad") for job in keyed]
+        for old in old_runs:
             with pytest.raises(aj.RunFailed):
                 await old.result(timeout=60)
-        await failed(runtime)
-        news = await asyncio.gather(*(batch.dispatch(one, "bad") for one in keyed))
+        await fail_then_fix(runtime)
+        new_runs = await asyncio.gather(*(batch.dispatch(job, "bad") for job in keyed))
     info = await ended(runtime, batch)
     assert (info.state, info.done, info.total) == ("succeeded", 20, 20)
-    assert [(await old.run()).replayed_as for old in olds] == [new.id for new in news]
+    assert [(await old.run()).replayed_as for old in old_runs] == [new.id for new in new_runs]
 
 
-# --- a batch is over when nothing in it can go on by itself -----------------------------------------------------------
+# --- a batch finishes when no member can make progress ----------------------------------------------------------------
 
 
-def calls(name: str) -> dict[str, aj.Envelope]:
-    """Callbacks that say when they are called."""
-    return {word: call.envelope(f"{name}.{word}") for word in ("then", "catch", "finally_")}
+def callbacks(name: str) -> dict[str, aj.Envelope]:
+    """Return callbacks that record when they run."""
+    return {kind: call.envelope(f"{name}.{kind}") for kind in ("then", "catch", "finally_")}
 
 
-async def test_a_chain_that_fails_ends_its_batch(runtime: aj.Runtime) -> None:
-    async with runtime.batch("b", **calls("b")) as batch:
+async def test_failed_chain_finishes_its_batch(runtime: aj.Runtime) -> None:
+    async with runtime.batch("b", **callbacks("b")) as batch:
         last = await batch.dispatch(aj.chain(work.step("bad"), follow.step(), follow.step()))
-    with pytest.raises(aj.RunFailed, match="of 'places:work' is dead_lettered: ValueError: bad"):
+    with pytest.raises(aj.RunFailed, match="of 'successors:work' was dead-lettered: ValueError: bad"):
         await last.result(timeout=60)
     info = await ended(runtime, batch)
     assert (info.state, info.failed, info.total, seen) == ("failed", 1, 3, ["b.catch", "b.finally_"])
-    await failed(runtime)
+    await fail_then_fix(runtime)
     await runtime.batches.retry(batch.id)
     assert (await ended(runtime, batch)).done == 3
     assert seen[2:] == ["b.then", "b.finally_"]
     assert await last.result(timeout=60) == "bad, then more, then more"
 
 
-async def test_a_dead_letter_ends_the_batches_that_wait_for_it(runtime: aj.Runtime) -> None:
+async def test_dead_letter_fails_batches_that_depend_on_it(runtime: aj.Runtime) -> None:
     outside = await work.dispatch("bad")
-    async with runtime.batch("outer", **calls("outer")) as outer, outer.batch("inner", **calls("inner")) as inner:
+    async with (
+        runtime.batch("outer", **callbacks("outer")) as outer,
+        outer.batch("inner", **callbacks("inner")) as inner,
+    ):
         waiting = await inner.dispatch(follow.options(after=outside), "it")
     after = await follow.options(after=outer).dispatch("all")
     assert (await ended(runtime, outer)).state == "failed"
     assert seen == ["inner.catch", "inner.finally_", "outer.catch", "outer.finally_"]
-    with pytest.raises(aj.RunFailed, match=f"waits for {outer.id}, which has failed") as failure:
+    with pytest.raises(aj.RunFailed, match=f"depends on {outer.id}, which has failed") as failure:
         await after.result(timeout=60)
     assert failure.value.run_id == after.id
-    await failed(runtime)
+    await fail_then_fix(runtime)
     await outside.replay()
     assert await after.result(timeout=60) == "all, then more"
     assert await waiting.result(timeout=60) == "it, then more"
     assert seen[4:] == ["inner.then", "inner.finally_", "outer.then", "outer.finally_"]
 
 
-async def test_a_batch_does_not_end_while_its_runs_are_retried(runtime: aj.Runtime) -> None:
-    async with runtime.batch("b", **calls("b")) as batch:
-        await batch.dispatch_many([work.envelope("bad") for _ in range(450)])  # retried in three transactions
+async def test_batch_does_not_finish_while_its_runs_are_retried(runtime: aj.Runtime) -> None:
+    async with runtime.batch("b", **callbacks("b")) as batch:
+        await batch.dispatch_many([work.envelope("bad") for _ in range(450)])  # The retry takes three transactions.
     await ended(runtime, batch)
-    await failed(runtime)
+    await fail_then_fix(runtime)
     await runtime.batches.retry(batch.id)
     assert (await ended(runtime, batch)).done == 450
     assert seen == ["b.catch", "b.finally_", "b.then", "b.finally_"]
 
 
-async def test_a_retry_brings_back_what_was_canceled_with_a_run(runtime: aj.Runtime) -> None:
-    async with runtime.batch("b", **calls("b")) as batch:
+async def test_retry_restores_dependents_canceled_with_run(runtime: aj.Runtime) -> None:
+    async with runtime.batch("b", **callbacks("b")) as batch:
         last = await batch.dispatch(aj.chain(work.options(delay=3600).step("first"), follow.step(), follow.step()))
     after = await follow.options(after=batch).dispatch("all")
     await runtime.batches.cancel(batch.id)
@@ -294,24 +303,24 @@ async def test_a_retry_brings_back_what_was_canceled_with_a_run(runtime: aj.Runt
     assert "b.catch" not in seen
 
 
-async def test_the_replay_of_a_run_that_waits_waits_too(runtime: aj.Runtime) -> None:
+async def test_replay_of_blocked_run_is_also_blocked(runtime: aj.Runtime) -> None:
     dead = await work.dispatch("bad")
-    await becomes(lambda: _is_any(runtime, "dead_lettered"))
+    await becomes(lambda: _has_runs(runtime, "dead_lettered"))
     last = await aj.chain(work.options(after=dead).step("good"), follow.step()).dispatch()
     await last.cancel()
     replayed = await last.replay()
     assert (await replayed.run()).is_blocked
-    await failed(runtime)
+    await fail_then_fix(runtime)
     await dead.replay()
     assert await replayed.result(timeout=60) == await last.result(timeout=60) == "good, then more"
 
 
-async def test_a_run_cannot_take_the_place_of_what_it_waits_for(runtime: aj.Runtime) -> None:
+async def test_run_cannot_replace_its_own_dependency(runtime: aj.Runtime) -> None:
     keyed = work.options(idempotency_key="k")
     old = await keyed.dispatch("bad")
-    await becomes(lambda: _is_any(runtime, "dead_lettered"))
+    await becomes(lambda: _has_runs(runtime, "dead_lettered"))
     between = await follow.options(after=old).dispatch("it")
-    with pytest.raises(aj.InvalidOption, match=f"waits for run {old.id}, whose place this run would take"):
+    with pytest.raises(aj.InvalidOption, match=f"a dependent of run {old.id}, which this run would replace"):
         await work.options(idempotency_key="k", after=between).dispatch("bad")
 
 
@@ -332,33 +341,33 @@ async def test_a_unique_run_counts_in_each_batch_that_it_was_added_to(runtime: a
     assert seen == ["newest", "newest"]
 
 
-async def test_a_unique_step_takes_its_place_with_its_whole_payload(runtime: aj.Runtime) -> None:
+async def test_unique_chain_link_uses_merged_payload_for_its_key(runtime: aj.Runtime) -> None:
     chains = [aj.chain(work.step(name), once.step(text="same")) for name in ("cat", "dog", "cat")]
-    runs = [await one.dispatch() for one in chains]
+    runs = [await chain.dispatch() for chain in chains]
     assert [await run.result(timeout=60) for run in runs] == ["same"] * 3
-    performed = await runtime.runs.list(job="places:once", state="succeeded")  # the cats may be one or two
+    performed = await runtime.runs.list(job="successors:once", state="succeeded")  # The two cats may be merged.
     assert {run.payload["name"] for run in performed} == {"cat", "dog"}
 
 
-async def test_a_unique_step_has_the_defaults_of_its_parameters(runtime: aj.Runtime) -> None:
+async def test_unique_chain_link_includes_parameter_defaults(runtime: aj.Runtime) -> None:
     chains = [await aj.chain(work.step("cat"), resize.step()).dispatch() for _ in range(2)]
     await asyncio.gather(*(run.result(timeout=60) for run in chains))
     wide = await aj.chain(work.step("cat"), resize.step(width=1200)).dispatch()
     assert await wide.result(timeout=60) == "cat at 1200"
 
 
-async def test_a_unique_run_that_waits_keeps_no_other_out(runtime: aj.Runtime) -> None:
+async def test_blocked_unique_run_does_not_hold_its_key(runtime: aj.Runtime) -> None:
     dead = await work.dispatch("bad")
     waiting = await once.options(after=dead).dispatch("one", "late")
     assert await (await once.dispatch("one", "early")).result(timeout=60) == "early"
-    await failed(runtime)
+    await fail_then_fix(runtime)
     await runtime.queues.pause("default")
-    twin = await once.dispatch("one", "twin")
+    duplicate = await once.dispatch("one", "duplicate")
     await dead.replay()
     await runtime.queues.resume("default")
-    # If a twin still waits when the run becomes due, that one gets its payload, and does its work.
+    # If a duplicate is still waiting when the run becomes due, it takes over the payload and the work.
     assert await waiting.result(timeout=60) == "late"
-    assert await twin.result(timeout=60) in ("twin", "late")
+    assert await duplicate.result(timeout=60) in ("duplicate", "late")
 
 
 async def test_callbacks_are_never_merged(runtime: aj.Runtime) -> None:
@@ -368,14 +377,14 @@ async def test_callbacks_are_never_merged(runtime: aj.Runtime) -> None:
         pass
     for batch in (a, b):
         assert (await ended(runtime, batch)).state == "succeeded"
-    assert (await runtime.runs.count_by_state(job="places:once"))[aj.RunState.SUCCEEDED] == 4
+    assert (await runtime.runs.count_by_state(job="successors:once"))[aj.RunState.SUCCEEDED] == 4
     assert seen == ["more"]
 
 
-# --- names and keys of batches ----------------------------------------------------------------------------------------
+# --- batch names and keys ---------------------------------------------------------------------------------------------
 
 
-async def test_batches_of_one_name_are_several(runtime: aj.Runtime) -> None:
+async def test_same_batch_name_and_key_are_distinct_per_tenant(runtime: aj.Runtime) -> None:
     async def fill(owner: str) -> str:
         with aj.tenant(owner):
             async with runtime.batch("import", key="monday", then=then) as batch:
@@ -385,12 +394,12 @@ async def test_batches_of_one_name_are_several(runtime: aj.Runtime) -> None:
         await ended(runtime, batch)
         return batch.id
 
-    assert len({*await asyncio.gather(fill("acme"), fill("globex"))}) == 2
+    assert len(set(await asyncio.gather(fill("acme"), fill("globex")))) == 2
     assert sorted(seen) == ["acme", "acme", "globex", "globex"]
     assert {info.tenant for info in await runtime.batches.list(name="import")} == {"acme", "globex"}
 
 
-async def test_the_next_attempt_finds_the_batches_of_the_last_one(runtime: aj.Runtime) -> None:
+async def test_retry_reuses_batches_of_previous_attempt(runtime: aj.Runtime) -> None:
     run = await load.dispatch(2)
     ids = await run.result(timeout=60)
     assert len(ids) == 2
@@ -410,7 +419,7 @@ async def test_results_come_in_the_order_of_dispatch(runtime: aj.Runtime) -> Non
     assert [run.result async for run in batch.runs("succeeded")] == names
 
 
-async def test_another_attempt_may_leave_out_what_is_done(runtime: aj.Runtime) -> None:
+async def test_retry_can_skip_completed_work(runtime: aj.Runtime) -> None:
     ids = await (await load_rest.dispatch()).result(timeout=60)
     assert len(ids) == 2
     for batch_id in ids:
@@ -441,12 +450,12 @@ async def test_a_policy_protects_the_batches_of_a_tenant(url: str) -> None:
     assert seen == ["good"]
 
 
-async def test_who_may_only_look_does_not_steer_a_batch(url: str) -> None:
-    class OnlyLook:
+async def test_read_only_caller_cannot_modify_batch(url: str) -> None:
+    class ReadOnly:
         def allows(self, access: aj.Access) -> bool:
             return access.caller is None or access.action == "read"
 
-    async with aj.Runtime(store=url, jobs=[work], policy=OnlyLook()) as runtime, runtime.batch("b") as batch:
+    async with aj.Runtime(store=url, jobs=[work], policy=ReadOnly()) as runtime, runtime.batch("b") as batch:
         with aj.tenant("support"):
             assert (await runtime.batches.get(batch.id)).state == "open"
             for change in (runtime.batches.seal, runtime.batches.cancel, runtime.batches.retry):
@@ -455,34 +464,34 @@ async def test_who_may_only_look_does_not_steer_a_batch(url: str) -> None:
         assert (await runtime.batches.get(batch.id)).state == "open"
 
 
-async def test_another_attempt_dispatches_nothing_twice(runtime: aj.Runtime) -> None:
+async def test_retry_dispatches_nothing_twice(runtime: aj.Runtime) -> None:
     run = await load_plain.dispatch()
     ids = await run.result(timeout=60)
     [batch] = await runtime.batches.list(name="pages")
     info = await ended(runtime, aj.Batch(batch.id, runtime))
     assert (info.done, info.total) == (5, 5)
-    assert len({*ids}) == 4
+    assert len(set(ids)) == 4
     assert (await runtime.runs.get(ids[-1])).result == "first, then more"
     assert sorted(name for name in seen if name in ("same", "many")) == ["many", "same", "same"]
 
 
-async def test_two_who_repair_at_once_do_the_work_once(runtime: aj.Runtime) -> None:
+async def test_concurrent_replays_do_the_work_once(runtime: aj.Runtime) -> None:
     await runtime.dispatch_many([work.envelope("bad") for _ in range(60)])
-    await becomes(lambda: _are(runtime, "dead_lettered", 60))
-    await failed(runtime)
-    both = await asyncio.gather(*(runtime.runs.replay_many(job="places:work") for _ in range(2)))
-    assert sum(one.done for one in both) == 60
-    await becomes(lambda: _are(runtime, "succeeded", 60))
-    assert (await runtime.runs.retry_many(job="places:work")).done == 0
+    await becomes(lambda: _has_count(runtime, "dead_lettered", 60))
+    await fail_then_fix(runtime)
+    both = await asyncio.gather(*(runtime.runs.replay_many(job="successors:work") for _ in range(2)))
+    assert sum(result.done for result in both) == 60
+    await becomes(lambda: _has_count(runtime, "succeeded", 60))
+    assert (await runtime.runs.retry_many(job="successors:work")).done == 0
 
 
-async def _are(runtime: aj.Runtime, state: str, count: int) -> bool:
+async def _has_count(runtime: aj.Runtime, state: str, count: int) -> bool:
     return (await runtime.runs.count_by_state())[aj.RunState(state)] == count
 
 
 async def test_a_chain_with_a_key_is_dispatched_once(runtime: aj.Runtime) -> None:
     chains = [aj.chain(work.options(idempotency_key="k").step("a"), follow.step(), follow.step()) for _ in range(2)]
-    runs = [await one.dispatch() for one in chains]
+    runs = [await chain.dispatch() for chain in chains]
     assert [await run.result(timeout=60) for run in runs] == ["a, then more, then more"] * 2
     assert (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED] == 3
 
@@ -494,7 +503,7 @@ async def test_a_canceled_run_keeps_its_attempts(runtime: aj.Runtime) -> None:
     assert await run.result(timeout=60) == []
 
 
-async def test_a_batch_that_was_canceled_while_it_was_filled_can_be_filled_again(runtime: aj.Runtime) -> None:
+async def test_batch_canceled_while_open_can_be_refilled(runtime: aj.Runtime) -> None:
     with suppress(LookupError):
         async with runtime.batch("b", key="k", then=then) as batch:
             await batch.dispatch(work, "one")
@@ -508,7 +517,7 @@ async def test_a_batch_that_was_canceled_while_it_was_filled_can_be_filled_again
     assert seen == ["one", "two"]
 
 
-async def test_a_batch_that_nobody_fills_any_more_can_be_sealed(runtime: aj.Runtime) -> None:
+async def test_abandoned_batch_can_be_sealed(runtime: aj.Runtime) -> None:
     with suppress(LookupError):
         async with runtime.batch("b", then=then) as batch:
             await batch.dispatch(work, "one")
@@ -517,9 +526,9 @@ async def test_a_batch_that_nobody_fills_any_more_can_be_sealed(runtime: aj.Runt
     assert (await ended(runtime, batch)).state == "succeeded"
 
 
-async def test_two_batches_cannot_wait_for_each_other_by_dispatches_at_the_same_moment(runtime: aj.Runtime) -> None:
-    async with runtime.batch("one") as one, runtime.batch("other") as other:
-        both = one.dispatch(work.options(after=other), "a"), other.dispatch(work.options(after=one), "b")
-        answers = await asyncio.gather(*both, return_exceptions=True)
-    assert aj.InvalidOption in map(type, answers)
-    assert [(await ended(runtime, batch)).state for batch in (one, other)] == ["succeeded"] * 2
+async def test_concurrent_dispatches_cannot_create_cycle_between_batches(runtime: aj.Runtime) -> None:
+    async with runtime.batch("one") as first, runtime.batch("other") as second:
+        both = first.dispatch(work.options(after=second), "a"), second.dispatch(work.options(after=first), "b")
+        results = await asyncio.gather(*both, return_exceptions=True)
+    assert aj.InvalidOption in map(type, results)
+    assert [(await ended(runtime, batch)).state for batch in (first, second)] == ["succeeded"] * 2

@@ -1,4 +1,7 @@
-"""A server whose one endpoint dispatches after a while: `python -m tests.integrations.slow_app starlette|aiohttp`."""
+"""A server with one endpoint that dispatches after a delay.
+
+Run it with `python -m tests.integrations.slow_app starlette|aiohttp`.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from actorjobs.integrations.aiohttp import cleanup_ctx
 from actorjobs.integrations.starlette import lifespan
 
 PORT = int(os.environ.get("PORT", "8000"))
-UNDER_WAY = Path("under-way")
+IN_FLIGHT = Path("in-flight")
 HOLD = Path("hold")
 
 
@@ -28,30 +31,30 @@ async def echo(text: str) -> str:
     return text
 
 
-async def dispatched(seconds: str) -> str:
-    await asyncio.to_thread(UNDER_WAY.touch)
+async def dispatch_later(seconds: str) -> str:
+    await asyncio.to_thread(IN_FLIGHT.touch)
     while await asyncio.to_thread(HOLD.exists):
         await asyncio.sleep(0.01)
     await asyncio.sleep(float(seconds))
     return (await echo.dispatch("late")).id
 
 
-async def by_starlette(request: Request) -> PlainTextResponse:
-    return PlainTextResponse(await dispatched(request.query_params["seconds"]))
+async def starlette_endpoint(request: Request) -> PlainTextResponse:
+    return PlainTextResponse(await dispatch_later(request.query_params["seconds"]))
 
 
-async def by_aiohttp(request: web.Request) -> web.Response:
-    return web.Response(text=await dispatched(request.query["seconds"]))
+async def aiohttp_endpoint(request: web.Request) -> web.Response:
+    return web.Response(text=await dispatch_later(request.query["seconds"]))
 
 
 def main(framework: str) -> None:
     runtime = aj.Runtime(jobs=[echo])
     if framework == "starlette":
-        app = Starlette(routes=[Route("/slow", by_starlette)], lifespan=lifespan(runtime))
+        app = Starlette(routes=[Route("/slow", starlette_endpoint)], lifespan=lifespan(runtime))
         uvicorn.run(app, port=PORT)
     else:
         server = web.Application()
-        server.router.add_get("/slow", by_aiohttp)
+        server.router.add_get("/slow", aiohttp_endpoint)
         server.cleanup_ctx.append(cleanup_ctx(runtime))
         web.run_app(server, port=PORT)
 

@@ -1,4 +1,4 @@
-"""aiohttp applications on a server in this process: what the example does not show."""
+"""In-process tests of aiohttp behavior that the example does not cover."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ async def in_thread(request: web.Request) -> web.Response:
     return web.json_response((await asyncio.to_thread(echo.dispatch_sync, "from a thread")).id)
 
 
-async def by_query(request: web.Request) -> str | None:
+async def resolve_tenant(request: web.Request) -> str | None:
     name = request.query.get("tenant")
     if name == "stranger":
-        raise web.HTTPUnauthorized(text="who are you?")
+        raise web.HTTPUnauthorized(text="Unknown tenant.")
     return name
 
 
-def app_of(runtime: aj.Runtime, *, embed: bool = False) -> web.Application:
-    app = web.Application(middlewares=[trace_middleware, tenant_middleware(by_query)])
+def make_app(runtime: aj.Runtime, *, embed: bool = False) -> web.Application:
+    app = web.Application(middlewares=[trace_middleware, tenant_middleware(resolve_tenant)])
     app.router.add_get("/task", in_task)
     app.router.add_get("/thread", in_thread)
     app.cleanup_ctx.append(cleanup_ctx(runtime, embed=embed))
@@ -38,29 +38,29 @@ def app_of(runtime: aj.Runtime, *, embed: bool = False) -> web.Application:
 
 
 @pytest.mark.parametrize("path", ["/task", "/thread"])
-async def test_tenant_and_trace_go_along(make_runtime: MakeRuntime, path: str) -> None:
+async def test_tenant_and_trace_context_are_propagated(make_runtime: MakeRuntime, path: str) -> None:
     runtime = make_runtime(echo)
     headers = {"traceparent": TRACEPARENT, "tracestate": "vendor=1", "baggage": "customer=7"}
-    async with TestClient(TestServer(app_of(runtime))) as http:
+    async with TestClient(TestServer(make_app(runtime))) as http:
         await (await http.get(path, params={"tenant": "acme"}, headers=headers)).json()
-        [envelope] = [one async for one in envelopes(runtime)]
+        [envelope] = [row async for row in envelopes(runtime)]
     assert {name: envelope[name] for name in headers} == headers
     assert envelope["tenant"] == "acme"
     assert not runtime.is_open
 
 
-async def test_whom_the_application_refuses_gets_its_answer(make_runtime: MakeRuntime) -> None:
+async def test_tenant_resolver_errors_become_responses(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(echo)
-    async with TestClient(TestServer(app_of(runtime))) as http:
-        refused = await http.get("/task", params={"tenant": "stranger"})
-        assert (refused.status, await refused.text()) == (401, "who are you?")
+    async with TestClient(TestServer(make_app(runtime))) as http:
+        rejected = await http.get("/task", params={"tenant": "stranger"})
+        assert (rejected.status, await rejected.text()) == (401, "Unknown tenant.")
         assert (await http.get("/task", params={"tenant": "a\nb"})).status == 400
         assert not await runtime.runs.list()
 
 
-async def test_an_embedded_runtime_performs_what_its_requests_dispatch(make_runtime: MakeRuntime) -> None:
+async def test_embedded_runtime_performs_dispatched_runs(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(echo)
-    async with TestClient(TestServer(app_of(runtime, embed=True))) as http:
+    async with TestClient(TestServer(make_app(runtime, embed=True))) as http:
         id = await (await http.get("/thread", headers={"traceparent": TRACEPARENT})).json()
         run = await runtime.runs.wait(id, timeout=60)
         assert (run.result, run.trace_id) == ("from a thread", TRACE)

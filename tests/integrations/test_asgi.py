@@ -1,4 +1,4 @@
-"""Starlette and FastAPI applications in this process: what the examples do not show."""
+"""In-process tests of Starlette and FastAPI behavior that the examples do not cover."""
 
 from __future__ import annotations
 
@@ -58,22 +58,22 @@ async def over_socket(socket: WebSocket) -> None:
 ROUTES = [Route("/task", in_task), Route("/thread", in_thread), WebSocketRoute("/socket", over_socket)]
 
 
-async def by_query(request: HTTPConnection) -> str | None:
-    """Coroutines may look it up somewhere; this one knows whom to refuse."""
+async def resolve_tenant(request: HTTPConnection) -> str | None:
+    """Return the tenant in the query string, rejecting the tenant `stranger`."""
     name = request.query_params.get("tenant")
     if name == "stranger":
-        raise HTTPException(401, "who are you?", headers={"www-authenticate": "Bearer"})
+        raise HTTPException(401, "Unknown tenant.", headers={"www-authenticate": "Bearer"})
     return name
 
 
-def app_of(runtime: aj.Runtime, *, embed: bool = False) -> Starlette:
-    middleware = [Middleware(TraceMiddleware), Middleware(TenantMiddleware, resolve=by_query)]
+def make_app(runtime: aj.Runtime, *, embed: bool = False) -> Starlette:
+    middleware = [Middleware(TraceMiddleware), Middleware(TenantMiddleware, resolve=resolve_tenant)]
     return Starlette(routes=ROUTES, middleware=middleware, lifespan=lifespan(runtime, embed=embed))
 
 
 @asynccontextmanager
-async def asking(app: Starlette) -> AsyncGenerator[httpx.AsyncClient]:
-    """The application within its lifespan, in this very loop."""
+async def make_client(app: Starlette) -> AsyncGenerator[httpx.AsyncClient]:
+    """Enter the application's lifespan on the current loop and yield a client."""
     async with (
         app.router.lifespan_context(app),
         httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://test") as http,
@@ -82,25 +82,25 @@ async def asking(app: Starlette) -> AsyncGenerator[httpx.AsyncClient]:
 
 
 @pytest.mark.parametrize("path", ["/task", "/thread"])
-async def test_the_whole_trace_context_goes_along(make_runtime: MakeRuntime, path: str) -> None:
+async def test_trace_context_is_propagated(make_runtime: MakeRuntime, path: str) -> None:
     runtime = make_runtime(echo)
     headers = {"traceparent": TRACEPARENT, "tracestate": "vendor=1", "baggage": "customer=7"}
-    async with asking(app_of(runtime)) as http:
+    async with make_client(make_app(runtime)) as http:
         id = (await http.get(path, headers=headers)).json()
-        [envelope] = [one async for one in envelopes(runtime)]
+        [envelope] = [row async for row in envelopes(runtime)]
     assert envelope["id"] == id
     assert {name: envelope[name] for name in headers} == headers
 
 
 async def envelopes(runtime: aj.Runtime) -> AsyncGenerator[Mapping[str, Any]]:
-    """The rows of all runs."""
+    """Yield the rows of all runs."""
     async with runtime.store.engine.connect() as connection:
         for row in (await connection.exec_driver_sql("SELECT * FROM actorjobs_runs")).mappings():
             yield row
 
 
-async def test_a_span_that_is_current_is_left_alone(make_runtime: MakeRuntime) -> None:
-    """As an instrumentation around the application has it."""
+async def test_current_span_is_not_replaced(make_runtime: MakeRuntime) -> None:
+    """Instrumentation that wraps the application has already started a span."""
     seen: list[int] = []
 
     class Instrumentation:
@@ -108,14 +108,14 @@ async def test_a_span_that_is_current_is_left_alone(make_runtime: MakeRuntime) -
             self._app = app
 
         async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-            own = trace.SpanContext(trace_id=7, span_id=7, is_remote=False)
-            token = attach(trace.set_span_in_context(trace.NonRecordingSpan(own)))
+            span_context = trace.SpanContext(trace_id=7, span_id=7, is_remote=False)
+            token = attach(trace.set_span_in_context(trace.NonRecordingSpan(span_context)))
             try:
                 await self._app(scope, receive, send)
             finally:
                 detach(token)
 
-    async def look(request: Request) -> JSONResponse:
+    async def endpoint(request: Request) -> JSONResponse:
         seen.append(trace.get_current_span().get_span_context().trace_id)
         return JSONResponse(baggage.get_baggage("customer"))
 
@@ -124,39 +124,39 @@ async def test_a_span_that_is_current_is_left_alone(make_runtime: MakeRuntime) -
         ([TraceMiddleware], (int(TRACE, 16), "7")),
         ([Instrumentation, TraceMiddleware], (7, None)),
     ):
-        app = Starlette(routes=[Route("/", look)], middleware=[Middleware(one) for one in middleware])
-        async with asking(app) as http:
-            answer = await http.get("/", headers=headers)
-        assert (seen.pop(), answer.json()) == expected
+        app = Starlette(routes=[Route("/", endpoint)], middleware=[Middleware(cls) for cls in middleware])
+        async with make_client(app) as http:
+            response = await http.get("/", headers=headers)
+        assert (seen.pop(), response.json()) == expected
     assert not trace.get_current_span().get_span_context().is_valid
 
 
-async def test_whom_the_application_refuses_gets_its_answer(make_runtime: MakeRuntime) -> None:
+async def test_tenant_resolver_errors_become_responses(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(echo)
-    async with asking(app_of(runtime)) as http:
-        refused = await http.get("/task", params={"tenant": "stranger"})
-        assert (refused.status_code, refused.text) == (401, "who are you?")
-        assert refused.headers["www-authenticate"] == "Bearer"
-        impossible = await http.get("/task", params={"tenant": "a\nb"})
-        assert impossible.status_code == 400
-        assert "tenant" in impossible.text
+    async with make_client(make_app(runtime)) as http:
+        rejected = await http.get("/task", params={"tenant": "stranger"})
+        assert (rejected.status_code, rejected.text) == (401, "Unknown tenant.")
+        assert rejected.headers["www-authenticate"] == "Bearer"
+        invalid = await http.get("/task", params={"tenant": "a\nb"})
+        assert invalid.status_code == 400
+        assert "tenant" in invalid.text
         assert not await runtime.runs.list()
 
 
-async def test_sockets_have_tenant_and_trace_too(make_runtime: MakeRuntime) -> None:
+async def test_websockets_propagate_tenant_and_trace(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(echo)
-    app = app_of(runtime)
-    async with asking(app):
-        accepted, answer, *_ = await socket_of(app, b"tenant=acme")
+    app = make_app(runtime)
+    async with make_client(app):
+        accepted, message, *_ = await connect_websocket(app, b"tenant=acme")
         assert accepted["type"] == "websocket.accept"
-        run = await runtime.runs.get(answer["text"])
+        run = await runtime.runs.get(message["text"])
         assert (run.tenant, run.trace_id) == ("acme", TRACE)
-        [refused] = await socket_of(app, b"tenant=stranger")
-        assert (refused["type"], refused["code"], refused["reason"]) == ("websocket.close", 1008, "who are you?")
+        [rejected] = await connect_websocket(app, b"tenant=stranger")
+        assert (rejected["type"], rejected["code"], rejected["reason"]) == ("websocket.close", 1008, "Unknown tenant.")
 
 
-async def socket_of(app: Starlette, query: bytes) -> list[Message]:
-    """What the application sends to a WebSocket that connects and says nothing, as a server would see it."""
+async def connect_websocket(app: Starlette, query: bytes) -> list[Message]:
+    """Open a WebSocket and return the ASGI messages that the application sends."""
     sent: list[Message] = []
 
     async def receive() -> Message:
@@ -171,7 +171,7 @@ async def socket_of(app: Starlette, query: bytes) -> list[Message]:
     return sent
 
 
-async def test_a_policy_sees_the_tenant_of_whoever_asks(make_runtime: MakeRuntime) -> None:
+async def test_policy_receives_the_request_tenant(make_runtime: MakeRuntime) -> None:
     class OwnTenantOnly:
         async def allows(self, access: aj.Access) -> bool:
             return access.caller == access.tenant == "acme"
@@ -180,9 +180,9 @@ async def test_a_policy_sees_the_tenant_of_whoever_asks(make_runtime: MakeRuntim
         return JSONResponse([run.id for run in await runtime.runs.list(tenant="acme")])
 
     runtime = make_runtime(echo, policy=OwnTenantOnly())
-    app = app_of(runtime)
+    app = make_app(runtime)
     app.routes.append(Route("/runs", list_runs))
-    async with asking(app) as http:
+    async with make_client(app) as http:
         ids = [(await http.get(path, params={"tenant": "acme"})).json() for path in ("/task", "/thread")]
         assert sorted((await http.get("/runs", params={"tenant": "acme"})).json()) == sorted(ids)
         for path in ("/task", "/thread", "/runs"):
@@ -190,12 +190,12 @@ async def test_a_policy_sees_the_tenant_of_whoever_asks(make_runtime: MakeRuntim
                 await http.get(path, params={"tenant": "globex"})
 
 
-async def test_the_own_lifespan_lies_within_the_runtimes(make_runtime: MakeRuntime) -> None:
+async def test_app_lifespan_is_nested_in_the_runtime_lifespan(make_runtime: MakeRuntime) -> None:
     order: list[str] = []
     runtime = make_runtime(echo)
 
     @asynccontextmanager
-    async def own(app: Starlette) -> AsyncGenerator[dict[str, str]]:
+    async def app_lifespan(app: Starlette) -> AsyncGenerator[dict[str, str]]:
         order.append(await (await echo.dispatch("at the start")).result(timeout=60))
         yield {"greeting": "hello"}
         assert runtime.is_open
@@ -204,17 +204,17 @@ async def test_the_own_lifespan_lies_within_the_runtimes(make_runtime: MakeRunti
     async def greet(request: Request) -> JSONResponse:
         return JSONResponse(request.state.greeting)
 
-    app = Starlette(routes=[Route("/", greet)], lifespan=lifespan(runtime, own, embed=True))
+    app = Starlette(routes=[Route("/", greet)], lifespan=lifespan(runtime, app_lifespan, embed=True))
     async with app.router.lifespan_context(app) as state:
         scope = {"type": "http", "method": "GET", "path": "/", "query_string": b"", "headers": [], "state": state}
-        answer = await answer_of(app, scope)
-        assert json.loads(answer) == "hello"
+        body = await call_app(app, scope)
+        assert json.loads(body) == "hello"
     assert order == ["at the start", "left"]
     assert not runtime.is_open
 
 
-async def answer_of(app: Starlette, scope: Scope) -> bytes:
-    """The body of the answer; what a server does, which hands the lifespan's state to each request."""
+async def call_app(app: Starlette, scope: Scope) -> bytes:
+    """Call the application with `scope`, as a server would, and return the body."""
     body = bytearray()
 
     async def receive() -> Message:
@@ -227,48 +227,48 @@ async def answer_of(app: Starlette, scope: Scope) -> bytes:
     return bytes(body)
 
 
-async def test_a_fastapi_dependency_gives_the_tenant_to_both_kinds_of_endpoints(make_runtime: MakeRuntime) -> None:
+async def test_fastapi_dependency_sets_the_tenant_for_sync_and_async_endpoints(make_runtime: MakeRuntime) -> None:
     async def account(token: Annotated[str, Query()]) -> str | None:
-        return token if token != "nobody" else None
+        return token if token != "anonymous" else None
 
     runtime = make_runtime(echo)
     app = FastAPI(lifespan=lifespan(runtime))
-    own = within_tenant(account)
+    tenant_dependency = within_tenant(account)
 
     @app.get("/task")
-    async def task(tenant: str | None = Depends(own)) -> list[str | None]:
+    async def task(tenant: str | None = Depends(tenant_dependency)) -> list[str | None]:
         return [tenant, aj.current_tenant(), (await echo.dispatch("")).id]
 
-    @app.get("/thread", dependencies=[Depends(own)])
+    @app.get("/thread", dependencies=[Depends(tenant_dependency)])
     def thread() -> list[str | None]:
         return [aj.current_tenant(), aj.current_tenant(), echo.dispatch_sync("").id]
 
-    async with asking(app) as http:
+    async with make_client(app) as http:
         for path in ("/task", "/thread"):
-            for token, expected in (("acme", "acme"), ("nobody", None)):
-                [given, current, id] = (await http.get(path, params={"token": token})).json()
-                assert (given, current, (await runtime.runs.get(id)).tenant) == (expected,) * 3
+            for token, expected in (("acme", "acme"), ("anonymous", None)):
+                [injected, current, id] = (await http.get(path, params={"token": token})).json()
+                assert (injected, current, (await runtime.runs.get(id)).tenant) == (expected,) * 3
             assert (await http.get(path, params={"token": "x" * 129})).status_code == 400
             assert (await http.get(path)).status_code == 422
         assert aj.current_tenant() is None
 
 
 @pytest.mark.parametrize("framework", ["Starlette", "FastAPI", "aiohttp"])
-def test_without_the_framework_the_extra_is_named(framework: str) -> None:
+def test_missing_framework_error_names_the_extra(framework: str) -> None:
     name = framework.lower()
     code = f"import sys; sys.modules['{name}'] = None; import actorjobs.integrations.{name}"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert done.returncode == 1
-    assert f"this needs {framework}: install actorjobs[{name}]" in done.stderr
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert process.returncode == 1
+    assert f"The {framework} integration requires {framework}. Install actorjobs[{name}]." in process.stderr
 
 
-def test_the_library_itself_imports_no_framework() -> None:
+def test_package_imports_no_web_framework() -> None:
     code = "import sys, actorjobs; print({'starlette', 'fastapi', 'aiohttp'} & set(sys.modules))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=Path.cwd())
-    assert done.stdout.strip() == "set()"
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=Path.cwd())
+    assert process.stdout.strip() == "set()"
 
 
-async def test_it_starts_while_the_store_is_away(postgres_server: str, postgres_url: str) -> None:
+async def test_app_starts_while_the_store_is_unavailable(postgres_server: str, postgres_url: str) -> None:
     runtime = aj.Runtime(store=postgres_url, jobs=[echo])
     admin = admin_engine(postgres_server, isolation_level="AUTOCOMMIT")
 
@@ -279,13 +279,13 @@ async def test_it_starts_while_the_store_is_away(postgres_server: str, postgres_
 
     try:
         await allow_connections(False)
-        async with asking(app_of(runtime)):
+        async with make_client(make_app(runtime)):
             assert "store" in runtime.health
         with pytest.raises(aj.NoRuntime):
             await echo.dispatch("after the end")
-        async with asking(app_of(runtime, embed=True)) as http:
+        async with make_client(make_app(runtime, embed=True)) as http:
             for path in ("/task", "/thread"):
-                with pytest.raises(aj.StoreUnavailable, match="nothing was done"):
+                with pytest.raises(aj.StoreUnavailable, match="not open yet, so the operation was not attempted"):
                     await http.get(path)
             await allow_connections(True)
             await until(lambda: runtime.is_open)

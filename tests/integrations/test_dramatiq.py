@@ -1,4 +1,4 @@
-"""Jobs that call the actors of an application that moves from Dramatiq."""
+"""Jobs that call Dramatiq actors during a migration."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def call_fails_once(email: str) -> str:
     ("job", "actor", "retries"),
     [(call_plain, "plain", 0), (call_waits, "waits", 0), (call_fails_once, "fails_once", 1)],
 )
-async def test_an_actor_works_in_a_job(job: Any, actor: str, retries: int, sqlite_url: str) -> None:
+async def test_actor_runs_inside_a_job(job: Any, actor: str, retries: int, sqlite_url: str) -> None:
     async with aj.Runtime(jobs=[job], store=sqlite_url):
         run = await job.dispatch("ada@example.org")
         assert await run.result(timeout=60) == f"{run.id} {actor} ada@example.org {retries}"

@@ -1,4 +1,4 @@
-"""Dead letters arrive in Sentry, through its SDK."""
+"""Reporting dead letters through the Sentry SDK."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import sentry_sdk
 from sentry_sdk.transport import Transport
 
 import actorjobs as aj
-from actorjobs._engine import framework_hooks as surroundings
+from actorjobs._engine import framework_hooks
 from actorjobs.integrations.sentry import SentryObserver
 from tests.support.waiting import until
 
 EVENTS: list[dict[str, Any]] = []
 
 
-class Keeps(Transport):
-    """Keeps the events instead of sending them."""
+class RecordingTransport(Transport):
+    """A transport that records events instead of sending them."""
 
     def capture_envelope(self, envelope: Any) -> None:
         EVENTS.extend(event for item in envelope.items if (event := item.get_event()) is not None)
@@ -27,11 +27,13 @@ class Keeps(Transport):
 @pytest.fixture(autouse=True)
 def sentry() -> Generator[None]:
     EVENTS.clear()
-    before = [*surroundings.around_calls]
-    sentry_sdk.init("http://key@localhost/1", transport=Keeps, release="shop@7", default_integrations=False)
+    before = [*framework_hooks.around_calls]
+    sentry_sdk.init(
+        "http://key@localhost/1", transport=RecordingTransport, release="shop@7", default_integrations=False
+    )
     yield
     sentry_sdk.get_global_scope().set_client(None)
-    surroundings.around_calls[:] = before
+    framework_hooks.around_calls[:] = before
 
 
 @aj.job("shop:charge", queue="payments", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0)))
@@ -47,14 +49,14 @@ async def export() -> None:
     raise OSError("disk full")
 
 
-async def test_a_dead_letter_is_one_event(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_dead_letter_is_reported_as_one_event(sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
     async with aj.Runtime(jobs=[charge], store=sqlite_url, observers=[SentryObserver()]) as runtime:
         failed = await charge.options(tenant="acme").dispatch(1)
         await until(lambda: EVENTS)
         other = await runtime.runs.wait((await charge.dispatch(2)).id, timeout=60)
         run = await failed.run()
         await runtime.runs.delete(run.id)
-    assert "an observer failed" not in caplog.text
+    assert "failed on event" not in caplog.text
     event, message = EVENTS
     [error] = event["exception"]["values"]
     assert (error["type"], error["value"]) == ("ValueError", "no such card")
@@ -66,7 +68,7 @@ async def test_a_dead_letter_is_one_event(sqlite_url: str, caplog: pytest.LogCap
     assert (message["tags"], message["contexts"]["trace"]["trace_id"]) == ({"order": 2}, other.trace_id)
 
 
-async def test_each_failure_if_asked(sqlite_url: str) -> None:
+async def test_report_retries_reports_every_failure(sqlite_url: str) -> None:
     observer = SentryObserver(report_retries=True)
     async with aj.Runtime(jobs=[charge, export], store=sqlite_url, observers=[observer]):
         await charge.dispatch(1)

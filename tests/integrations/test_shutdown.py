@@ -1,4 +1,4 @@
-"""Requests that are under way when the server is told to stop."""
+"""Requests that are in flight when the server shuts down."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ def is_listening(port: int | None) -> bool:
 
 @pytest.mark.long
 @pytest.mark.parametrize("framework", ["starlette", "aiohttp"])
-async def test_a_request_under_way_still_dispatches(framework: str, tmp_path: Path) -> None:
+async def test_in_flight_request_can_dispatch_during_shutdown(framework: str, tmp_path: Path) -> None:
     async with serving(["-m", "tests.integrations.slow_app", framework], tmp_path, {}) as served:
         (tmp_path / "hold").touch()
-        asked = asyncio.create_task(served.http.get("/slow", params={"seconds": "1"}))
-        await until((tmp_path / "under-way").exists)
-        assert not asked.done()
+        request = asyncio.create_task(served.http.get("/slow", params={"seconds": "1"}))
+        await until((tmp_path / "in-flight").exists)
+        assert not request.done()
         stopped = asyncio.create_task(served.stop())
         await until(lambda: not is_listening(served.http.base_url.port))
         (tmp_path / "hold").unlink()
-        assert await stopped in (0, -signal.SIGTERM), served.said
-        answer = await asked
-    assert answer.status_code == 200, served.said
+        assert await stopped in (0, -signal.SIGTERM), served.output
+        response = await request
+    assert response.status_code == 200, served.output
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/actorjobs.db").client() as client:
-        assert (await client.runs.get(answer.text)).state == "queued"
+        assert (await client.runs.get(response.text)).state == "queued"

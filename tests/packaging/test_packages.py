@@ -1,4 +1,4 @@
-"""What a release would upload: the packages are built, looked into, installed alone and used."""
+"""Build, inspect, install and run the distributions that a release would upload."""
 
 from __future__ import annotations
 
@@ -31,55 +31,55 @@ ENVIRONMENT = {
 pytestmark = pytest.mark.long  # Building downloads the build backend.
 
 
-def run(*command: str | Path, folder: Path | None = None, **variables: str) -> str:
-    """What it writes. The repository is not on its path."""
-    done = subprocess.run(
-        command, cwd=folder, env=ENVIRONMENT | variables, capture_output=True, text=True, timeout=500, check=False
+def run(*command: str | Path, directory: Path | None = None, **variables: str) -> str:
+    """Run a command without the repository on its path, and return its output."""
+    result = subprocess.run(
+        command, cwd=directory, env=ENVIRONMENT | variables, capture_output=True, text=True, timeout=500, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 @pytest.fixture(scope="module")
 def packages(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """The sdist, and the wheel that is made from it."""
-    folder = tmp_path_factory.mktemp("dist")
-    run(sys.executable, "-m", "uv", "build", "--python", sys.executable, "--out-dir", folder, ROOT)
-    return folder / f"actorjobs-{__version__}.tar.gz", folder / f"actorjobs-{__version__}-py3-none-any.whl"
+    """Build the sdist, and the wheel from the sdist."""
+    directory = tmp_path_factory.mktemp("dist")
+    run(sys.executable, "-m", "uv", "build", "--python", sys.executable, "--out-dir", directory, ROOT)
+    return directory / f"actorjobs-{__version__}.tar.gz", directory / f"actorjobs-{__version__}-py3-none-any.whl"
 
 
-def test_they_have_all_files_and_no_others(packages: tuple[Path, Path]) -> None:
+def test_distributions_contain_exactly_the_expected_files(packages: tuple[Path, Path]) -> None:
     sdist, wheel = packages
     with tarfile.open(sdist) as archive:
         source = {name.partition("/")[2] for name in archive.getnames()}
     with zipfile.ZipFile(wheel) as archive:
         installed = set(archive.namelist())
-    information = f"actorjobs-{__version__}.dist-info"
+    dist_info = f"actorjobs-{__version__}.dist-info"
     assert source >= {*IN_BOTH, "examples/signups.jsonl", "LICENSE", "README.md", "CHANGELOG.md", "pyproject.toml"}
-    assert installed >= {*IN_BOTH, "actorjobs/_cli/demo/signups.jsonl", f"{information}/licenses/LICENSE"}
-    assert {name.partition("/")[0] for name in installed} == {"actorjobs", information}
+    assert installed >= {*IN_BOTH, "actorjobs/_cli/demo/signups.jsonl", f"{dist_info}/licenses/LICENSE"}
+    assert {name.partition("/")[0] for name in installed} == {"actorjobs", dist_info}
     assert {name.partition("/")[0] for name in source if "/" in name} == {"actorjobs", "examples"}
     assert not [name for name in source | installed if "__pycache__" in name or name.endswith((".db", ".pyc"))]
 
 
-def test_an_index_accepts_them(packages: tuple[Path, Path]) -> None:
+def test_distributions_pass_twine_check(packages: tuple[Path, Path]) -> None:
     run(sys.executable, "-m", "twine", "check", "--strict", *packages)
 
 
 @pytest.mark.parametrize("resolution", ["highest", "lowest-direct"])
-def test_the_wheel_works_alone(packages: tuple[Path, Path], tmp_path: Path, resolution: str) -> None:
-    programs = tmp_path / "venv" / "bin"
-    run(sys.executable, "-m", "uv", "venv", "--python", sys.executable, programs.parent)
-    install = (sys.executable, "-m", "uv", "pip", "install", "--python", programs / "python")
+def test_wheel_works_in_a_clean_environment(packages: tuple[Path, Path], tmp_path: Path, resolution: str) -> None:
+    bin_directory = tmp_path / "venv" / "bin"
+    run(sys.executable, "-m", "uv", "venv", "--python", sys.executable, bin_directory.parent)
+    install = (sys.executable, "-m", "uv", "pip", "install", "--python", bin_directory / "python")
     run(*install, "--resolution", resolution, packages[1])
-    page = (ROOT / "docs" / "concepts.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "explanation" / "concepts.md").read_text(encoding="utf-8")
     [first] = [block.text for block in blocks_of(page) if block.file == "first.py"]
     (tmp_path / "first.py").write_text(first, encoding="utf-8")
-    assert run(programs / "python", "first.py", folder=tmp_path).startswith("sent to ada@example.org")
-    run(programs / "actorjobs", "worker", "first:runtime", "--burst", folder=tmp_path)
+    assert run(bin_directory / "python", "first.py", directory=tmp_path).startswith("sent to ada@example.org")
+    run(bin_directory / "actorjobs", "worker", "first:runtime", "--burst", directory=tmp_path)
 
 
-def test_pipx_runs_it(packages: tuple[Path, Path], tmp_path: Path) -> None:
+def test_pipx_runs_the_wheel(packages: tuple[Path, Path], tmp_path: Path) -> None:
     command = ("run", "--python", sys.executable, "--spec", packages[1], "actorjobs", "--version")
     output = run(sys.executable, "-m", "pipx", *command, PIPX_HOME=str(tmp_path), PIPX_BIN_DIR=str(tmp_path / "bin"))
     assert output == f"actorjobs {__version__}\n"

@@ -27,9 +27,9 @@ PUBLIC_API = {
         current_context current_tenant job listener tenant
     """,
     "actorjobs.admin": """
-        Act Audit Batches BulkOptions BulkResult Change Criteria ErrorGroup Errors Explanation Finding Kind Level
-        LimitUse Limits Misfit Notifier OnProgress PendingReport PersonalData Place Privacy QueueInfo Queues
-        Rotation Rule RunCounts RunPage Runs ScheduleInfo Schedules States Store
+        Audit AuditEntry Batches BulkOptions BulkResult Change Criteria DataLocation ErrorGroup Errors Explanation
+        Finding IncompatibleRuns Kind Level LimitUsage Limits Notifier OnProgress PendingReport PersonalData Privacy
+        QueueInfo Queues Rotation Rule RunCounts RunPage Runs ScheduleInfo Schedules States Store
     """,
     "actorjobs.config": "DEFAULT_STORE EMBEDDED Settings load_settings",
     "actorjobs.errors": """
@@ -64,12 +64,12 @@ PUBLIC_API = {
     """,
     "actorjobs.testing.harness": "JobHarness",
     "actorjobs.types": """
-        Action After AppFactory ArgsDispatchable ArgsJob Backoff By Callbacks Definition DispatchMiddleware
+        Action After AppFactory ArgsDispatchable ArgsJob Backoff By Callbacks ChainLink Definition DispatchMiddleware
         Dispatchable DjangoTask Duration EnvelopeOptions ErrorTypes FailedKey Frame HasId Isolation JobClass
         JobDecorator JobLogger Limit Middleware Misfire Observer OnConflict OnLeaseLoss Overlap PayloadJob Relation
-        Step StepName Timer Transaction Upcast Via While
+        StepName Timer Transaction Upcast Via While
     """,
-    "actorjobs.web": "Authorize Dashboard Right Role Scope Tokens User",
+    "actorjobs.web": "Authorize Dashboard Permission Role Scope Tokens User",
     "actorjobs.web.django": "signed_in staff",
 }
 

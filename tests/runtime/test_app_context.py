@@ -1,4 +1,4 @@
-"""What `context=` takes, and what it says to anything else."""
+"""Tests for validating `Runtime(context=...)`."""
 
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -29,19 +29,19 @@ async def returns_a_value() -> str:
 
 
 @pytest.mark.parametrize(
-    ("context", "words"),
+    ("context", "message"),
     [
-        ({"mailer": 1}, "not a value of type dict"),
+        ({"mailer": 1}, "got a value of type dict"),
         (needs_runtime, "missing a required argument: 'runtime'"),
-        (services(), "the function itself, not what it returns"),
+        (services(), "Pass the function without calling it"),
     ],
 )
-def test_what_cannot_make_a_context_is_refused_by_the_runtime(context: Any, words: str) -> None:
-    with pytest.raises(aj.InvalidOption, match=words):
+def test_invalid_context_is_rejected_by_the_constructor(context: Any, message: str) -> None:
+    with pytest.raises(aj.InvalidOption, match=message):
         aj.Runtime(context=context)
 
 
 @pytest.mark.parametrize("context", [without_decorator, returns_a_value])
-async def test_what_returns_something_else_is_refused_when_the_runtime_opens(context: Any, tmp_path: Path) -> None:
+async def test_context_that_returns_no_context_manager_is_rejected_on_open(context: Any, tmp_path: Path) -> None:
     with pytest.raises(aj.InvalidOption, match="@asynccontextmanager"):
         await aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", context=context).open()

@@ -1,4 +1,4 @@
-"""Bad input on every way in: a typed error that says what is wrong, nothing written, and the runtime works on."""
+"""Tests that invalid input raises a typed error, writes nothing, and does no harm."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class WorkClass(aj.Job[Work, int]):
 
 reference = aj.JobRef("bad:elsewhere", Work, int, queue="work")
 
-# --- options of a dispatch, on every way in --------------------------------------------------------------------------
+# --- dispatch options ------------------------------------------------------------------------------------------------
 
 LATER = datetime.now(UTC) + timedelta(hours=1)
 DELAYS = [-1, -0.0, float("nan"), float("inf"), 1e300, True, "5", timedelta.max, timedelta(-1), timedelta(days=366)]
@@ -72,14 +72,14 @@ BAD_OPTIONS: dict[str, list[Any]] = {
 CASES = [(name, value) for name, values in BAD_OPTIONS.items() for value in values]
 
 
-def ways_in(runtime: aj.Runtime, options: dict[str, Any]) -> Iterator[Callable[[], Awaitable[Any]]]:
+def entry_points(runtime: aj.Runtime, options: dict[str, Any]) -> Iterator[Callable[[], Awaitable[Any]]]:
     yield lambda: work.dispatch(Work(), **options)
     yield lambda: work.options(**options).dispatch(Work())
     yield lambda: plain.options(**options).dispatch(1)
     yield lambda: WorkClass.dispatch(Work(), **options)
     yield lambda: runtime.dispatch(work, Work(), **options)
     yield lambda: asyncio.to_thread(lambda: work.dispatch_sync(Work(), **options))
-    if options.get("queue") != "wrok":  # who implements the job elsewhere knows its queues
+    if options.get("queue") != "wrok":  # The queue of a remote job cannot be checked locally.
         yield lambda: reference.dispatch(Work(), **options)
     if "queue" not in options:
         yield lambda: work.dispatch_to("work", Work(), **options)
@@ -97,30 +97,30 @@ async def runtime(make_runtime: MakeRuntime) -> Any:
         yield runtime
 
 
-async def none_was_written(runtime: aj.Runtime) -> None:
+async def assert_nothing_written(runtime: aj.Runtime) -> None:
     assert len(await runtime.runs.list()) == 0
     handle = await work.dispatch(Work())
     assert (await handle.run()).state is aj.RunState.QUEUED
 
 
 @pytest.mark.parametrize(("name", "value"), CASES, ids=[f"{name}-{index}" for index, (name, _) in enumerate(CASES)])
-async def test_a_bad_option_is_refused_on_every_way_in(runtime: aj.Runtime, name: str, value: Any) -> None:
+async def test_invalid_option_is_rejected_at_every_entry_point(runtime: aj.Runtime, name: str, value: Any) -> None:
     expected = aj.UnknownQueue if value == "wrok" else aj.InvalidOption
-    for way in ways_in(runtime, {name: value}):
-        with pytest.raises(expected) as refusal:
-            await way()
-        assert 10 < len(str(refusal.value)) < 400
-    await none_was_written(runtime)
+    for dispatch in entry_points(runtime, {name: value}):
+        with pytest.raises(expected) as raised:
+            await dispatch()
+        assert 10 < len(str(raised.value)) < 400
+    await assert_nothing_written(runtime)
 
 
-async def test_two_ways_to_say_when_are_one_too_many(runtime: aj.Runtime) -> None:
-    for way in ways_in(runtime, {"delay": 5, "run_at": LATER}):
+async def test_rejects_delay_combined_with_run_at(runtime: aj.Runtime) -> None:
+    for dispatch in entry_points(runtime, {"delay": 5, "run_at": LATER}):
         with pytest.raises(aj.InvalidOption, match="delay= and run_at="):
-            await way()
-    await none_was_written(runtime)
+            await dispatch()
+    await assert_nothing_written(runtime)
 
 
-MADE_BY_HAND: dict[str, list[Any]] = {
+BAD_ENVELOPE_FIELDS: dict[str, list[Any]] = {
     "delay": [-1.0, 1e300, float("nan"), float("inf")],
     "priority": [-1, 10],
     "queue": ["", "amq.x", "a b", "wrok"],
@@ -136,31 +136,33 @@ MADE_BY_HAND: dict[str, list[Any]] = {
     "payload": [{"n": "many"}, [1], None, {"n": float("nan")}],
     "meta": [{"n": float("nan")}],
 }
-BY_HAND = [(name, value) for name, values in MADE_BY_HAND.items() for value in values]
+ENVELOPE_CASES = [(name, value) for name, values in BAD_ENVELOPE_FIELDS.items() for value in values]
 
 
-@pytest.mark.parametrize(("name", "value"), BY_HAND, ids=[f"{name}-{n}" for n, (name, _) in enumerate(BY_HAND)])
-async def test_an_envelope_made_by_hand_is_held_to_the_same(runtime: aj.Runtime, name: str, value: Any) -> None:
+@pytest.mark.parametrize(
+    ("name", "value"), ENVELOPE_CASES, ids=[f"{name}-{n}" for n, (name, _) in enumerate(ENVELOPE_CASES)]
+)
+async def test_manually_built_envelope_is_validated(runtime: aj.Runtime, name: str, value: Any) -> None:
     fields: dict[str, Any] = {"job": "bad:work", "queue": "work", "payload": {"n": 1}}
     bad = aj.Envelope(**fields | {name: value})
     good = aj.Envelope(**fields)
     with pytest.raises((aj.InvalidOption, aj.PayloadInvalid, aj.UnknownQueue)):
         await runtime.dispatch(bad)
-    with pytest.raises((aj.InvalidOption, aj.PayloadInvalid, aj.UnknownQueue), match="envelope 1"):
+    with pytest.raises((aj.InvalidOption, aj.PayloadInvalid, aj.UnknownQueue), match="Envelope 1"):
         await runtime.dispatch_many([good, bad, good])
-    await none_was_written(runtime)
+    await assert_nothing_written(runtime)
 
 
 @pytest.mark.long
-async def test_one_bad_one_among_a_hundred_thousand(runtime: aj.Runtime) -> None:
+async def test_one_invalid_envelope_rejects_a_hundred_thousand(runtime: aj.Runtime) -> None:
     envelopes = [aj.Envelope(job="bad:work", queue="work", payload={"n": 1}) for _ in range(99_999)]
     envelopes.insert(77_777, aj.Envelope(job="bad:work", queue="work", payload={"n": "x"}))
-    with pytest.raises(aj.PayloadInvalid, match="envelope 77777"):
+    with pytest.raises(aj.PayloadInvalid, match="Envelope 77777"):
         await runtime.dispatch_many(envelopes)
-    await none_was_written(runtime)
+    await assert_nothing_written(runtime)
 
 
-async def test_the_policy_of_retries_is_checked_where_it_is_made() -> None:
+async def test_retry_policy_is_validated_on_construction() -> None:
     for make in (
         lambda: aj.Retry(attempts=-1),
         lambda: aj.Retry(attempts=10**9),
@@ -184,8 +186,8 @@ async def test_a_job_is_found_by_its_name_and_never_imported(runtime: aj.Runtime
         await runtime.perform_envelope(aj.Envelope(job=name, queue="work", payload={}))
 
 
-async def test_a_runtime_serves_the_loop_that_opened_it(runtime: aj.Runtime) -> None:
-    def elsewhere(call: Callable[[], Awaitable[Any]]) -> None:
+async def test_runtime_rejects_calls_from_another_event_loop(runtime: aj.Runtime) -> None:
+    def run_on_other_loop(call: Callable[[], Awaitable[Any]]) -> None:
         async def main() -> None:
             await asyncio.wait_for(call(), 60)
 
@@ -199,9 +201,9 @@ async def test_a_runtime_serves_the_loop_that_opened_it(runtime: aj.Runtime) -> 
         lambda: runtime.queues.pause("work"),
     ]
     for call in calls:
-        with pytest.raises(aj.InvalidOption, match="another event loop"):
-            await asyncio.to_thread(elsewhere, call)
-    await none_was_written(runtime)
+        with pytest.raises(aj.InvalidOption, match="on a different event loop"):
+            await asyncio.to_thread(run_on_other_loop, call)
+    await assert_nothing_written(runtime)
 
 
 # --- payloads --------------------------------------------------------------------------------------------------------
@@ -213,12 +215,12 @@ class Strict(BaseModel):
     inner: dict[str, int] = {}
 
 
-class Colour(enum.Enum):
+class Color(enum.Enum):
     RED = "red"
 
 
 class Chosen(BaseModel):
-    colour: Colour
+    color: Color
 
 
 @aj.job("bad:strict", queue="work", retry=ONCE)
@@ -230,7 +232,7 @@ async def chosen(payload: Chosen) -> None: ...
 
 
 @pytest.mark.parametrize(
-    ("job", "payload", "place"),
+    ("job", "payload", "message"),
     [
         ("bad:strict", {"n": 1, "m": 2}, "m"),
         ("bad:strict", {"n": "1"}, "n"),
@@ -243,19 +245,19 @@ async def chosen(payload: Chosen) -> None: ...
         ("bad:work", {"n": 2**70}, "64 bits"),
         ("bad:work", {"text": "a\0b"}, "NUL"),
         ("bad:work", {"text": "\ud800"}, "surrogate"),
-        ("bad:chosen", {"colour": SECRET}, "colour"),
+        ("bad:chosen", {"color": SECRET}, "color"),
     ],
 )
-async def test_what_a_model_refuses_is_named_by_its_path(
-    make_runtime: MakeRuntime, job: str, payload: Any, place: str
+async def test_validation_error_names_the_field_path(
+    make_runtime: MakeRuntime, job: str, payload: Any, message: str
 ) -> None:
     async with make_runtime(strict, work, chosen).client() as runtime:
-        with pytest.raises(aj.PayloadInvalid, match=place) as refusal:
+        with pytest.raises(aj.PayloadInvalid, match=message) as raised:
             runtime.envelope(job, payload)
-        assert SECRET not in str(refusal.value)
+        assert SECRET not in str(raised.value)
 
 
-ODD_NAMES = [
+UNUSUAL_NAMES = [
     "__proto__",
     "constructor",
     "__class__",
@@ -269,24 +271,24 @@ ODD_NAMES = [
 ]
 
 
-async def test_odd_names_and_texts_are_plain_data(make_runtime: MakeRuntime) -> None:
+async def test_unusual_names_and_text_are_plain_data(make_runtime: MakeRuntime) -> None:
     @aj.job("bad:anything", retry=ONCE)
     async def anything(values: dict[str, Any]) -> dict[str, Any]:
         return values
 
-    values: dict[str, Any] = {name: {name: f"{name}<script>';--\u200b"} for name in ODD_NAMES}
+    values: dict[str, Any] = {name: {name: f"{name}<script>';--\u200b"} for name in UNUSUAL_NAMES}
     async with make_runtime(anything):
         handle = await anything.dispatch(values)
         assert await handle.result(timeout=60) == values
         assert (await handle.run()).payload == {"values": values}
 
 
-class Moody(BaseModel):
+class Raising(BaseModel):
     text: str
 
     @field_validator("text")
     @classmethod
-    def _odd(cls, text: str) -> str:
+    def _check(cls, text: str) -> str:
         if text == "error":
             raise RuntimeError(SECRET)
         if text == "exit":
@@ -294,22 +296,22 @@ class Moody(BaseModel):
         return text
 
 
-@aj.job("bad:moody", retry=ONCE)
-async def moody(payload: Moody) -> str:
+@aj.job("bad:raising", retry=ONCE)
+async def raising(payload: Raising) -> str:
     return payload.text
 
 
-async def test_a_validator_may_raise_what_it_likes(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(moody) as runtime:
-        with pytest.raises(aj.PayloadInvalid, match="RuntimeError") as refusal:
-            runtime.envelope("bad:moody", {"text": "error"})
-        assert SECRET not in str(refusal.value)
-        good = await moody.dispatch(Moody(text="fine"))
+async def test_validator_exception_is_wrapped_without_its_message(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(raising) as runtime:
+        with pytest.raises(aj.PayloadInvalid, match="RuntimeError") as raised:
+            runtime.envelope("bad:raising", {"text": "error"})
+        assert SECRET not in str(raised.value)
+        good = await raising.dispatch(Raising(text="fine"))
         assert await good.result(timeout=60) == "fine"
 
 
 @pytest.mark.parametrize("secret", [SecretStr, SecretBytes])
-def test_a_secret_would_be_kept_as_asterisks(secret: type) -> None:
+def test_rejects_secret_that_would_serialize_as_asterisks(secret: type) -> None:
     class Login(BaseModel):
         password: secret  # type: ignore[valid-type]
 
@@ -326,11 +328,11 @@ class Point:
 
 circular: list[Any] = []
 circular.append(circular)
-UNSENDABLE = [circular, object(), float("nan"), {1: "a"}, {"a": b"\xff"}, ["a", {"b"}]]
+UNSERIALIZABLE = [circular, object(), float("nan"), {1: "a"}, {"a": b"\xff"}, ["a", {"b"}]]
 
 
-@pytest.mark.parametrize("value", UNSENDABLE, ids=["circular", "object", "nan", "number as key", "bytes", "set"])
-async def test_what_is_no_json_is_refused_by_its_place(make_runtime: MakeRuntime, value: Any) -> None:
+@pytest.mark.parametrize("value", UNSERIALIZABLE, ids=["circular", "object", "nan", "number as key", "bytes", "set"])
+async def test_unserializable_value_is_rejected_with_its_path(make_runtime: MakeRuntime, value: Any) -> None:
     @aj.job("bad:any", retry=ONCE)
     async def anything(value: Any) -> None: ...
 
@@ -344,33 +346,33 @@ async def test_what_is_no_json_is_refused_by_its_place(make_runtime: MakeRuntime
 
 
 @pytest.mark.parametrize(
-    ("value", "kept"),
+    ("value", "stored"),
     [
         (datetime(2030, 1, 2, tzinfo=UTC), "2030-01-02T00:00:00Z"),
         (uuid.UUID(int=5), str(uuid.UUID(int=5))),
-        (Colour.RED, "red"),
+        (Color.RED, "red"),
         (Point(3), {"x": 3}),
         (Decimal("1.50"), "1.50"),
     ],
     ids=repr,
 )
 async def test_an_untyped_value_is_rejected_as_a_payload_and_converted_as_a_result(
-    make_runtime: MakeRuntime, value: Any, kept: Any
+    make_runtime: MakeRuntime, value: Any, stored: Any
 ) -> None:
     @aj.job("bad:any", retry=ONCE)
-    async def anything(given: Any) -> list[Any]:
+    async def anything(data: Any) -> list[Any]:
         return [value]
 
     async with make_runtime(anything):
-        with pytest.raises(aj.PayloadInvalid, match=rf"payload\.given is of type {type(value).__name__}, but would"):
+        with pytest.raises(aj.PayloadInvalid, match=rf"payload\.data is of type {type(value).__name__}, but would"):
             await anything.dispatch(value)
-        assert await (await anything.dispatch(None)).result(timeout=60) == [kept]
+        assert await (await anything.dispatch(None)).result(timeout=60) == [stored]
 
 
-async def test_a_model_that_has_changed_since_leaves_the_payload_for_a_replay(make_runtime: MakeRuntime) -> None:
+async def test_outdated_payload_is_dead_lettered_and_can_be_replayed(make_runtime: MakeRuntime) -> None:
     async with make_runtime(queues={"default": 1}).client() as producer:
-        handle = await producer.dispatch(aj.Envelope(job="bad:moody", queue="default", payload={"txet": "x"}))
-    async with make_runtime(moody) as runtime:
+        handle = await producer.dispatch(aj.Envelope(job="bad:raising", queue="default", payload={"txet": "x"}))
+    async with make_runtime(raising) as runtime:
         run = await runtime.runs.wait(handle.id, timeout=60)
         assert (run.state, run.reason, run.payload) == (aj.RunState.DEAD_LETTERED, "permanent", {"txet": "x"})
         assert run.errors[0].name == "PayloadInvalid"
@@ -378,7 +380,7 @@ async def test_a_model_that_has_changed_since_leaves_the_payload_for_a_replay(ma
         assert await again.result(timeout=60) == "y"
 
 
-# --- what handlers return, raise and leave behind --------------------------------------------------------------------
+# --- handler results, errors and leaks -------------------------------------------------------------------------------
 
 
 class Unprintable(Exception):
@@ -388,26 +390,28 @@ class Unprintable(Exception):
     __repr__ = __str__
 
 
-class Circle(Exception):
+class CyclicError(Exception):
     pass
 
 
 def deep(levels: int) -> Exception:
     error: Exception = ValueError("inner")
     for _ in range(levels):
-        error = ExceptionGroup("outer", [error, KeyError("beside")])
+        error = ExceptionGroup("outer", [error, KeyError("sibling")])
     return error
 
 
-def circle() -> Exception:
-    first, second = Circle("first"), Circle("second")
-    first.__cause__, second.__cause__ = second, first
+def cyclic_error() -> Exception:
+    first = CyclicError("first")
+    second = CyclicError("second")
+    first.__cause__ = second
+    second.__cause__ = first
     return first
 
 
-def bottomless(levels: int) -> None:
+def recurse(levels: int) -> None:
     if levels:
-        bottomless(levels - 1)
+        recurse(levels - 1)
     raise ValueError("from far below")
 
 
@@ -417,7 +421,7 @@ RAISED: dict[str, Callable[[], BaseException]] = {
     "unprintable": Unprintable,
     "huge arguments": lambda: ValueError(*range(1_000_000)),
     "nested groups": lambda: deep(100),
-    "circle of causes": circle,
+    "cyclic causes": cyclic_error,
     "interrupt": KeyboardInterrupt,
     "exit": lambda: SystemExit(3),
     "generator exit": GeneratorExit,
@@ -437,23 +441,23 @@ left_behind: ContextVar[str] = ContextVar("left_behind", default="clean")
 
 
 @aj.job("bad:raises", queue="handlers", retry=ONCE)
-async def raises(what: str) -> None:
-    raise RAISED[what]()
+async def raises(case: str) -> None:
+    raise RAISED[case]()
 
 
 @aj.job("bad:raises-in-thread", queue="handlers", retry=ONCE)
-def raises_in_thread(what: str) -> None:
-    raise RAISED[what]()
+def raises_in_thread(case: str) -> None:
+    raise RAISED[case]()
 
 
 @aj.job("bad:deep", queue="handlers", retry=ONCE)
-async def falls_deep() -> None:
-    bottomless(900)
+async def fails_deep() -> None:
+    recurse(900)
 
 
 @aj.job("bad:returns", queue="handlers", retry=aj.Retry(attempts=3, backoff=aj.Fixed(0.01)))
-async def returns(what: str) -> Any:
-    return RETURNED[what]()
+async def returns(case: str) -> Any:
+    return RETURNED[case]()
 
 
 @aj.job("bad:leaves", queue="handlers", retry=ONCE)
@@ -466,22 +470,22 @@ async def leaves_behind() -> str:
 
 @pytest.fixture
 async def handlers(make_runtime: MakeRuntime) -> Any:
-    jobs = (raises, raises_in_thread, falls_deep, returns, leaves_behind, work)
+    jobs = (raises, raises_in_thread, fails_deep, returns, leaves_behind, work)
     async with make_runtime(*jobs, queues={"handlers": 2}) as runtime:
         yield runtime
 
 
-async def fails(runtime: aj.Runtime, handle: aj.RunHandle[Any]) -> aj.Run:
+async def assert_dead_lettered(runtime: aj.Runtime, handle: aj.RunHandle[Any]) -> aj.Run:
     run = await runtime.runs.wait(handle.id, timeout=60)
     assert run.state is aj.RunState.DEAD_LETTERED
     assert await (await work.dispatch(Work(n=7))).result(timeout=60) == 7
     return run
 
 
-@pytest.mark.parametrize("what", RAISED)
-async def test_whatever_is_raised_fails_the_attempt_and_nothing_else(handlers: aj.Runtime, what: str) -> None:
+@pytest.mark.parametrize("case", RAISED)
+async def test_any_exception_fails_only_the_attempt(handlers: aj.Runtime, case: str) -> None:
     for job in (raises, raises_in_thread):
-        run = await fails(handlers, await job.dispatch(what))
+        run = await assert_dead_lettered(handlers, await job.dispatch(case))
         [error] = run.errors
         assert len(error.message) < 10_000
         assert len(error.stack) < 40_000
@@ -489,19 +493,19 @@ async def test_whatever_is_raised_fails_the_attempt_and_nothing_else(handlers: a
         assert run.attempt == 1
 
 
-async def test_a_long_stack_is_cut(handlers: aj.Runtime) -> None:
-    run = await fails(handlers, await falls_deep.dispatch())
+async def test_long_stack_is_truncated(handlers: aj.Runtime) -> None:
+    run = await assert_dead_lettered(handlers, await fails_deep.dispatch())
     assert run.errors[0].message == "from far below"
     assert len(run.errors[0].stack) < 40_000
 
 
-@pytest.mark.parametrize("what", sorted(RETURNED))
-async def test_a_result_that_cannot_be_stored_does_not_fail_the_run(handlers: aj.Runtime, what: str) -> None:
-    run = await handlers.runs.wait((await returns.dispatch(what)).id, timeout=60)
+@pytest.mark.parametrize("case", sorted(RETURNED))
+async def test_a_result_that_cannot_be_stored_does_not_fail_the_run(handlers: aj.Runtime, case: str) -> None:
+    run = await handlers.runs.wait((await returns.dispatch(case)).id, timeout=60)
     assert (run.state, run.attempt, run.errors[0].name) == (aj.RunState.SUCCEEDED, 1, "ResultInvalid")
 
 
-async def test_what_a_handler_leaves_behind_is_its_own(handlers: aj.Runtime) -> None:
+async def test_handler_context_variables_do_not_leak(handlers: aj.Runtime) -> None:
     for _ in range(3):
         assert await (await leaves_behind.dispatch()).result(timeout=60) == "clean"
     assert left_behind.get() == "clean"
@@ -521,44 +525,44 @@ async def test_registration_is_closed_once_pools_run(make_runtime: MakeRuntime, 
 
     with pytest.raises(aj.DuplicateJob, match="bad:work"):
         make_runtime(work, impostor)
-    for nonsense in (5, "no.such.module", object(), lambda: None, aj.JobRef("x:y", Work, None)):
+    for invalid in (5, "no.such.module", object(), lambda: None, aj.JobRef("x:y", Work, None)):
         with pytest.raises(aj.InvalidOption):
-            make_runtime(nonsense)
+            make_runtime(invalid)
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "message"),
     [
-        ({"jobs": work}, "jobs= takes a list"),
-        ({"jobs": "bad.jobs"}, "jobs= takes a list"),
-        ({"queues": ["work"]}, "queues= takes a dict"),
-        ({"queues": []}, "queues= takes a dict"),
-        ({"middleware": ways_in}, "middleware= takes a list"),
-        ({"observers": print}, "observers= takes a list"),
+        ({"jobs": work}, "jobs to be a list"),
+        ({"jobs": "bad.jobs"}, "jobs to be a list"),
+        ({"queues": ["work"]}, "queues to be a dict"),
+        ({"queues": []}, "queues to be a dict"),
+        ({"middleware": entry_points}, "middleware to be a list"),
+        ({"observers": print}, "observers to be a list"),
         ({"policy": aj.Access}, "not a class"),
-        ({"policy": 5}, "method allows"),
+        ({"policy": 5}, "allows\\(access\\) method"),
     ],
 )
-def test_arguments_of_the_wrong_kind_are_named(options: dict[str, Any], words: str) -> None:
-    with pytest.raises(aj.InvalidOption, match=words):
+def test_argument_of_the_wrong_type_is_named_in_the_error(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(aj.InvalidOption, match=message):
         aj.Runtime(**options)
 
 
 @pytest.mark.parametrize("url", ["sqlite://", "sqlite:///", "sqlite:///:memory:"])
-async def test_a_store_in_memory_would_keep_nothing(url: str) -> None:
-    with pytest.raises(aj.InvalidOption, match="in memory no run would last"):
+async def test_rejects_in_memory_store(url: str) -> None:
+    with pytest.raises(aj.InvalidOption, match="in-memory SQLite database cannot persist runs"):
         async with aj.Runtime(store=url).client():
             pass
 
 
-async def test_the_worker_s_log_tells_of_failures(make_runtime: MakeRuntime, caplog: pytest.LogCaptureFixture) -> None:
+async def test_worker_logs_failed_attempts(make_runtime: MakeRuntime, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", logger="actorjobs")
     async with make_runtime(raises, queues={"handlers": 1}) as runtime:
         handle = await raises.dispatch("hostile text")
         await runtime.runs.wait(handle.id, timeout=60)
     [line] = [record.getMessage() for record in caplog.records if handle.id in record.getMessage()]
-    assert "(bad:raises): attempt 1 failed: ValueError" in line
-    assert line.endswith("the run is dead_lettered")
+    assert line.startswith(f"Run {handle.id} (bad:raises): attempt 1 failed ")
+    assert " failed (the run was dead-lettered): ValueError: " in line
     assert line.isprintable()
 
 
@@ -573,5 +577,7 @@ async def test_a_handler_that_cancels_its_run_causes_no_warning(
     async with make_runtime(cancels) as runtime:
         handle = await cancels.dispatch()
         await runtime.runs.wait(handle.id, timeout=60)
-    told = [(one.levelname, one.exc_text) for one in caplog.records if "was withdrawn" in one.getMessage()]
-    assert told == [("INFO", None)]
+    records = [
+        (record.levelname, record.exc_text) for record in caplog.records if "was withdrawn" in record.getMessage()
+    ]
+    assert records == [("INFO", None)]

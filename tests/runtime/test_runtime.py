@@ -1,4 +1,4 @@
-"""Opening, closing, dispatching and managing: the runtime as an application uses it."""
+"""Tests for opening and closing a runtime, dispatching, and managing runs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 import actorjobs as aj
 from actorjobs._admin import runs
 from actorjobs._model.run import is_run_id, new_id
-from actorjobs._store.search import pagination as pages
+from actorjobs._store.search import pagination
 from tests.conftest import MakeRuntime
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
@@ -52,40 +52,40 @@ async def test_a_dispatch_needs_an_open_runtime(make_runtime: MakeRuntime) -> No
         await echo.dispatch(Work())
 
 
-async def test_of_two_open_runtimes_the_one_that_knows_the_job_is_meant(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(echo, namespace="one") as one, make_runtime(wait_long, namespace="two") as two:
+async def test_dispatch_chooses_the_open_runtime_that_has_the_job(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(echo, namespace="one") as first, make_runtime(wait_long, namespace="two") as second:
         assert await (await echo.dispatch(Work(n=1))).result(timeout=60) == 1
-        assert (await one.runs.list())[0].namespace == "one"
+        assert (await first.runs.list())[0].namespace == "one"
         ref = aj.JobRef("test:unknown", Work, int)
         with pytest.raises(aj.AmbiguousRuntime, match="2 runtimes"):
             await ref.dispatch(Work())
-        with two.override():
+        with second.override():
             handle = await ref.dispatch(Work())
-        assert (await two.runs.get(handle.id)).job == "test:unknown"
+        assert (await second.runs.get(handle.id)).job == "test:unknown"
 
 
-async def test_it_opens_again_and_on_another_loop(make_runtime: MakeRuntime) -> None:
+async def test_runtime_can_reopen_on_another_event_loop(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(echo)
     async with runtime:
         assert await (await echo.dispatch(Work(n=1))).result(timeout=60) == 1
     async with runtime:
         assert await (await echo.dispatch(Work(n=2))).result(timeout=60) == 2
 
-    def elsewhere() -> int:
+    def run_on_other_loop() -> int:
         async def once() -> int:
             async with runtime:
                 return await (await echo.dispatch(Work(n=3))).result(timeout=60)
 
         return asyncio.run(once())
 
-    assert await asyncio.to_thread(elsewhere) == 3
+    assert await asyncio.to_thread(run_on_other_loop) == 3
     assert not runtime.is_open
 
 
-async def test_opening_twice_is_refused(make_runtime: MakeRuntime) -> None:
+async def test_rejects_opening_twice(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(echo)
     async with runtime:
-        with pytest.raises(aj.InvalidOption, match="open already"):
+        with pytest.raises(aj.InvalidOption, match="already open"):
             await runtime.open()
         assert await (await echo.dispatch(Work(n=4))).result(timeout=60) == 4
 
@@ -96,9 +96,9 @@ async def test_registration(make_runtime: MakeRuntime) -> None:
 
     with pytest.raises(aj.DuplicateJob, match="test:echo"):
         make_runtime(echo, impostor)
-    with pytest.raises(aj.InvalidOption, match="no module"):
+    with pytest.raises(aj.InvalidOption, match="the module does not exist"):
         make_runtime("no.such.module")
-    with pytest.raises(aj.InvalidOption, match="not a job"):
+    with pytest.raises(aj.InvalidOption, match="Expected a job, got"):
         make_runtime(lambda: None)
     runtime = make_runtime("tests.runtime.test_runtime")
     assert {"test:echo", "test:wait", "test:wait-old"} <= set(runtime.job_names)
@@ -114,7 +114,7 @@ async def test_an_alias_keeps_an_old_name_working(make_runtime: MakeRuntime) -> 
         assert await (await runtime.dispatch(old, Work())).result(timeout=60) == "waited"
 
 
-async def test_an_undeclared_queue_is_refused_with_the_nearest(make_runtime: MakeRuntime) -> None:
+async def test_unknown_queue_error_suggests_the_closest_name(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo, queues={"bulk": 2}) as runtime:
         with pytest.raises(aj.UnknownQueue, match="'bulk'"):
             await echo.dispatch_to("bulkk", Work())
@@ -124,7 +124,7 @@ async def test_an_undeclared_queue_is_refused_with_the_nearest(make_runtime: Mak
         assert {queue.name for queue in await runtime.queues.list()} >= {"bulk", "echo"}
 
 
-async def test_keys_give_one_run_also_when_raced(make_runtime: MakeRuntime) -> None:
+async def test_concurrent_dispatches_with_one_idempotency_key_create_one_run(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo) as runtime:
         handles = await asyncio.gather(*(echo.dispatch(Work(n=1), idempotency_key="k") for _ in range(50)))
         assert len({handle.id for handle in handles}) == 1
@@ -135,18 +135,19 @@ async def test_keys_give_one_run_also_when_raced(make_runtime: MakeRuntime) -> N
         other = await echo.dispatch(Work(n=2), idempotency_key="k", tenant="acme")
         assert other.id != handles[0].id
         envelope = echo.envelope(Work(n=3))
-        first, second = await runtime.dispatch(envelope), await runtime.dispatch(envelope)
+        first = await runtime.dispatch(envelope)
+        second = await runtime.dispatch(envelope)
         assert (first.id, first.existing, second.existing) == (second.id, False, True)
 
 
-async def test_dispatch_many_takes_all_or_none_and_names_the_bad_one(make_runtime: MakeRuntime) -> None:
+async def test_dispatch_many_is_atomic_and_identifies_the_invalid_envelope(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo).client() as runtime:
         await echo.dispatch(Work(n=1), idempotency_key="taken")
         good = [echo.envelope(Work(n=n)) for n in range(3)]
         bad = echo.envelope(Work(n=2), idempotency_key="taken")
-        with pytest.raises(aj.IdempotencyConflict, match="envelope 3"):
+        with pytest.raises(aj.IdempotencyConflict, match="Envelope 3"):
             await runtime.dispatch_many([*good, bad])
-        with pytest.raises(aj.UnknownQueue, match="envelope 1"):
+        with pytest.raises(aj.UnknownQueue, match="Envelope 1"):
             await runtime.dispatch_many([good[0], good[1].model_copy(update={"queue": "nowhere"})])
         assert sum((await runtime.runs.count_by_state()).values()) == 1
         assert len(await runtime.dispatch_many(good)) == 3
@@ -156,24 +157,24 @@ async def test_dispatch_many_takes_all_or_none_and_names_the_bad_one(make_runtim
 async def test_a_run_in_the_callers_transaction_exists_if_it_commits(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo) as runtime:
         async with AsyncSession(runtime.store.engine) as session:
-            gone = await echo.dispatch(Work(n=1), tx=session)
+            rolled_back = await echo.dispatch(Work(n=1), tx=session)
             await session.rollback()
-            kept = await echo.dispatch(Work(n=2), tx=session)
+            committed = await echo.dispatch(Work(n=2), tx=session)
             await session.commit()
-        assert await kept.result(timeout=60) == 2
+        assert await committed.result(timeout=60) == 2
         with pytest.raises(aj.RunNotFound):
-            await runtime.runs.get(gone.id)
+            await runtime.runs.get(rolled_back.id)
 
 
-async def test_a_transaction_on_another_database_is_refused(make_runtime: MakeRuntime, tmp_path: Path) -> None:
+async def test_rejects_transaction_on_another_database(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     url = f"sqlite+aiosqlite:///{tmp_path}/other.db"
     async with make_runtime(echo):
         other = create_async_engine(url)
         async with AsyncSession(other) as session:
-            with pytest.raises(aj.InvalidOption, match="another database"):  # without our tables
+            with pytest.raises(aj.InvalidOption, match="another database"):  # It has no actorjobs tables yet.
                 await echo.dispatch(Work(n=1), tx=session)
         async with aj.Runtime(store=f"sqlite:///{tmp_path}/other.db").client():
-            pass  # creates the tables
+            pass  # Opening the runtime creates the tables.
         async with AsyncSession(other) as session:
             with pytest.raises(aj.InvalidOption, match="another database"):
                 await echo.dispatch(Work(n=1), tx=session)
@@ -206,7 +207,7 @@ async def test_dispatch_sync_from_threads_only(make_runtime: MakeRuntime) -> Non
             echo.dispatch_sync(Work())
 
 
-def test_a_client_without_a_loop(make_runtime: MakeRuntime) -> None:
+def test_sync_client_works_without_an_event_loop(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(echo)
     with runtime.client_sync():
         handle = echo.dispatch_sync(Work(n=7))
@@ -215,18 +216,18 @@ def test_a_client_without_a_loop(make_runtime: MakeRuntime) -> None:
     assert not runtime.is_open
 
 
-async def test_perform_envelope_executes_here_and_now(make_runtime: MakeRuntime) -> None:
+async def test_perform_envelope_runs_inline(make_runtime: MakeRuntime) -> None:
     @aj.job("test:tenant")
-    async def whose(payload: Work) -> str | None:
+    async def get_tenant(payload: Work) -> str | None:
         await asyncio.sleep(payload.n)
         return aj.current_tenant()
 
-    runtime = make_runtime(whose)
-    assert await runtime.perform_envelope(whose.envelope(Work(), tenant="acme")) == "acme"
+    runtime = make_runtime(get_tenant)
+    assert await runtime.perform_envelope(get_tenant.envelope(Work(), tenant="acme")) == "acme"
     with pytest.raises(TimeoutError):
-        await runtime.perform_envelope(whose.envelope(Work(n=3600), timeout=0.05))
+        await runtime.perform_envelope(get_tenant.envelope(Work(n=3600), timeout=0.05))
     with pytest.raises(aj.PayloadInvalid):
-        await runtime.perform_envelope(whose.envelope(Work()).model_copy(update={"payload": {"n": "x"}}))
+        await runtime.perform_envelope(get_tenant.envelope(Work()).model_copy(update={"payload": {"n": "x"}}))
     with pytest.raises(aj.UnknownJob):
         await runtime.perform_envelope(echo.envelope(Work()))
 
@@ -242,31 +243,32 @@ async def test_delays_and_run_at_are_never_early(make_runtime: MakeRuntime) -> N
         assert await past.result(timeout=60) == 3
         await delayed.result(timeout=60)
         await timed.result(timeout=60)
-        first, second = await delayed.run(), await timed.run()
+        first = await delayed.run()
+        second = await timed.run()
     assert first.claimed_at is not None
     assert second.claimed_at is not None
     assert first.claimed_at - first.inserted_at >= timedelta(seconds=0.3)
     assert second.claimed_at >= at
 
 
-async def test_priorities_go_first(make_runtime: MakeRuntime) -> None:
+async def test_higher_priority_runs_start_first(make_runtime: MakeRuntime) -> None:
     order: list[int] = []
 
     @aj.job("test:order", queue="one")
-    async def note(payload: Work) -> None:
+    async def record(payload: Work) -> None:
         order.append(payload.n)
 
-    runtime = make_runtime(note, queues={"one": 1})
+    runtime = make_runtime(record, queues={"one": 1})
     async with runtime.client():
         for n, priority in ((1, 1), (9, 9), (4, 4), (99, 9)):
-            await note.dispatch(Work(n=n), priority=priority)
+            await record.dispatch(Work(n=n), priority=priority)
     async with runtime:
         while len(order) < 4:
             await asyncio.sleep(0.01)
     assert order == [9, 99, 4, 1]
 
 
-async def test_what_has_not_started_in_time_expires(make_runtime: MakeRuntime) -> None:
+async def test_run_expires_if_not_started_in_time(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo) as runtime:
         await runtime.queues.pause("echo")
         handle = await echo.dispatch(Work(), expires_in=0.2)
@@ -275,7 +277,7 @@ async def test_what_has_not_started_in_time_expires(make_runtime: MakeRuntime) -
         assert (await handle.run()).expired_at is not None
 
 
-async def test_pause_resume_and_scale_are_followed(make_runtime: MakeRuntime) -> None:
+async def test_worker_applies_pause_resume_and_scale(make_runtime: MakeRuntime) -> None:
     async with make_runtime(wait_long, queues={"waiting": 1}) as runtime:
         await runtime.queues.pause("waiting", reason="maintenance")
         handle = await wait_long.dispatch(Work())
@@ -295,15 +297,15 @@ async def test_pause_resume_and_scale_are_followed(make_runtime: MakeRuntime) ->
         await until(lambda: runtime.statistics()["waiting"].concurrency == 1)
 
 
-async def test_leaving_lets_work_end_and_hands_back_what_does_not(make_runtime: MakeRuntime) -> None:
+async def test_shutdown_finishes_short_runs_and_releases_the_rest(make_runtime: MakeRuntime) -> None:
     reasons: list[Any] = []
     started: list[str] = []
-    may_end = asyncio.Event()
+    may_finish = asyncio.Event()
 
-    @aj.job("test:gated")
-    async def gated(ctx: aj.JobContext) -> None:
+    @aj.job("test:blocking")
+    async def blocking(ctx: aj.JobContext) -> None:
         started.append(ctx.run_id)
-        await may_end.wait()
+        await may_finish.wait()
 
     @aj.job("test:endless")
     async def endless(ctx: aj.JobContext) -> None:
@@ -313,16 +315,16 @@ async def test_leaving_lets_work_end_and_hands_back_what_does_not(make_runtime: 
         finally:
             reasons.append(ctx.cancel_reason)
 
-    async with make_runtime(gated, grace=TIMEOUT_SECONDS):
-        short = await gated.dispatch()
+    async with make_runtime(blocking, grace=TIMEOUT_SECONDS):
+        short = await blocking.dispatch()
         await until(lambda: short.id in started)
-        asyncio.get_running_loop().call_later(0.2, may_end.set)
+        asyncio.get_running_loop().call_later(0.2, may_finish.set)
     runtime = make_runtime(endless, grace=0.3)
     async with runtime:
         long = await endless.dispatch()
         await until(lambda: long.id in started)
-        began = time.monotonic()
-    assert time.monotonic() - began > 0.29
+        closing_started = time.monotonic()
+    assert time.monotonic() - closing_started > 0.29
     assert reasons == [aj.CancelReason.SHUTDOWN]
     async with runtime.client():
         assert (await runtime.runs.get(short.id)).state is aj.RunState.SUCCEEDED
@@ -332,7 +334,7 @@ async def test_leaving_lets_work_end_and_hands_back_what_does_not(make_runtime: 
     assert attempt.outcome is aj.Outcome.INTERRUPTED
 
 
-async def test_the_app_context_is_entered_once_and_left_in_its_own_task(make_runtime: MakeRuntime) -> None:
+async def test_app_context_is_entered_once_and_exited_in_the_same_task(make_runtime: MakeRuntime) -> None:
     seen: list[Any] = []
 
     @asynccontextmanager
@@ -354,7 +356,7 @@ async def test_the_app_context_is_entered_once_and_left_in_its_own_task(make_run
     assert seen[0] is seen[1]
 
 
-async def test_a_context_that_fails_to_open_is_the_openers_error(make_runtime: MakeRuntime) -> None:
+async def test_app_context_error_propagates_from_open(make_runtime: MakeRuntime) -> None:
     @asynccontextmanager
     async def broken() -> Any:
         raise ConnectionRefusedError("no database")
@@ -366,22 +368,22 @@ async def test_a_context_that_fails_to_open_is_the_openers_error(make_runtime: M
     assert not runtime.is_open
 
 
-async def test_a_run_is_found_by_the_end_of_its_id(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_run_is_found_by_id_suffix(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     async with make_runtime(echo).client() as runtime:
-        ids = [f"01a00000-0000-7000-8000-{end}" for end in ("00000001abcd", "00000002abcd", "0000000000ff")]
-        await runtime.dispatch_many([echo.envelope(Work()).model_copy(update={"id": one}) for one in ids])
-        for ending in ("1abcd", "00000001ABCD", ids[0]):
-            assert await runtime.runs.find(ending) == ids[0]
-        with pytest.raises(aj.InvalidOption, match=f"{ids[1]}, {ids[0]}. Give more characters"):
+        ids = [f"01a00000-0000-7000-8000-{suffix}" for suffix in ("00000001abcd", "00000002abcd", "0000000000ff")]
+        await runtime.dispatch_many([echo.envelope(Work()).model_copy(update={"id": run_id}) for run_id in ids])
+        for suffix in ("1abcd", "00000001ABCD", ids[0]):
+            assert await runtime.runs.find(suffix) == ids[0]
+        with pytest.raises(aj.InvalidOption, match=f"{ids[1]}, {ids[0]}. Provide more characters"):
             await runtime.runs.find("abcd")
-        for nobody in ("beef", "0123456789ab", "0ff", "nonsense", "%abcd", ""):
+        for unknown in ("beef", "0123456789ab", "0ff", "nonsense", "%abcd", ""):
             with pytest.raises(aj.RunNotFound):
-                await runtime.runs.find(nobody)
-        monkeypatch.setattr(pages, "FIRST_WINDOW", 1)
-        monkeypatch.setattr(runs, "LONGEST_FIND_SECONDS", 0.0)
-        for ending in ("00ff", "0000000000ff", "2abcd"):
-            with pytest.raises(aj.InvalidOption, match="give the whole id"):
-                await runtime.runs.find(ending)
+                await runtime.runs.find(unknown)
+        monkeypatch.setattr(pagination, "FIRST_WINDOW", 1)
+        monkeypatch.setattr(runs, "MAX_FIND_SECONDS", 0.0)
+        for suffix in ("00ff", "0000000000ff", "2abcd"):
+            with pytest.raises(aj.InvalidOption, match="Provide the full ID"):
+                await runtime.runs.find(suffix)
         assert await runtime.runs.find("00000002abcd") == ids[1]
 
 
@@ -399,7 +401,7 @@ async def test_managing_runs(make_runtime: MakeRuntime) -> None:
             await runtime.runs.reschedule(handles[1].id, datetime.now(UTC))
         reopened = await runtime.runs.retry(handles[1].id, reason="after all")
         assert reopened.state is aj.RunState.QUEUED
-        with pytest.raises(aj.RunStateConflict, match=r"the run is queued; .* reschedule it"):
+        with pytest.raises(aj.RunStateConflict, match=r"but it is queued\. .* reschedule it"):
             await runtime.runs.retry(handles[1].id)
         again = await runtime.runs.replay(handles[2].id)
         assert (await again.run()).replay_of == handles[2].id
@@ -407,16 +409,16 @@ async def test_managing_runs(make_runtime: MakeRuntime) -> None:
         for missing in (handles[3].id, "nope", "' OR 1=1 --", "\x00", ""):
             with pytest.raises(aj.RunNotFound):
                 await runtime.runs.get(missing)
-        for wrong in (0, -1, 10**9, True):
+        for invalid in (0, -1, 10**9, True):
             with pytest.raises(aj.InvalidOption):
-                await runtime.runs.list(limit=wrong)
+                await runtime.runs.list(limit=invalid)
         with pytest.raises(aj.InvalidOption, match="state"):
             await runtime.runs.list(state="done")
-        with pytest.raises(aj.ResultTimeout, match="No living worker serves queue echo"):
+        with pytest.raises(aj.ResultTimeout, match="No active worker is consuming queue echo"):
             await handles[4].result(timeout=0.1)
 
 
-async def test_events_follow_a_run_to_its_end(make_runtime: MakeRuntime) -> None:
+async def test_events_stream_until_the_run_finishes(make_runtime: MakeRuntime) -> None:
     progress_seen = asyncio.Event()
 
     @aj.job("test:steps", retry=aj.Retry(attempts=2, backoff=aj.Fixed(0.05)))
@@ -451,7 +453,7 @@ async def test_results_are_awaited_across_processes(make_runtime: MakeRuntime) -
             assert await handle.result(timeout=60) == 8
 
 
-async def test_a_handle_outlives_an_opening(make_runtime: MakeRuntime) -> None:
+async def test_handle_works_after_the_runtime_reopens(make_runtime: MakeRuntime) -> None:
     runtime = make_runtime(echo)
     async with runtime:
         handle = await echo.dispatch(Work(n=1))
@@ -478,54 +480,55 @@ async def test_a_handle_outlives_an_opening(make_runtime: MakeRuntime) -> None:
         {"id": "not-an-id"},
     ],
 )
-async def test_an_envelope_made_by_hand_is_checked(make_runtime: MakeRuntime, changes: dict[str, Any]) -> None:
+async def test_manually_built_envelope_is_validated(make_runtime: MakeRuntime, changes: dict[str, Any]) -> None:
     async with make_runtime(echo).client() as runtime:
         envelope = echo.envelope(Work(n=1)).model_copy(update=changes)
-        for refused in (runtime.dispatch(envelope), runtime.dispatch_many([echo.envelope(Work()), envelope])):
+        for dispatch in (runtime.dispatch(envelope), runtime.dispatch_many([echo.envelope(Work()), envelope])):
             with pytest.raises((aj.InvalidOption, aj.PayloadInvalid)):
-                await refused
+                await dispatch
         assert sum((await runtime.runs.count_by_state()).values()) == 0
-        with pytest.raises(aj.InvalidOption, match="envelope 0"):
+        with pytest.raises(aj.InvalidOption, match="Envelope 0"):
             await runtime.dispatch_many([1])  # type: ignore[list-item]
-        with pytest.raises(aj.InvalidOption, match="takes a list"):
+        with pytest.raises(aj.InvalidOption, match="Expected a list of envelopes"):
             await runtime.dispatch_many(echo.envelope(Work()))  # type: ignore[arg-type]
 
 
-async def test_what_a_job_has_built_is_not_read_a_second_time_and_a_copy_is(make_runtime: MakeRuntime) -> None:
-    read: list[int] = []
+async def test_built_envelope_is_revalidated_only_if_copied_or_changed(make_runtime: MakeRuntime) -> None:
+    validated: list[int] = []
 
-    class AttemptStats(BaseModel):
+    class Counted(BaseModel):
         n: int
 
         @field_validator("n")
         @classmethod
         def count(cls, n: int) -> int:
-            read.append(n)
+            validated.append(n)
             return n
 
     @aj.job("test:counted")
-    async def counted(payload: AttemptStats) -> None: ...
+    async def counted(payload: Counted) -> None: ...
 
     async with make_runtime(counted).client() as runtime:
-        built = [counted.envelope(AttemptStats(n=1)), runtime.envelope("test:counted", {"n": 2})]
-        before = len(read)
-        assert before >= 4  # made, and read back as the worker will
+        built = [counted.envelope(Counted(n=1)), runtime.envelope("test:counted", {"n": 2})]
+        before = len(validated)
+        assert before >= 4  # Each payload is validated when built and again when decoded.
         await runtime.dispatch_many(built)
-        await runtime.dispatch(counted.envelope(AttemptStats(n=3)))
-        assert len(read) == before + 2
-        await runtime.dispatch_many([one.model_copy(update={"id": new_id()}) for one in built])
-        assert len(read) == before + 4
-        changed = counted.envelope(AttemptStats(n=4))
-        for wrong in ("no number", object(), {1: 2}):
-            changed.payload["n"] = wrong
-            for refused in (runtime.dispatch_many([changed]), runtime.dispatch(changed)):
+        await runtime.dispatch(counted.envelope(Counted(n=3)))
+        assert len(validated) == before + 2
+        await runtime.dispatch_many([envelope.model_copy(update={"id": new_id()}) for envelope in built])
+        assert len(validated) == before + 4
+        changed = counted.envelope(Counted(n=4))
+        for invalid in ("no number", object(), {1: 2}):
+            changed.payload["n"] = invalid
+            for dispatch in (runtime.dispatch_many([changed]), runtime.dispatch(changed)):
                 with pytest.raises(aj.PayloadInvalid):
-                    await refused
+                    await dispatch
 
 
-async def test_nothing_is_left_behind(make_runtime: MakeRuntime) -> None:
+async def test_closing_leaks_no_tasks_or_threads(make_runtime: MakeRuntime) -> None:
     await asyncio.sleep(0)
-    tasks, threads = len(asyncio.all_tasks()), {thread.name for thread in threading.enumerate()}
+    tasks = len(asyncio.all_tasks())
+    threads = {thread.name for thread in threading.enumerate()}
     for _ in range(3):
         async with make_runtime(echo, wait_long):
             await (await echo.dispatch(Work())).result(timeout=60)
@@ -535,16 +538,16 @@ async def test_nothing_is_left_behind(make_runtime: MakeRuntime) -> None:
 
 
 @pytest.mark.parametrize("performs", [True, False])
-async def test_closing_ends_although_somebody_goes_on_dispatching(make_runtime: MakeRuntime, performs: bool) -> None:
+async def test_close_finishes_despite_continuous_dispatching(make_runtime: MakeRuntime, performs: bool) -> None:
     runtime = make_runtime(echo)
 
-    async def dispatch_on_and_on() -> None:
+    async def dispatch_forever() -> None:
         while True:
             await runtime.dispatch(echo, Work())
 
     async with asyncio.timeout(60):
         async with runtime if performs else runtime.client():
-            dispatching = asyncio.create_task(dispatch_on_and_on())
+            dispatching = asyncio.create_task(dispatch_forever())
             await asyncio.sleep(0.1)
         with pytest.raises(aj.NoRuntime):
             await dispatching
@@ -561,29 +564,29 @@ async def test_waiting_ends_when_the_runtime_closes(make_runtime: MakeRuntime) -
         waiting = [asyncio.create_task(run.result()), asyncio.create_task(follow(run))]
         await followed.wait()
     async with asyncio.timeout(60):
-        ends = await asyncio.gather(*waiting, return_exceptions=True)
-    assert [type(end) for end in ends] == [aj.NoRuntime] * 2
+        errors = await asyncio.gather(*waiting, return_exceptions=True)
+    assert [type(error) for error in errors] == [aj.NoRuntime] * 2
 
 
-async def test_many_time_outs_at_once_are_told_in_few_words(make_runtime: MakeRuntime) -> None:
+async def test_only_some_concurrent_result_timeouts_include_a_diagnosis(make_runtime: MakeRuntime) -> None:
     async with make_runtime(echo).client():
         run = await echo.dispatch(Work())
-        ends = await asyncio.gather(*(run.result(timeout=0.05) for _ in range(50)), return_exceptions=True)
-    assert {type(end) for end in ends} == {aj.ResultTimeout}
-    assert any("No living worker serves queue echo" in str(end) for end in ends)
-    assert any("It is queued; `runs explain` says why." in str(end) for end in ends)
+        errors = await asyncio.gather(*(run.result(timeout=0.05) for _ in range(50)), return_exceptions=True)
+    assert {type(error) for error in errors} == {aj.ResultTimeout}
+    assert any("No active worker is consuming queue echo" in str(error) for error in errors)
+    assert any("It is queued. Use `runs explain` for details." in str(error) for error in errors)
 
 
-def _dispatch_into(answers: Any, store: str) -> None:
+def _dispatch_into(results: Any, store: str) -> None:
     try:
-        answers.put(echo.dispatch_sync(Work(n=1)).id)
+        results.put(echo.dispatch_sync(Work(n=1)).id)
     except aj.NoRuntime as error:
-        answers.put(str(error))
+        results.put(str(error))
     try:
         with aj.Runtime(store=store, jobs=[echo]).client_sync():
-            answers.put(echo.dispatch_sync(Work(n=1)).id)
+            results.put(echo.dispatch_sync(Work(n=1)).id)
     except aj.InvalidOption as error:
-        answers.put(str(error))
+        results.put(str(error))
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
@@ -591,23 +594,24 @@ async def test_a_forked_process_opens_its_own_runtime(make_runtime: MakeRuntime,
     forking = multiprocessing.get_context("fork")
 
     def dispatch_in_fork(store: str) -> tuple[str, str]:
-        answers = forking.Queue()
-        child = forking.Process(target=_dispatch_into, args=(answers, store))
+        results = forking.Queue()
+        child = forking.Process(target=_dispatch_into, args=(results, store))
         child.start()
-        first, second = answers.get(timeout=60), answers.get(timeout=60)
+        first = results.get(timeout=60)
+        second = results.get(timeout=60)
         child.join()
         return first, second
 
     async with make_runtime(echo) as runtime:
-        refused, run_id = await asyncio.to_thread(dispatch_in_fork, f"sqlite:///{tmp_path}/other.db")
-        assert "was forked after its runtime was opened" in refused
+        message, run_id = await asyncio.to_thread(dispatch_in_fork, f"sqlite:///{tmp_path}/other.db")
+        assert "was forked after its runtime was opened" in message
         assert is_run_id(run_id)
-        _, refused = await asyncio.to_thread(dispatch_in_fork, runtime.settings.store_url)
-        assert "SQLite cannot share it" in refused
+        _, message = await asyncio.to_thread(dispatch_in_fork, runtime.settings.store_url)
+        assert "open, which SQLite does not support" in message
         assert await (await echo.dispatch(Work(n=2))).result(timeout=60) == 2
 
 
-async def test_what_a_handler_dispatches_is_its_child(make_runtime: MakeRuntime) -> None:
+async def test_run_dispatched_by_a_handler_is_its_child(make_runtime: MakeRuntime) -> None:
     @aj.job("test:parent", queue="echo")
     async def parent() -> list[str]:
         return [(await echo.dispatch(Work())).id, (await aj.current_context().dispatch(echo, Work())).id]

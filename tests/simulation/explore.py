@@ -1,4 +1,4 @@
-"""Tries every order of events, breadth first: the first way found to break something is a shortest one."""
+"""Explore every order of events breadth first, so that a counterexample is minimal."""
 
 from __future__ import annotations
 
@@ -11,56 +11,56 @@ from tests.simulation.protocol import Run, State, World, steps
 
 STARTED_EARLY = "a run was started before it was due"
 STARTED_TWICE = "a running run was started"
-STARTED_AFTER_END = "a run was started after its end"
+STARTED_AFTER_END = "a run was started after it finished"
 TWO_OWNERS = "two workers with valid leases perform one run"
 OUTCOMES = "an attempt has no outcome, or more than one"
-CANCEL_IGNORED = "a run was canceled while it ran, and waits again"
-STUCK = "a run never ends, although the workers go on"
+CANCEL_IGNORED = "a run was requeued despite a cancel request"
+STUCK = "a run never finishes, although the workers keep running"
 
 
 @dataclass
-class Findings:
-    """How many states there are, and the first thing that goes wrong with the steps to it."""
+class Report:
+    """The number of states, and the first violation with the steps that lead to it."""
 
     states: int
-    broken: str | None = None
+    violation: str | None = None
     path: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return "\n    ".join([f"{self.states} states: {self.broken or 'all is well'}", *self.path])
+        return "\n    ".join([f"{self.states} states: {self.violation or 'no violations'}", *self.path])
 
 
-def explore(world: World) -> Findings:
-    """Everything that can happen in this world, or as much as it takes to break something."""
+def explore(world: World) -> Report:
+    """Explore all reachable states, stopping at the first violation."""
     start = world.start()
     came_from: dict[State, tuple[State, str] | None] = {start: None}
-    owed_by: dict[State, list[State]] = defaultdict(list)
+    predecessors: dict[State, list[State]] = defaultdict(list)
     todo = [start]
-    for before in todo:  # grows meanwhile
-        for name, after, is_owed in steps(before, world):
+    for before in todo:  # The list grows during iteration.
+        for name, after, is_required in steps(before, world):
             if after not in came_from:
                 came_from[after] = (before, name)
                 todo.append(after)
-            if is_owed:
-                owed_by[after].append(before)
-            if (broken := broken_by(before, after)) is not None:
-                return Findings(len(todo), broken, (*_path(came_from, before), name))
-    ending = _ending(todo, owed_by)
+            if is_required:
+                predecessors[after].append(before)
+            if (violation := find_violation(before, after)) is not None:
+                return Report(len(todo), violation, (*_path(came_from, before), name))
+    finishable = _find_finishable(todo, predecessors)
     for state in todo:
-        if state not in ending:
-            return Findings(len(todo), STUCK, (*_path(came_from, state), str(state)))
-    return Findings(len(todo))
+        if state not in finishable:
+            return Report(len(todo), STUCK, (*_path(came_from, state), str(state)))
+    return Report(len(todo))
 
 
-def _ending(states: list[State], owed_by: dict[State, list[State]]) -> set[State]:
-    """From where owed steps alone bring every run to its end."""
+def _find_finishable(states: list[State], predecessors: dict[State, list[State]]) -> set[State]:
+    """Return the states from which required steps alone can finish every run."""
     todo = [state for state in states if all(run is not None and run.state in TERMINAL for run in state.runs)]
-    found = set(todo)
-    for state in todo:  # grows meanwhile
-        new = [before for before in owed_by[state] if before not in found]
-        found.update(new)
+    finishable = set(todo)
+    for state in todo:  # The list grows during iteration.
+        new = [before for before in predecessors[state] if before not in finishable]
+        finishable.update(new)
         todo.extend(dict.fromkeys(new))
-    return found
+    return finishable
 
 
 def _path(came_from: dict[State, tuple[State, str] | None], state: State) -> tuple[str, ...]:
@@ -71,16 +71,16 @@ def _path(came_from: dict[State, tuple[State, str] | None], state: State) -> tup
     return tuple(reversed(names))
 
 
-def broken_by(before: State, after: State) -> str | None:
-    """What the step has broken; None when all is well."""
+def find_violation(before: State, after: State) -> str | None:
+    """Return the invariant that a step violates, or `None`."""
     held = [worker.run for worker in after.workers if worker.attempt and not worker.is_declared_dead]
     if len(held) > len(set(held)):
         return TWO_OWNERS
     changed = [(old, new) for old, new in zip(before.runs, after.runs, strict=True) if old and new and old != new]
-    return next((broken for old, new in changed if (broken := _of_run(old, new)) is not None), None)
+    return next((violation for old, new in changed if (violation := _find_run_violation(old, new)) is not None), None)
 
 
-def _of_run(old: Run, new: Run) -> str | None:
+def _find_run_violation(old: Run, new: Run) -> str | None:
     if new.attempt > old.attempt:
         if old.state in TERMINAL:
             return STARTED_AFTER_END

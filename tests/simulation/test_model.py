@@ -1,48 +1,48 @@
-"""The protocol holds whatever happens in whatever order, and each of its rules is there for a reason."""
+"""The protocol is correct in every order of events, and each of its rules is needed."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.simulation import explore as broken
+from tests.simulation import explore as violations
 from tests.simulation.explore import explore
 from tests.simulation.protocol import Flaw, World
 
 
 @pytest.mark.parametrize(
-    ("world", "at_least"),
+    ("world", "min_states"),
     [
-        (World(left=4), 10_000),
-        (World(left=4, loses_all_notifications=True), 4_000),
-        pytest.param(World(runs=2, left=2), 30_000, marks=pytest.mark.long),
+        (World(faults=4), 10_000),
+        (World(faults=4, loses_all_notifications=True), 4_000),
+        pytest.param(World(runs=2, faults=2), 30_000, marks=pytest.mark.long),
     ],
-    ids=["one run, four faults", "notifications are lost altogether", "two runs"],
+    ids=["one run, four faults", "all notifications lost", "two runs"],
 )
-def test_every_run_ends_and_none_runs_twice(world: World, at_least: int) -> None:
-    findings = explore(world)
-    print(findings)
-    assert findings.broken is None, str(findings)
-    # Fewer would mean that something no longer happens at all.
-    assert findings.states >= at_least
+def test_every_run_finishes_and_none_runs_twice(world: World, min_states: int) -> None:
+    report = explore(world)
+    print(report)
+    assert report.violation is None, str(report)
+    # Fewer states would mean that some kind of step no longer occurs.
+    assert report.states >= min_states
 
 
 def test_polls_are_needed_only_when_notifications_get_lost() -> None:
-    assert explore(World(runs=2, flaw=Flaw.NO_POLLS)).broken is None
+    assert explore(World(runs=2, flaw=Flaw.NO_POLLS)).violation is None
 
 
 @pytest.mark.parametrize(
-    ("flaw", "what"),
+    ("flaw", "expected"),
     [
-        (Flaw.NO_POLLS, broken.STUCK),
-        (Flaw.NO_RESCUE, broken.STUCK),
-        (Flaw.CLAIM_TAKES_RUNNING_RUNS, broken.TWO_OWNERS),
-        (Flaw.CLAIM_TAKES_ENDED_RUNS, broken.STARTED_AFTER_END),
-        (Flaw.CLAIM_IGNORES_DUE_TIME, broken.STARTED_EARLY),
-        (Flaw.SETTLE_IS_NOT_FENCED, broken.OUTCOMES),
-        (Flaw.SETTLE_IGNORES_CANCEL, broken.CANCEL_IGNORED),
+        (Flaw.NO_POLLS, violations.STUCK),
+        (Flaw.NO_RESCUE, violations.STUCK),
+        (Flaw.CLAIM_TAKES_RUNNING_RUNS, violations.TWO_OWNERS),
+        (Flaw.CLAIM_TAKES_FINISHED_RUNS, violations.STARTED_AFTER_END),
+        (Flaw.CLAIM_IGNORES_DUE_TIME, violations.STARTED_EARLY),
+        (Flaw.SETTLE_IS_NOT_FENCED, violations.OUTCOMES),
+        (Flaw.SETTLE_IGNORES_CANCEL, violations.CANCEL_IGNORED),
     ],
 )
-def test_a_flaw_is_found(flaw: Flaw, what: str) -> None:
-    findings = explore(World(left=2, flaw=flaw))
-    print(findings)
-    assert findings.broken == what, str(findings)
+def test_protocol_flaw_is_detected(flaw: Flaw, expected: str) -> None:
+    report = explore(World(faults=2, flaw=flaw))
+    print(report)
+    assert report.violation == expected, str(report)

@@ -1,6 +1,7 @@
-"""Random programs do the same work in actorjobs as in the reference: after each line, and in the end.
+"""Check that random programs do the same work in actorjobs as in the reference.
 
-`make model` plays any number of them. One that differs is printed in its shortest form.
+The work is compared after each line and at the end. `make model` runs more programs and
+prints a minimal failing program.
 """
 
 from __future__ import annotations
@@ -22,33 +23,33 @@ from actorjobs._model.claims import ClaimRequest, ClaimResult
 from actorjobs._model.lifecycle import TERMINAL, WAITING
 from actorjobs._store.records import UnblockResult
 from actorjobs._worker.lease import LockFile, new_owner_id, new_worker
-from tests.simulation.programs import Numbers, Writer, programs, readable
+from tests.simulation.programs import Numbers, Writer, format_program, programs
 from tests.simulation.reference import CALLBACK_SECONDS, PAUSE_SECONDS, Batch
 
 BATCH_SIZE = 50
 PROGRAMS = int(os.environ.get("ACTORJOBS_PROGRAMS", "300"))
 IS_SEARCH = "ACTORJOBS_PROGRAMS" in os.environ
-"""Then each run plays others."""
-AGAIN = aj.Retry(attempts=2, backoff=aj.Fixed(CALLBACK_SECONDS))
+"""Whether to generate different programs on every test run."""
+TWICE = aj.Retry(attempts=2, backoff=aj.Fixed(CALLBACK_SECONDS))
 ONCE = aj.Retry(attempts=1)
 
 IN_MEMORY = "sqlite://"
-"""It is the fastest, but is gone after a restart."""
+"""The fastest store, but its data does not survive a restart."""
 
 done: list[str] = []
 """The labels of the work that has succeeded."""
-is_mended = False
-playing: list[aj.Runtime] = []
+is_fixed = False
+runtimes: list[aj.Runtime] = []
 
 
-def mend() -> None:
-    """From now on, bad work succeeds."""
-    global is_mended
-    is_mended = True
+def fix() -> None:
+    """Make runs with `bad=True` succeed from now on."""
+    global is_fixed
+    is_fixed = True
 
 
 def _work(label: str, bad: bool) -> dict[str, str]:
-    if bad and not is_mended:
+    if bad and not is_fixed:
         raise ValueError(label)
     done.append(label)
     return {"key": label}
@@ -81,14 +82,14 @@ async def latest(label: str, bad: bool = False, key: str = "k") -> dict[str, str
 
 @aj.job("model:follow", retry=ONCE, unique=aj.Unique())
 async def follow(key: str, size: int) -> dict[str, str]:
-    """A unique step that takes its key from the step before."""
+    """Act as a unique chain link that takes its key from the previous link."""
     return _work(f"{key}+", bad=False)
 
 
-@aj.job("model:load", retry=AGAIN)
+@aj.job("model:load", retry=TWICE)
 async def load(ctx: aj.JobContext, label: str) -> None:
-    """Fills a batch, fails after that, and is tried again."""
-    async with playing[-1].batch("load", then=call.envelope(f"{label}.then")) as batch:
+    """Fill a batch, then fail on the first attempt."""
+    async with runtimes[-1].batch("load", then=call.envelope(f"{label}.then")) as batch:
         for part in (f"{label}1", f"{label}2"):
             await batch.dispatch(work.options(idempotency_key=part), part)
     if not ctx.failures:
@@ -96,47 +97,48 @@ async def load(ctx: aj.JobContext, label: str) -> None:
     done.append(label)
 
 
-def _called(ctx: aj.JobContext, label: str) -> None:
-    """`then` and `catch` take a while, since their first attempts fail."""
+def _run_callback(ctx: aj.JobContext, label: str) -> None:
+    """Fail the first attempt of `then` and `catch`, so that they take time."""
     if not ctx.failures and not label.endswith("finally"):
         raise ValueError("again")
     done.append(label)
 
 
-@aj.job("model:call", retry=AGAIN)
+@aj.job("model:call", retry=TWICE)
 async def call(ctx: aj.JobContext, label: str) -> None:
-    _called(ctx, label)
+    _run_callback(ctx, label)
 
 
-@aj.job("model:unique-call", retry=AGAIN, unique=aj.Unique(("key",)))
+@aj.job("model:unique-call", retry=TWICE, unique=aj.Unique(("key",)))
 async def unique_call(ctx: aj.JobContext, label: str, key: str = "k") -> None:
-    _called(ctx, label)
+    _run_callback(ctx, label)
 
 
 JOBS = (work, slow, fragile, once, latest, follow, load, call, unique_call)
 
 
 class Player:
-    """Plays programs one after the other in one runtime, each for a tenant of its own."""
+    """A runner that plays programs in one runtime, each with its own tenant."""
 
     def __init__(self, url: str) -> None:
         self.clock = aj.VirtualClock(datetime(2030, 1, 1, tzinfo=UTC))
         self.runtime = aj.Runtime(store=url, jobs=JOBS, clock=self.clock, grace=0)
         self._may_restart = url != IN_MEMORY
         self._count = 0
-        playing[:] = [self.runtime]
+        runtimes[:] = [self.runtime]
 
     def _lose(self) -> None:
-        """Let the looks for waiting runs fail during this line: then sweeps have to start them."""
+        """Make unblocking fail during this line, so that sweeps must start dependent runs."""
 
-        async def release(*_: object) -> UnblockResult:
+        async def unblock(*_: object) -> UnblockResult:
             raise aj.StoreUnavailable("lost")
 
-        vars(self.runtime.store.dependencies)["unblock"] = release
+        vars(self.runtime.store.dependencies)["unblock"] = unblock
 
     async def _kill(self) -> None:
-        """Let another worker claim runs during this line, and die."""
-        attempts, lock = self.runtime.store.attempts, LockFile(new_owner_id())
+        """Let another worker claim runs during this line and then die."""
+        attempts = self.runtime.store.attempts
+        lock = LockFile(new_owner_id())
         claim = attempts.claim_due
         await self.runtime.store.workers.register(new_worker(lock.path))
         lock.close()
@@ -151,17 +153,16 @@ class Player:
         if "claim_due" in vars(store.attempts):
             await self.clock.settle()
             del vars(store.attempts)["claim_due"]
-            await self.runtime.diagnose(repair=True)  # as other workers do without a virtual clock
+            await self.runtime.diagnose(repair=True)  # With a real clock, other workers would rescue the runs.
         while vars(store.dependencies).pop("unblock", None):
-            for _ in range(4):  # sweeps come first, and what they start may let others start
+            for _ in range(4):  # Runs that a sweep unblocks may unblock further runs.
                 await self.clock.settle()
         await self.clock.settle()
 
     async def play(self, program: Sequence[Numbers]) -> str | None:
-        """The program up to the line after which the work differs from the reference. None if it is the same to the
-        end."""
-        global is_mended
-        is_mended = False
+        """Play a program, and return it up to the first mismatch, or `None` if it matches."""
+        global is_fixed
+        is_fixed = False
         done.clear()
         self._count += 1
         tenants = f"tenant-{self._count}", f"acme-{self._count}"
@@ -170,8 +171,8 @@ class Player:
             difference = await self._difference(writer, {"acme": tenants[1]})
         for name in writer.reference.schedules:
             await self.runtime.schedules.delete(name)
-        await self.runtime.limits.resume("fragile")  # its failures do not count in the next program
-        if difference is not None:  # leave nothing that would disturb the next program
+        await self.runtime.limits.resume("fragile")  # Reset the breaker for the next program.
+        if difference is not None:  # Clean up for the next program.
             for tenant in tenants:
                 await self.runtime.store.batches.delete_for_tenant(tenant)
                 await self.runtime.runs.delete_many(tenant=tenant, state=[*WAITING, *TERMINAL])
@@ -179,37 +180,39 @@ class Player:
         return difference
 
     async def _difference(self, writer: Writer, names: dict[str, Any]) -> str | None:
-        filling = dict[str, AsyncExitStack]()
+        open_batches: dict[str, AsyncExitStack] = {}
 
         async def fill(batch: AbstractAsyncContextManager[aj.Batch]) -> aj.Batch:
             stack = AsyncExitStack()
             entered = await stack.enter_async_context(batch)
-            filling[entered.id] = stack
+            open_batches[entered.id] = stack
             return entered
 
         async def seal(batch: aj.Batch) -> None:
-            await filling.pop(batch.id).aclose()
+            await open_batches.pop(batch.id).aclose()
 
         names |= {**globals(), "r": self.runtime, "clock": self.clock, "fill": fill, "seal": seal}
         names |= {"lose": self._lose, "kill": self._kill}
-        lines = list[str]()
+        lines: list[str] = []
         for line in writer.lines():
             lines.append(line)
             try:
                 await _step(line, names)
             except aj.ActorJobsError as error:
-                return readable(lines, f"{type(error).__name__}: {error}")
+                return format_program(lines, f"{type(error).__name__}: {error}")
             await self._settle()
-            real, right = Counter(done), writer.reference.done
-            if real != right:
-                missing, too_much = sorted((right - real).elements()), sorted((real - right).elements())
-                return readable(lines, f"missing: {missing}, too much: {too_much}")
-        wrong = await _wrong_end(self.runtime, writer, names)
-        return None if wrong is None else readable(lines, wrong)
+            actual = Counter(done)
+            expected = writer.reference.done
+            if actual != expected:
+                missing = sorted((expected - actual).elements())
+                extra = sorted((actual - expected).elements())
+                return format_program(lines, f"missing: {missing}, extra: {extra}")
+        mismatch = await _check_final_state(self.runtime, writer, names)
+        return None if mismatch is None else format_program(lines, mismatch)
 
 
 async def _step(line: str, names: dict[str, Any]) -> None:
-    """Perform a line of a program, which awaits and sets names."""
+    """Execute a line of a program, which may await and assign variables."""
     new = [part.partition(" = ")[0] for part in line.split("\n") if " = await" in part]
     body = line.replace("\n", "\n    ")
     first = f"global {', '.join(new)}" if new else "pass"
@@ -218,76 +221,77 @@ async def _step(line: str, names: dict[str, Any]) -> None:
     await perform()
 
 
-ENDS: Mapping[str, set[str]] = {
+FINAL_STATES: Mapping[str, set[str]] = {
     "succeeded": {"succeeded"},
     "failed": {"dead_lettered"},
     "canceled": {"canceled", "expired"},
-    "waits": {"scheduled"},
+    "blocked": {"scheduled"},
 }
 
 
-async def _wrong_end(runtime: aj.Runtime, writer: Writer, names: Mapping[str, Any]) -> str | None:
-    """What has not ended as in the reference, or cannot go on and does not say why."""
+async def _check_final_state(runtime: aj.Runtime, writer: Writer, names: Mapping[str, Any]) -> str | None:
+    """Describe the first run or batch whose final state is unexpected, if any."""
     for name, run in writer.runs.items():
         try:
             state = (await runtime.runs.get(names[name].id)).state
         except aj.RunNotFound:
-            continue  # it was old enough
-        if run.heir is None and state not in ENDS[run.state]:
+            continue  # The run was purged.
+        if run.successor is None and state not in FINAL_STATES[run.state]:
             return f"{name} is {state}, not {run.state}"
     for run in (await runtime.runs.list(limit=1000, tenant=aj.current_tenant(), state=WAITING)).runs:
         if run.finished_at is None:
-            told = await runtime.runs.explain(run.id)
-            if told.status != "blocked":
-                return f"{run.job} {run.payload} still is {run.state}: {told.reasons}"
+            explanation = await runtime.runs.explain(run.id)
+            if explanation.status != "blocked":
+                return f"{run.job} {run.payload} is still {run.state}: {explanation.reasons}"
     for batch in writer.reference.batches:
-        if batch.label in names and batch.is_over:
-            info = next((one for one in await runtime.batches.list() if one.id == names[batch.label].id), None)
+        if batch.label in names and batch.is_finished:
+            info = next((item for item in await runtime.batches.list() if item.id == names[batch.label].id), None)
             if info is not None and (info.ended_at is None or (info.state == "succeeded") != batch.is_done):
                 return f"{batch.label} is {info.state}"
-            places = {one if isinstance(one, Batch) else one.last for one in batch.places}
-            counts = sum(one.is_done for one in places), len(places)
+            members = {member if isinstance(member, Batch) else member.last for member in batch.members}
+            counts = sum(member.is_done for member in members), len(members)
             if info is not None and ((info.done, info.total) != counts or info.done + info.failed > info.total):
-                return f"{batch.label} has done {info.done} and failed {info.failed} of {info.total}, not {counts}"
+                return f"{batch.label} has {info.done} done and {info.failed} failed of {info.total}, expected {counts}"
     return None
 
 
 def _settings(examples: int) -> settings:
-    # To shorten a program takes minutes.
+    # Shrinking takes minutes.
     phases = [Phase.generate, *([Phase.shrink] if IS_SEARCH else [])]
     checks = list(HealthCheck)
     return settings(max_examples=examples, phases=phases, database=None, deadline=None, suppress_health_check=checks)
 
 
-def test_a_few_programs_do_what_the_reference_does(sqlite_url: str) -> None:
+def test_small_sample_of_programs_matches_reference(sqlite_url: str) -> None:
     _play(sqlite_url, 0, 10)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("part", range(-(-PROGRAMS // BATCH_SIZE)))
-def test_programs_do_what_the_reference_does(part: int, sqlite_url: str) -> None:
+def test_programs_match_reference_on_sqlite(part: int, sqlite_url: str) -> None:
     _play(IN_MEMORY if part else sqlite_url, part, BATCH_SIZE)
 
 
 @pytest.mark.long
-def test_they_do_the_same_on_servers(any_url: str) -> None:
+def test_programs_match_reference_on_servers(any_url: str) -> None:
     _play(any_url, 0, 15)
 
 
 def _play(url: str, part: int, examples: int) -> None:
     with asyncio.Runner() as runner:
-        player, differing = Player(url), dict[str, str]()
+        player = Player(url)
+        differing: dict[str, str] = {}
         runner.run(player.runtime.open())
 
         @seed(os.urandom(4) if IS_SEARCH else part)
         @_settings(examples)
         @given(programs)
         def plays(program: list[Numbers]) -> None:
-            if str(program) not in differing:  # Hypothesis plays one that differs again
+            if str(program) not in differing:  # Hypothesis replays a failing program.
                 difference = runner.run(player.play(program))
                 if difference is None:
                     return
-                print(difference)  # as it was found, before Hypothesis shortens it
+                print(difference)  # Print the program before Hypothesis shrinks it.
                 differing[str(program)] = difference
             pytest.fail(f"actorjobs and the reference differ:\n\n{differing[str(program)]}", pytrace=False)
 

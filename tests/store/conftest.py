@@ -11,22 +11,25 @@ from tests.store.test_conformance import TestPostgres
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """What needs no time to pass runs on PostgreSQL's own clock: doing so under a virtual clock too is a repetition."""
+    """Mark virtual-clock PostgreSQL tests as repeats unless they advance the clock.
+
+    The same tests already run against PostgreSQL's real clock.
+    """
     for item in items:
-        is_timeless = "travel" not in getattr(item, "fixturenames", [])
-        if getattr(item, "cls", None) is TestPostgres and is_timeless and not item.get_closest_marker("core"):
+        ignores_time = "travel" not in getattr(item, "fixturenames", [])
+        if getattr(item, "cls", None) is TestPostgres and ignores_time and not item.get_closest_marker("core"):
             item.add_marker(pytest.mark.repeats)
 
 
 @pytest.fixture(autouse=True)
-def no_claim_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy machine each one would be, and then the next claims leave out what lies before their place."""
+def disable_slow_scan_detection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep claims on a busy machine from counting as slow and skipping rows before the scan cursor."""
     monkeypatch.setattr(scan_cursor, "SLOW_SECONDS", math.inf)
 
 
 @pytest.fixture
-def silent_port() -> Iterator[int]:
-    """A port on which nobody listens."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        yield taken.getsockname()[1]
+def closed_port() -> Iterator[int]:
+    """Yield a port that rejects connections."""
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield bound.getsockname()[1]

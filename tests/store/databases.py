@@ -1,4 +1,4 @@
-"""Making databases for tests, and getting into them past the store."""
+"""Create test databases and access them directly, bypassing the store."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.store.conformance import OpenStore, OpenTransaction
 
 
 class _CompiledStatements(LRUCache[Any, Any]):
-    """SQLAlchemy's keys have the engine's own dialect. These have its kind and the version of its server."""
+    """A statement cache keyed by dialect class and server version instead of dialect instance."""
 
     def get(self, key: Any, default: Any = None) -> Any:
         return super().get(self._shared(key), default)
@@ -35,12 +35,13 @@ class _CompiledStatements(LRUCache[Any, Any]):
         super().__setitem__(self._shared(key), value)
 
     def _shared(self, key: Any) -> Any:
-        return tuple((type(one), one.server_version_info) if isinstance(one, Dialect) else one for one in key)
+        return tuple((type(part), part.server_version_info) if isinstance(part, Dialect) else part for part in key)
 
 
 def share_compiled_statements(patch: pytest.MonkeyPatch) -> None:
-    """Most tests open new engines. To compile the same statements for each took a fifth of their time."""
-    compiled, init = _CompiledStatements(3000), Engine.__init__
+    """Share compiled statements between engines, which saves a fifth of the test time."""
+    compiled = _CompiledStatements(3000)
+    init = Engine.__init__
 
     def init_sharing(self: Engine, *args: Any, **kwargs: Any) -> None:
         init(self, *args, **kwargs)
@@ -50,7 +51,7 @@ def share_compiled_statements(patch: pytest.MonkeyPatch) -> None:
 
 
 def migrated_file(path: Path) -> Path:
-    """A SQLite file with the tables in it, all in one piece."""
+    """Create a migrated SQLite database in a single file, without a write-ahead log."""
     engine = create_engine(f"sqlite:///{path}")
     with engine.begin() as connection:
         upgrade(connection)
@@ -59,11 +60,11 @@ def migrated_file(path: Path) -> Path:
 
 
 async def create_database(server: str, *, is_migrated: bool = True) -> str:
-    """A new database on that server; its address."""
+    """Create a database on the server and return its URL."""
     name = f"actorjobs_test_{os.getpid()}_{os.urandom(3).hex()}"
-    await _maintain(server, f"CREATE DATABASE {name}")
+    await _execute_on_server(server, f"CREATE DATABASE {name}")
     if _is_postgres(server):
-        await _maintain(server, f"ALTER DATABASE {name} SET synchronous_commit = off")
+        await _execute_on_server(server, f"ALTER DATABASE {name} SET synchronous_commit = off")
     url = make_url(server).set(database=name)
     if is_migrated:
         engine = admin_engine(url.render_as_string(hide_password=False))
@@ -80,7 +81,7 @@ def _is_postgres(url: str) -> bool:
 async def emptied(url: str) -> None:
     """Delete every row."""
     statements = [f"DELETE FROM {table}" for table in metadata.tables]
-    if _is_postgres(url):  # all in one message, because most tests begin with this
+    if _is_postgres(url):  # Use one round trip, because most tests start with this.
         connection = await asyncpg.connect(url)
         await connection.execute("; ".join(statements))
         await connection.close()
@@ -94,10 +95,10 @@ async def emptied(url: str) -> None:
 
 async def drop_database(server: str, url: str) -> None:
     force = "WITH (FORCE)" if _is_postgres(server) else ""
-    await _maintain(server, f"DROP DATABASE {make_url(url).database} {force}")
+    await _execute_on_server(server, f"DROP DATABASE {make_url(url).database} {force}")
 
 
-async def _maintain(server: str, statement: str) -> None:
+async def _execute_on_server(server: str, statement: str) -> None:
     engine = admin_engine(server, isolation_level="AUTOCOMMIT")
     async with engine.connect() as connection:
         await connection.execute(text(statement))
@@ -105,14 +106,14 @@ async def _maintain(server: str, statement: str) -> None:
 
 
 def admin_engine(url: str, **options: Any) -> AsyncEngine:
-    """An engine of the test's own on a server's database."""
+    """Create an engine that is independent of any store."""
     driver = "postgresql+asyncpg" if _is_postgres(url) else "mysql+asyncmy"
     return create_async_engine(make_url(url).set(drivername=driver), **options)
 
 
 @asynccontextmanager
 async def opening(url: str) -> AsyncGenerator[OpenStore]:
-    """Opens stores on one database and closes them in the end."""
+    """Yield a function that opens stores on one database, and close them on exit."""
     async with AsyncExitStack() as stack:
 
         async def opened(namespace: str, clock: Clock) -> Store:
@@ -125,7 +126,7 @@ async def opening(url: str) -> AsyncGenerator[OpenStore]:
 
 
 class Stores:
-    """Makes stores on databases anywhere, and closes them in the end."""
+    """A factory for stores that are closed when the test ends."""
 
     def __init__(self, stack: AsyncExitStack) -> None:
         self._stack = stack
@@ -154,12 +155,12 @@ async def write_limit(store: Store, run_id: str, reason: str | None) -> None:
 
 
 async def write_schedule(store: Store, name: str, **columns: Any) -> None:
-    mine = schedules.c.namespace == store._context.namespace  # pyright: ignore[reportPrivateUsage]
+    in_namespace = schedules.c.namespace == store._context.namespace  # pyright: ignore[reportPrivateUsage]
     async with engine_of(store).begin() as connection:
-        await connection.execute(update(schedules).where(mine, schedules.c.name == name).values(**columns))
+        await connection.execute(update(schedules).where(in_namespace, schedules.c.name == name).values(**columns))
 
 
-# --- transactions of an application ----------------------------------------------------------------------------------
+# --- Application transactions ----------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -188,7 +189,10 @@ Begin = Callable[[], AbstractAsyncContextManager[OpenTransaction]]
 
 
 def transactions_on(store: Store) -> Mapping[str, Begin]:
-    """What `tx=` takes on this store. There is no driver without asyncio for PostgreSQL here."""
+    """Return a factory for each kind of transaction that `tx=` accepts on this store.
+
+    No synchronous PostgreSQL driver is installed.
+    """
     engine = engine_of(store)
     driver = {"sqlite": "sqlite", "mysql": "mysql+pymysql"}.get(engine.url.get_backend_name())
 
@@ -223,16 +227,16 @@ def transactions_on(store: Store) -> Mapping[str, Begin]:
 
 
 SECRET = "s3cr3t-w0rd"
-"""A password that no message may show."""
+"""A password that must not appear in any message."""
 
 
 async def is_unavailable(stores: Stores, url: str) -> str:
-    """What the error says when a store at this address, with the password `SECRET`, cannot be opened."""
+    """Assert that opening the store fails without revealing `SECRET`, and return the message."""
     store = await stores.made(url)
-    with pytest.raises(StoreUnavailable) as refusal:
+    with pytest.raises(StoreUnavailable) as raised:
         await store.open()
-    assert SECRET not in str(refusal.value)
+    assert SECRET not in str(raised.value)
     assert SECRET not in repr(store)
     assert SECRET not in store.url
-    assert "\n" not in str(refusal.value)
-    return str(refusal.value)
+    assert "\n" not in str(raised.value)
+    return str(raised.value)

@@ -1,4 +1,4 @@
-"""What a store has to say about each run, worked out the simple way: one thing at a time, in memory, from the law."""
+"""A simple, sequential in-memory model of the state that a store must report."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from actorjobs._model.lifecycle import POISON_CANDIDATE_THRESHOLD, REOPENABLE, T
 from actorjobs._model.run import Envelope, Outcome, Run, RunState, Transition
 from actorjobs._store.records import RunSummary
 
-Slot = tuple[str, object]
-"""The place that a unique run takes: while what, and with which payload."""
+UniqueKey = tuple[str, object]
+"""A unique key, as a pair of the `while_` option and the payload."""
 
 
 @dataclass
 class Entry:
-    """A run as it should be."""
+    """The expected state of a run."""
 
     envelope: Envelope
     state: RunState
@@ -30,12 +30,12 @@ class Entry:
     lost_attempts: int = 0
     owner: str | None = None
     is_cancel_requested: bool = False
-    slot: Slot | None = None
-    """The place that it takes. A run that was unique while it waited has `("started", payload)` afterwards."""
+    unique_key: UniqueKey | None = None
+    """The key that the run holds. A "queued" key becomes a "started" key when the run starts."""
     is_superseded: bool = False
     """A newer run was dispatched after this one had started."""
     has_lost_key: bool = False
-    """It has failed, and a newer run was dispatched with its idempotency key."""
+    """The run failed, and a newer run took its idempotency key."""
     successes: int = 0
 
     @property
@@ -43,7 +43,7 @@ class Entry:
         return self.envelope.id
 
     @property
-    def waits(self) -> bool:
+    def is_waiting(self) -> bool:
         return self.state in WAITING
 
     @property
@@ -55,11 +55,11 @@ class Entry:
         return (-self.envelope.priority, self.available_at)
 
     def is_due(self, now: datetime) -> bool:
-        return self.waits and self.available_at <= now and (self.expires_at is None or self.expires_at > now)
+        return self.is_waiting and self.available_at <= now and (self.expires_at is None or self.expires_at > now)
 
-    def agrees_with(self, run: Run, mark: RunSummary) -> None:
-        """What the store says of the run is what is written here."""
-        ours = (
+    def assert_matches(self, run: Run, summary: RunSummary) -> None:
+        """Assert that the stored run matches this entry."""
+        expected = (
             self.state,
             self.attempt,
             self.seq,
@@ -69,16 +69,16 @@ class Entry:
             self.is_cancel_requested,
         )
         is_cancel_requested = run.cancel_requested_at is not None
-        theirs = (
+        actual = (
             run.state,
             run.attempt,
-            mark.seq,
+            summary.seq,
             run.failures,
             run.lost_attempts,
             run.max_attempts,
             is_cancel_requested,
         )
-        assert theirs == ours, f"{run.id}: the store says {theirs}, not {ours}"
+        assert actual == expected, f"{run.id}: expected {expected}, got {actual}"
         assert run.available_at == self.available_at
         assert run.expires_at == self.expires_at
         assert (run.finished_at is not None) == (self.state in TERMINAL)
@@ -90,24 +90,28 @@ class Entry:
 
 @dataclass
 class Ledger:
-    """All runs of a namespace, and who lives."""
+    """The expected state of the runs and workers in a namespace."""
 
     runs: dict[str, Entry] = field(default_factory=dict[str, Entry])
     alive: set[str] = field(default_factory=set[str])
-    silent: dict[str, datetime] = field(default_factory=dict[str, datetime])
-    """Workers that died without a word, with their last beat."""
+    crashed: dict[str, datetime] = field(default_factory=dict[str, datetime])
+    """The last heartbeat of each crashed worker that has not been declared dead yet."""
     paused: set[str] = field(default_factory=set[str])
-    ended: dict[tuple[Fence, Outcome], RunState] = field(default_factory=dict[tuple[Fence, Outcome], RunState])
+    settled: dict[tuple[Fence, Outcome], RunState] = field(default_factory=dict[tuple[Fence, Outcome], RunState])
 
-    # accepting
+    # Dispatching
 
     def find_duplicate(self, envelope: Envelope) -> Entry | None:
-        slot = slot_of(envelope)
-        return next((entry for entry in self.runs.values() if slot is not None and entry.slot == slot), None)
+        unique_key = get_unique_key(envelope)
+        return next(
+            (entry for entry in self.runs.values() if unique_key is not None and entry.unique_key == unique_key), None
+        )
 
     def find_current_holder(self, key: str | None) -> Entry | None:
-        """The run with this key. One that has failed gives it to the next dispatch."""
-        holders = (one for one in self.runs.values() if one.envelope.idempotency_key == key and not one.has_lost_key)
+        """Return the run that holds the idempotency key. A failed run releases its key."""
+        holders = (
+            entry for entry in self.runs.values() if entry.envelope.idempotency_key == key and not entry.has_lost_key
+        )
         holder = None if key is None else next(holders, None)
         if holder is not None and holder.state in REOPENABLE:
             holder.has_lost_key = True
@@ -117,104 +121,118 @@ class Ledger:
     def accept(self, envelope: Envelope, now: datetime) -> Entry:
         due, expires_at = _times(envelope, now)
         state = RunState.SCHEDULED if due > now else RunState.QUEUED
-        entry = Entry(envelope, state, due, expires_at, envelope.max_attempts, slot=slot_of(envelope))
-        if entry.slot is not None and entry.slot[0] == "queued":
+        entry = Entry(envelope, state, due, expires_at, envelope.max_attempts, unique_key=get_unique_key(envelope))
+        if entry.unique_key is not None and entry.unique_key[0] == "queued":
             for older in self.runs.values():
-                if older.slot == ("started", entry.slot[1]):
-                    older.slot, older.is_superseded = None, True
+                if older.unique_key == ("started", entry.unique_key[1]):
+                    older.unique_key = None
+                    older.is_superseded = True
         self.runs[entry.id] = entry
         return entry
 
-    def replace(self, twin: Entry, envelope: Envelope, now: datetime) -> None:
-        twin.state = advance(twin.state, Transition.REPLACE)
-        twin.available_at, twin.expires_at = _times(envelope, now)
-        twin.max_attempts, twin.failures, twin.lost_attempts = envelope.max_attempts, 0, 0
-        twin.seq += 1
-        twin.envelope = envelope.model_copy(update={"id": twin.id})
+    def replace(self, duplicate: Entry, envelope: Envelope, now: datetime) -> None:
+        duplicate.state = advance(duplicate.state, Transition.REPLACE)
+        duplicate.available_at, duplicate.expires_at = _times(envelope, now)
+        duplicate.max_attempts = envelope.max_attempts
+        duplicate.failures = 0
+        duplicate.lost_attempts = 0
+        duplicate.seq += 1
+        duplicate.envelope = envelope.model_copy(update={"id": duplicate.id})
 
-    # delivering
+    # Claiming and settling
 
-    def offered(self, queue: str, now: datetime, *, poison_candidates: bool) -> list[Entry]:
-        """What may start now, the most urgent first."""
+    def claimable(self, queue: str, now: datetime, *, poison_candidates: bool) -> list[Entry]:
+        """Return the runs that can start now, in claim order."""
         if queue in self.paused:
             return []
-        mine = (entry for entry in self.runs.values() if entry.envelope.queue == queue)
-        due = (entry for entry in mine if entry.is_due(now) and entry.is_poison_candidate == poison_candidates)
+        in_queue = (entry for entry in self.runs.values() if entry.envelope.queue == queue)
+        due = (entry for entry in in_queue if entry.is_due(now) and entry.is_poison_candidate == poison_candidates)
         return sorted(due, key=lambda entry: entry.urgency)
 
     def next_due(self, queue: str, now: datetime) -> datetime | None:
-        mine = (entry for entry in self.runs.values() if entry.envelope.queue == queue and entry.waits)
-        return min((entry.available_at for entry in mine if entry.available_at > now), default=None)
+        in_queue = (entry for entry in self.runs.values() if entry.envelope.queue == queue and entry.is_waiting)
+        return min((entry.available_at for entry in in_queue if entry.available_at > now), default=None)
 
     def claim(self, entry: Entry, owner: str) -> None:
         entry.state = advance(entry.state, Transition.CLAIM)
-        entry.attempt, entry.owner = entry.attempt + 1, owner
-        if entry.slot is not None and entry.slot[0] == "queued":
-            entry.slot = ("started", entry.slot[1])
+        entry.attempt += 1
+        entry.owner = owner
+        if entry.unique_key is not None and entry.unique_key[0] == "queued":
+            entry.unique_key = ("started", entry.unique_key[1])
 
     def settle(self, settlement: Settlement, now: datetime) -> RunState | None:
-        """What the store has to answer."""
+        """Apply the settlement and return the state that the store must report."""
         fence = settlement.fence
-        entry, end = self.runs[fence.run_id], (fence, settlement.outcome)
+        entry = self.runs[fence.run_id]
+        end = (fence, settlement.outcome)
         if entry.state is not RunState.RUNNING or (entry.attempt, entry.owner) != (fence.attempt, fence.owner):
-            return self.ended.get(end)
+            return self.settled.get(end)
         self._end(entry, settlement.decision, now)
         if settlement.ends_expiry:
             entry.expires_at = None
-        self.ended[end] = entry.state
+        self.settled[end] = entry.state
         return entry.state
 
     def _end(self, entry: Entry, decision: Decision, now: datetime) -> None:
         is_success = decision.transition is Transition.SUCCEED
         is_canceled = (entry.is_cancel_requested or entry.is_superseded) and not is_success
         entry.state = advance(entry.state, Transition.CANCEL if is_canceled else decision.transition)
-        entry.failures, entry.lost_attempts = decision.failures, decision.lost_attempts
+        entry.failures = decision.failures
+        entry.lost_attempts = decision.lost_attempts
         entry.successes += is_success
         if entry.state in TERMINAL:
-            entry.slot = _after_the_end(entry.slot)
+            entry.unique_key = _key_after_finish(entry.unique_key)
         else:
-            entry.slot = slot_of(entry.envelope)
-            entry.available_at, entry.seq = now + timedelta(seconds=decision.delay), entry.seq + 1
+            entry.unique_key = get_unique_key(entry.envelope)
+            entry.available_at = now + timedelta(seconds=decision.delay)
+            entry.seq += 1
 
     def lost(self) -> set[str]:
-        """What runs under the name of somebody dead."""
+        """Return the IDs of running runs whose worker is dead or unregistered."""
         running = (entry for entry in self.runs.values() if entry.state is RunState.RUNNING)
-        return {entry.id for entry in running if entry.owner not in self.alive | set(self.silent)}
+        return {entry.id for entry in running if entry.owner not in self.alive | set(self.crashed)}
 
-    # operators, and time
+    # Operator actions and expiry
 
     def cancel(self, entry: Entry) -> None:
-        if entry.waits:
-            entry.state, entry.slot = advance(entry.state, Transition.CANCEL), _after_the_end(entry.slot)
+        if entry.is_waiting:
+            entry.state = advance(entry.state, Transition.CANCEL)
+            entry.unique_key = _key_after_finish(entry.unique_key)
         elif entry.state is RunState.RUNNING:
             entry.is_cancel_requested = True
 
     def reopen(self, entry: Entry, now: datetime) -> None:
-        entry.state, entry.slot = advance(entry.state, Transition.REOPEN), slot_of(entry.envelope)
-        entry.available_at, entry.expires_at, entry.seq = now, None, entry.seq + 1
+        entry.state = advance(entry.state, Transition.REOPEN)
+        entry.unique_key = get_unique_key(entry.envelope)
+        entry.available_at = now
+        entry.expires_at = None
+        entry.seq += 1
         entry.max_attempts = max(entry.max_attempts, entry.failures + 1)
-        entry.lost_attempts, entry.is_cancel_requested = 0, False
+        entry.lost_attempts = 0
+        entry.is_cancel_requested = False
 
     def reschedule(self, entry: Entry, due: datetime) -> None:
         entry.state = advance(entry.state, Transition.RESCHEDULE)
-        entry.available_at, entry.seq = due, entry.seq + 1
+        entry.available_at = due
+        entry.seq += 1
 
     def expire(self, now: datetime) -> set[str]:
-        expired = [e for e in self.runs.values() if e.waits and e.expires_at is not None and e.expires_at <= now]
+        expired = [e for e in self.runs.values() if e.is_waiting and e.expires_at is not None and e.expires_at <= now]
         for entry in expired:
-            entry.state, entry.slot = advance(entry.state, Transition.EXPIRE), _after_the_end(entry.slot)
+            entry.state = advance(entry.state, Transition.EXPIRE)
+            entry.unique_key = _key_after_finish(entry.unique_key)
         return {entry.id for entry in expired}
 
     def unfinished(self) -> Iterable[Entry]:
         return (entry for entry in self.runs.values() if entry.state not in TERMINAL)
 
 
-def slot_of(envelope: Envelope) -> Slot | None:
+def get_unique_key(envelope: Envelope) -> UniqueKey | None:
     return None if envelope.unique is None else (envelope.unique["while_"], envelope.payload)
 
 
-def _after_the_end(slot: Slot | None) -> Slot | None:
-    return None if slot is None or slot[0] == "active" else ("started", slot[1])
+def _key_after_finish(unique_key: UniqueKey | None) -> UniqueKey | None:
+    return None if unique_key is None or unique_key[0] == "active" else ("started", unique_key[1])
 
 
 def _times(envelope: Envelope, now: datetime) -> tuple[datetime, datetime | None]:

@@ -1,6 +1,7 @@
-"""Whatever workers and operators do to a store, in any order: it does as the ledger says.
+"""A state machine that checks a store against the reference model.
 
-Two processes, each with a store and a notifier of its own, on one database and under one virtual clock.
+It applies worker and operator actions in random order. Two simulated processes, each
+with its own store and notifier, share a database and a virtual clock.
 """
 
 from __future__ import annotations
@@ -38,20 +39,20 @@ T = TypeVar("T")
 QUEUES = ("fast", "slow")
 DEAD_AFTER_SECONDS = 15.0
 JUST_AFTER_SECONDS = 0.002
-"""A consumer looks a millisecond after a run is due: it would look in vain just before."""
+"""A fetcher polls 1 ms after a run is due, so that it never polls too early."""
 
-ENDS = [outcome for outcome in Outcome if outcome not in (Outcome.RUNNING, Outcome.LOST)]
-LED_TO = {(before, after) for (before, _), after in TABLE.items()}
+OUTCOMES = [outcome for outcome in Outcome if outcome not in (Outcome.RUNNING, Outcome.LOST)]
+TRANSITIONS = {(before, after) for (before, _), after in TABLE.items()}
 
 _numbers = itertools.count(1)
 
-any_of_them = st.integers(0, 11)
-some_seconds = st.sampled_from([0.0, 0.5, 3.0, 20.0])
-outcomes = st.sampled_from(ENDS)
+indexes = st.integers(0, 11)
+delays = st.sampled_from([0.0, 0.5, 3.0, 20.0])
+outcomes = st.sampled_from(OUTCOMES)
 
 
 class Slots(Load):
-    """So many free slots until something came."""
+    """A load with `limit` free slots until the first claim arrives."""
 
     def __init__(self, limit: int) -> None:
         super().__init__(limit)
@@ -64,13 +65,13 @@ class Slots(Load):
 
 
 class Process:
-    """A worker process: its lease, its notifier, and what it has in hand."""
+    """A simulated worker process with a lease, a notifier and claims."""
 
     def __init__(self, store: Store, clock: VirtualClock) -> None:
         self.store = store
         self._clock = clock
         self.owner = ""
-        self.in_hand: list[Claim] = []
+        self.claims: list[Claim] = []
         self.candidate: str | None = None
         self._restart()
 
@@ -78,10 +79,11 @@ class Process:
         self.notifier = Notifier(store=self.store, clock=self._clock, random=Random(0))
         self._candidates = PoisonCandidates(claim_due=self._claim_due, wake=self.notifier.wake)
         self._claiming = 0
-        self.in_hand, self.candidate = [], None
+        self.claims = []
+        self.candidate = None
 
-    async def _claim_due(self, asked: tuple[ClaimRequest, str]) -> ClaimResult:
-        request, owner = asked
+    async def _claim_due(self, item: tuple[ClaimRequest, str]) -> ClaimResult:
+        request, owner = item
         self._claiming += 1
         try:
             [batch] = await self.store.attempts.claim_due([request], owner)
@@ -94,17 +96,17 @@ class Process:
         await self.store.workers.register(worker(self.owner))
 
     def crash(self) -> None:
-        """All that was in its memory is gone."""
+        """Discard all in-memory state."""
         self._restart()
 
     @asynccontextmanager
     async def fetching(self, queue: str, limit: int) -> AsyncGenerator[Callable[[], Coroutine[Any, Any, list[Claim]]]]:
-        """A fetcher that has looked and, if there was nothing, waits; `arrived()` is what it has got by then."""
+        """Start a fetcher, wait until it is idle, and yield a function that returns its claims."""
         slots = Slots(limit)
-        core = replace(core_on(self.store, self._clock), notifier=self.notifier)
+        services = replace(core_on(self.store, self._clock), notifier=self.notifier)
         fetcher = Fetcher(
-            core,
-            strategy=LimitAwareStrategy(core, queue=queue, jobs={JOB: 1}),
+            services,
+            strategy=LimitAwareStrategy(services, queue=queue, jobs={JOB: 1}),
             queue=queue,
             jobs={JOB: 1},
             load=slots,
@@ -116,10 +118,10 @@ class Process:
         fetcher.start()
 
         async def arrived() -> list[Claim]:
-            calm = 0
-            while calm < 5:
+            idle_ticks = 0
+            while idle_ticks < 5:
                 await asyncio.sleep(0.001 if self._claiming else 0)
-                calm = 0 if self._claiming else calm + 1
+                idle_ticks = 0 if self._claiming else idle_ticks + 1
             return slots.claims
 
         try:
@@ -127,17 +129,17 @@ class Process:
             yield arrived
         finally:
             await fetcher.stop()
-            self.in_hand += slots.claims
+            self.claims += slots.claims
 
     def done(self, claim: Claim) -> None:
         self._candidates.ended(claim)
-        self.in_hand.remove(claim)
+        self.claims.remove(claim)
         if claim.run_id == self.candidate:
             self.candidate = None
 
 
 class DeliveryMachine(RuleBasedStateMachine):
-    """One example of such work. Everything that fails, fails inside `_do`."""
+    """One random sequence of actions. Async work goes through `_do`, which records failures."""
 
     def __init__(self, url: str, ended_in: Counter[RunState]) -> None:
         super().__init__()
@@ -196,26 +198,28 @@ class DeliveryMachine(RuleBasedStateMachine):
     def _has_runs(self) -> bool:
         return bool(self._ledger.runs)
 
-    def _has_work_in_hand(self) -> bool:
-        return any(process.in_hand for process in self._processes)
+    def _has_claims(self) -> bool:
+        return any(process.claims for process in self._processes)
 
     async def _join(self, process: Process) -> None:
         await process.join()
         self._ledger.alive.add(process.owner)
 
-    # dispatching
+    # Dispatching
 
-    def _envelope(self, queue: str, priority: int, max_attempts: int, **more: Any) -> Envelope:
+    def _envelope(self, queue: str, priority: int, max_attempts: int, **overrides: Any) -> Envelope:
         number = next(_numbers)
-        said: dict[str, Any] = {"job": JOB, "queue": queue, "priority": priority, "max_attempts": max_attempts}
-        return Envelope(**{"id": f"00000000-0000-7000-8000-{number:012x}", "payload": {"n": number}} | said | more)
+        fields: dict[str, Any] = {"job": JOB, "queue": queue, "priority": priority, "max_attempts": max_attempts}
+        return Envelope(
+            **{"id": f"00000000-0000-7000-8000-{number:012x}", "payload": {"n": number}} | fields | overrides
+        )
 
     @rule(
-        which=any_of_them,
+        which=indexes,
         queue=st.sampled_from(QUEUES),
         priority=st.sampled_from([0, 4, 9]),
         max_attempts=st.integers(1, 3),
-        delay=some_seconds,
+        delay=delays,
         expires_in=st.sampled_from([None, None, None, 2.0, 60.0]),
         is_awaited=st.booleans(),
     )
@@ -229,7 +233,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         expires_in: float | None,
         is_awaited: bool,
     ) -> None:
-        """A run; perhaps its process waits for one, and is told."""
+        """Dispatch a run, optionally while a fetcher is waiting for a notification."""
         expires_in = None if expires_in is None else delay + expires_in
         envelope = self._envelope(queue, priority, max_attempts, delay=delay or None, expires_in=expires_in)
         process = self._process(which)
@@ -249,12 +253,12 @@ class DeliveryMachine(RuleBasedStateMachine):
             self._check_claims(process, envelope.queue, 1, await arrived())
 
     async def _accept(self, process: Process, envelope: Envelope) -> None:
-        [answer] = await process.store.dispatches.insert([envelope])
-        assert not isinstance(answer, Exception), repr(answer)
-        assert (answer.run_id, answer.existing) == (envelope.id, False)
+        [result] = await process.store.dispatches.insert([envelope])
+        assert not isinstance(result, Exception), repr(result)
+        assert (result.run_id, result.existing) == (envelope.id, False)
         self._ledger.accept(envelope, self._clock.now())
 
-    @rule(which=any_of_them, queue=st.sampled_from(QUEUES), key=st.sampled_from("ab"), n=st.integers(1, 2))
+    @rule(which=indexes, queue=st.sampled_from(QUEUES), key=st.sampled_from("ab"), n=st.integers(1, 2))
     def dispatch_keyed(self, which: int, queue: str, key: str, n: int) -> None:
         envelope = self._envelope(queue, 4, 2, idempotency_key=key, payload={"n": n})
         self._do(self._dispatch_keyed(self._process(which), envelope))
@@ -264,17 +268,17 @@ class DeliveryMachine(RuleBasedStateMachine):
         if holder is None:
             await self._accept(process, envelope)
             return
-        [answer] = await process.store.dispatches.insert([envelope])
+        [result] = await process.store.dispatches.insert([envelope])
         if holder.envelope.payload == envelope.payload:
-            assert not isinstance(answer, Exception), repr(answer)
-            assert (answer.run_id, answer.existing) == (holder.id, True)
+            assert not isinstance(result, Exception), repr(result)
+            assert (result.run_id, result.existing) == (holder.id, True)
         else:
-            assert isinstance(answer, IdempotencyConflict)
+            assert isinstance(result, IdempotencyConflict)
 
     @rule(
-        which=any_of_them,
+        which=indexes,
         n=st.integers(1, 2),
-        delay=some_seconds,
+        delay=delays,
         while_=st.sampled_from(["active", "queued"]),
         on_conflict=st.sampled_from(["return", "raise", "replace"]),
     )
@@ -284,26 +288,26 @@ class DeliveryMachine(RuleBasedStateMachine):
         self._do(self._dispatch_unique(self._process(which), envelope, on_conflict))
 
     async def _dispatch_unique(self, process: Process, envelope: Envelope, on_conflict: str) -> None:
-        twin = self._ledger.find_duplicate(envelope)
-        if twin is None:
+        duplicate = self._ledger.find_duplicate(envelope)
+        if duplicate is None:
             await self._accept(process, envelope)
             return
-        [answer] = await process.store.dispatches.insert([envelope])
+        [result] = await process.store.dispatches.insert([envelope])
         if on_conflict == "raise":
-            assert isinstance(answer, DuplicateRun)
-            assert answer.run_id == twin.id
+            assert isinstance(result, DuplicateRun)
+            assert result.run_id == duplicate.id
             return
-        is_replaced = on_conflict == "replace" and twin.waits
-        assert not isinstance(answer, Exception), repr(answer)
-        assert (answer.run_id, answer.existing, answer.replaced) == (twin.id, True, is_replaced)
+        is_replaced = on_conflict == "replace" and duplicate.is_waiting
+        assert not isinstance(result, Exception), repr(result)
+        assert (result.run_id, result.existing, result.replaced) == (duplicate.id, True, is_replaced)
         if is_replaced:
-            self._ledger.replace(twin, envelope, self._clock.now())
+            self._ledger.replace(duplicate, envelope, self._clock.now())
 
-    # receiving and settling
+    # Claiming and settling
 
-    @rule(which=any_of_them, queue=st.sampled_from(QUEUES), limit=st.sampled_from([1, 2, 10]), waits=st.booleans())
+    @rule(which=indexes, queue=st.sampled_from(QUEUES), limit=st.sampled_from([1, 2, 10]), waits=st.booleans())
     def receive(self, which: int, queue: str, limit: int, waits: bool) -> None:
-        """Everything that is due, and nothing else; or, when nothing is, what is due next, and not before."""
+        """Claim exactly the due runs, or wait for the next run and check that it is not early."""
         self._do(self._receive(self._process(which), queue, limit, waits))
 
     async def _receive(self, process: Process, queue: str, limit: int, waits: bool) -> None:
@@ -318,47 +322,55 @@ class DeliveryMachine(RuleBasedStateMachine):
             self._check_claims(process, queue, limit, await arrived())
 
     def _is_quiet_until(self, queue: str, due: datetime) -> bool:
-        """Nothing else changes from now until a moment after that: a consumer could see it as it is before or after."""
-        now, after = self._clock.now(), due + timedelta(seconds=0.01)
-        mine = [entry for entry in self._ledger.runs.values() if entry.envelope.queue == queue and entry.waits]
-        times = [at for entry in mine for at in (entry.available_at, entry.expires_at) if at is not None]
+        """Return whether no other run becomes due or expires until just after `due`.
+
+        Such a change would race with the fetcher.
+        """
+        now = self._clock.now()
+        after = due + timedelta(seconds=0.01)
+        waiting = [entry for entry in self._ledger.runs.values() if entry.envelope.queue == queue and entry.is_waiting]
+        times = [at for entry in waiting for at in (entry.available_at, entry.expires_at) if at is not None]
         return not any(now < at <= after and at != due for at in times)
 
     async def _until(self, due: datetime) -> None:
         await self._clock.advance((due - self._clock.now()).total_seconds() + JUST_AFTER_SECONDS)
 
     def _expected(self, process: Process, queue: str, limit: int) -> list[Entry]:
-        """What a process would get now; a poison candidate only if there is nothing else, and it has none in hand."""
+        """Return the runs that the process would claim now.
+
+        It claims a poison candidate only if no other run is due and it holds no
+        candidate.
+        """
         now = self._clock.now()
-        ordinary = self._ledger.offered(queue, now, poison_candidates=False)[:limit]
+        ordinary = self._ledger.claimable(queue, now, poison_candidates=False)[:limit]
         if ordinary or process.candidate is not None:
             return ordinary
-        return self._ledger.offered(queue, now, poison_candidates=True)[:1]
+        return self._ledger.claimable(queue, now, poison_candidates=True)[:1]
 
     def _check_claims(self, process: Process, queue: str, limit: int, claims: Sequence[Claim]) -> None:
         expected = self._expected(process, queue, limit)
         claimed = [self._ledger.runs[claim.run_id] for claim in claims]
-        # Between two that are equally urgent nothing decides.
+        # The order of runs with equal urgency is unspecified.
         assert [entry.urgency for entry in claimed] == [entry.urgency for entry in expected]
         for entry, claim in zip(claimed, claims, strict=True):
-            assert entry.is_due(self._clock.now()), "never before its time, never from a state that does not wait"
+            assert entry.is_due(self._clock.now()), "Claimed a run that is not waiting or not due."
             assert (claim.seq, claim.attempt, claim.owner) == (entry.seq, entry.attempt + 1, process.owner)
             assert (claim.failures, claim.lost_attempts) == (entry.failures, entry.lost_attempts)
             if entry.is_poison_candidate:
                 process.candidate = entry.id
             self._ledger.claim(entry, process.owner)
 
-    @precondition(_has_work_in_hand)
+    @precondition(_has_claims)
     @rule(
-        which=any_of_them,
-        outcome=st.sampled_from([*ENDS, Outcome.SUCCEEDED, Outcome.FAILED]),
-        delay=some_seconds,
+        which=indexes,
+        outcome=st.sampled_from([*OUTCOMES, Outcome.SUCCEEDED, Outcome.FAILED]),
+        delay=delays,
         permanent=st.booleans(),
     )
     def settle(self, which: int, outcome: Outcome, delay: float, permanent: bool) -> None:
-        """An attempt ends; its process may have lost the run long ago."""
-        process = next(p for p in (self._process(which), self._process(which + 1)) if p.in_hand)
-        self._do(self._settle(process, process.in_hand[which % len(process.in_hand)], outcome, delay, permanent))
+        """Settle an attempt, whose claim may be stale."""
+        process = next(p for p in (self._process(which), self._process(which + 1)) if p.claims)
+        self._do(self._settle(process, process.claims[which % len(process.claims)], outcome, delay, permanent))
 
     async def _settle(
         self, process: Process, claim: Claim, outcome: Outcome, delay: float = 0.0, permanent: bool = False
@@ -369,25 +381,25 @@ class DeliveryMachine(RuleBasedStateMachine):
         self._settled.append(settlement)
         process.done(claim)
 
-    @rule(which=any_of_them, queue=st.sampled_from(QUEUES), outcome=outcomes, delay=some_seconds)
+    @rule(which=indexes, queue=st.sampled_from(QUEUES), outcome=outcomes, delay=delays)
     def perform(self, which: int, queue: str, outcome: Outcome, delay: float) -> None:
-        """One after the other, all that is due, with the same outcome; an operator may be in time to cancel one."""
+        """Claim due runs and settle them with `outcome`, sometimes after a cancel request."""
         self._do(self._perform(self._process(which), queue, outcome, delay, is_canceled=which % 3 == 0))
 
     async def _perform(
         self, process: Process, queue: str, outcome: Outcome, delay: float, *, is_canceled: bool
     ) -> None:
         await self._receive(process, queue, 3, waits=True)
-        for claim in list(process.in_hand):
+        for claim in list(process.claims):
             if is_canceled:
                 await self._store.runs.cancel(claim.run_id, "stop", None)
                 self._ledger.cancel(self._ledger.runs[claim.run_id])
             await self._settle(process, claim, outcome, delay)
 
     @precondition(lambda self: bool(self._settled))
-    @rule(which=any_of_them, is_same=st.booleans())
+    @rule(which=indexes, is_same=st.booleans())
     def settle_again(self, which: int, is_same: bool) -> None:
-        """The answer to the first one was lost; or somebody thinks better of it, and is too late."""
+        """Repeat a settlement as if its response was lost, or send a conflicting settlement."""
         settlement = self._settled[-1 - which % len(self._settled)]
         if not is_same:
             canceled = decide(AttemptCounters(), AttemptResult(outcome=Outcome.CANCELED))
@@ -399,11 +411,11 @@ class DeliveryMachine(RuleBasedStateMachine):
 
         self._do(again())
 
-    # dying and being rescued
+    # Worker failures and rescue
 
-    @rule(which=any_of_them, how=st.sampled_from(["crashes", "is taken for dead", "leaves"]))
-    def die(self, which: int, how: Literal["crashes", "is taken for dead", "leaves"]) -> None:
-        """A worker that crashes is silent and forgets; one that lost its lease works on and does not know."""
+    @rule(which=indexes, how=st.sampled_from(["crashes", "is declared dead", "unregisters"]))
+    def die(self, which: int, how: Literal["crashes", "is declared dead", "unregisters"]) -> None:
+        """End a worker's lease. Unless it crashed, the process keeps its stale claims."""
         self._do(self._die(self._process(which), how))
 
     async def _die(self, process: Process, how: str) -> None:
@@ -412,33 +424,33 @@ class DeliveryMachine(RuleBasedStateMachine):
         match how:
             case "crashes":
                 assert await process.store.workers.heartbeat(owner) is not None
-                self._ledger.silent[owner] = self._clock.now()
+                self._ledger.crashed[owner] = self._clock.now()
                 process.crash()
-            case "leaves":
+            case "unregisters":
                 await process.store.workers.unregister(owner)
             case _:
                 assert await self._declare_dead(self._store, {owner}) == [owner]
                 assert await process.store.workers.heartbeat(owner) is None
         await self._join(process)
 
-    @rule(which=any_of_them, queue=st.sampled_from(QUEUES), outcome=outcomes, delay=some_seconds)
-    def work_on_unaware(self, which: int, queue: str, outcome: Outcome, delay: float) -> None:
-        """A worker settles what was taken from it, and perhaps given to another one."""
-        self._do(self._work_on_unaware(self._process(which), self._process(which + 1), queue, outcome, delay))
+    @rule(which=indexes, queue=st.sampled_from(QUEUES), outcome=outcomes, delay=delays)
+    def settle_as_zombie(self, which: int, queue: str, outcome: Outcome, delay: float) -> None:
+        """Settle runs that were rescued and possibly claimed by another worker."""
+        self._do(self._settle_as_zombie(self._process(which), self._process(which + 1), queue, outcome, delay))
 
-    async def _work_on_unaware(
+    async def _settle_as_zombie(
         self, process: Process, other: Process, queue: str, outcome: Outcome, delay: float
     ) -> None:
         await self._receive(process, queue, 2, waits=True)
-        await self._die(process, "is taken for dead")
+        await self._die(process, "is declared dead")
         await self._sweep(other.store)
         await self._receive(other, queue, 2, waits=False)
-        for claim in list(process.in_hand):
+        for claim in list(process.claims):
             await self._settle(process, claim, outcome, delay)
 
-    @rule(which=any_of_them, queue=st.sampled_from(QUEUES), times=st.integers(1, 6))
+    @rule(which=indexes, queue=st.sampled_from(QUEUES), times=st.integers(1, 6))
     def kill_workers(self, which: int, queue: str, times: int) -> None:
-        """What a queue holds brings down its workers, so many in a row."""
+        """Crash several workers in a row while they run jobs from `queue`."""
         self._do(self._kill_workers(self._process(which), queue, times))
 
     async def _kill_workers(self, process: Process, queue: str, times: int) -> None:
@@ -448,38 +460,38 @@ class DeliveryMachine(RuleBasedStateMachine):
             await self._clock.advance(DEAD_AFTER_SECONDS + 1)
             await self._sweep(process.store)
 
-    @rule(which=any_of_them)
+    @rule(which=indexes)
     def sweep(self, which: int) -> None:
-        """Declare dead who is silent, rescue what the dead were running, end what has waited too long."""
+        """Declare crashed workers dead, rescue their runs, and expire overdue runs."""
         self._do(self._sweep(self._process(which).store))
 
     async def _sweep(self, store: Store) -> None:
         now = self._clock.now()
         for owner in self._ledger.alive:
             assert await store.workers.heartbeat(owner) is not None
-        silent = self._ledger.silent
-        dead = sorted(o for o, at in silent.items() if (now - at).total_seconds() > DEAD_AFTER_SECONDS)
+        crashed = self._ledger.crashed
+        dead = sorted(o for o, at in crashed.items() if (now - at).total_seconds() > DEAD_AFTER_SECONDS)
         assert await self._declare_dead(store, set(dead)) == dead
         for owner in dead:
-            del silent[owner]
+            del crashed[owner]
         await self._rescue(store)
         assert set(await expire(store, 100)) == self._ledger.expire(now)
 
     async def _declare_dead(self, store: Store, owners: set[str]) -> Sequence[str]:
-        return await store.workers.declare_dead([one for one in await store.workers.list() if one.id in owners])
+        return await store.workers.declare_dead([info for info in await store.workers.list() if info.id in owners])
 
     async def _rescue(self, store: Store) -> None:
         lost = await store.attempts.lost(100)
-        assert {one.fence.run_id for one in lost} == self._ledger.lost()
+        assert {claim.fence.run_id for claim in lost} == self._ledger.lost()
         settlements = rescue_settlements(lost, {})
         for settlement, state in zip(settlements, await store.attempts.settle(settlements), strict=True):
             assert state is not None
             assert state == self._ledger.settle(settlement, self._clock.now())
 
-    # operators, and time
+    # Operator actions and time
 
     @precondition(_has_runs)
-    @rule(which=any_of_them)
+    @rule(which=indexes)
     def cancel(self, which: int) -> None:
         entry = self._entry(which)
         self._ledger.cancel(entry)
@@ -487,16 +499,16 @@ class DeliveryMachine(RuleBasedStateMachine):
         assert run.state is entry.state
 
     @precondition(_has_runs)
-    @rule(which=any_of_them)
+    @rule(which=indexes)
     def reopen(self, which: int) -> None:
         self._do(self._reopen(self._entry(which)))
 
     async def _reopen(self, entry: Entry) -> None:
-        twin = self._ledger.find_duplicate(entry.envelope)
+        duplicate = self._ledger.find_duplicate(entry.envelope)
         if entry.state not in REOPENABLE:
             with pytest.raises(RunStateConflict):
                 await self._store.runs.reopen(entry.id, None, "ann")
-        elif twin is not None or entry.is_superseded or entry.has_lost_key:
+        elif duplicate is not None or entry.is_superseded or entry.has_lost_key:
             with pytest.raises(DuplicateRun):
                 await self._store.runs.reopen(entry.id, None, "ann")
         else:
@@ -504,14 +516,14 @@ class DeliveryMachine(RuleBasedStateMachine):
             self._ledger.reopen(entry, self._clock.now())
 
     @precondition(_has_runs)
-    @rule(which=any_of_them, seconds=st.sampled_from([-5.0, 1.0, 30.0]))
+    @rule(which=indexes, seconds=st.sampled_from([-5.0, 1.0, 30.0]))
     def reschedule(self, which: int, seconds: float) -> None:
         self._do(self._reschedule(self._entry(which), seconds))
 
     async def _reschedule(self, entry: Entry, seconds: float) -> None:
         now = self._clock.now()
         due = now + timedelta(seconds=seconds)
-        if entry.waits:
+        if entry.is_waiting:
             await self._store.runs.reschedule(entry.id, due, "ann")
             self._ledger.reschedule(entry, max(due, now))
         else:
@@ -528,45 +540,47 @@ class DeliveryMachine(RuleBasedStateMachine):
     def wait(self, seconds: float) -> None:
         self._do(self._clock.advance(seconds))
 
-    # what always holds
+    # Invariants
 
     @invariant()
-    def the_store_says_what_the_ledger_says(self) -> None:
+    def store_matches_ledger(self) -> None:
         if self._processes:
             self._do(self._compare())
 
     async def _compare(self) -> None:
         page = await self._store.runs.list(EVERYTHING, limit=1000, cursor=None)
         assert {run.id for run in page} == set(self._ledger.runs)
-        marks = {mark.run_id: mark for mark in await self._store.runs.summaries(list(self._ledger.runs), 1)}
+        summaries = {
+            summary.run_id: summary for summary in await self._store.runs.summaries(list(self._ledger.runs), 1)
+        }
         for run in page:
-            self._ledger.runs[run.id].agrees_with(run, marks[run.id])
+            self._ledger.runs[run.id].assert_matches(run, summaries[run.id])
 
-    # the end
+    # Final checks
 
     async def _finish(self) -> None:
-        """Whatever has happened, once everybody does what they owe every run comes to its end."""
+        """Check that every run finishes once the workers operate normally."""
         for queue in QUEUES:
             await self._store.queues.set(queue, is_paused=False)
         self._ledger.paused.clear()
         for process in self._processes:
             await self._die(process, "crashes")
-        # A loss may be followed by a backoff, and only one poison candidate is given out at a time.
+        # A lost attempt may cause a backoff, and poison candidates are claimed one at a time.
         for _ in range(3 + 2 * len(self._ledger.runs)):
             await self._clock.advance(120)
             await self._sweep(self._store)
             for process, queue in zip(self._processes, QUEUES, strict=True):
                 await self._receive(process, queue, 100, waits=False)
-                for claim in list(process.in_hand):
+                for claim in list(process.claims):
                     await self._settle(process, claim, Outcome.SUCCEEDED)
         await self._compare()
         assert not list(self._ledger.unfinished())
         for entry in self._ledger.runs.values():
-            await self._check_story(entry)
+            await self._check_history(entry)
             self._ended_in[entry.state] += 1
 
-    async def _check_story(self, entry: Entry) -> None:
-        """The history is a path through the table, and each attempt has one outcome."""
+    async def _check_history(self, entry: Entry) -> None:
+        """Check that the history follows the transition table and matches the attempts."""
         attempts = await self._store.runs.attempts(entry.id)
         assert [attempt.number for attempt in attempts] == list(range(1, entry.attempt + 1))
         succeeded = [attempt for attempt in attempts if attempt.outcome is Outcome.SUCCEEDED]
@@ -574,4 +588,4 @@ class DeliveryMachine(RuleBasedStateMachine):
         states = [step.state for step in await self._store.runs.history(entry.id)]
         assert states[-1] is entry.state
         for before, after in itertools.pairwise(states):
-            assert before is after or (before, after) in LED_TO, states
+            assert before is after or (before, after) in TRANSITIONS, states

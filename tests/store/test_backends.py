@@ -1,4 +1,4 @@
-"""Facts about a database stay in that database's directory."""
+"""Database-specific code stays in its backend's directory."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ ALLOWED = {
 }
 
 
-def find_database_facts(source: str) -> Iterator[object]:
+def find_database_references(source: str) -> Iterator[object]:
     """Yield the database names, driver names and error codes that the code uses."""
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Constant):
@@ -59,17 +59,17 @@ def find_database_facts(source: str) -> Iterator[object]:
         "from sqlalchemy.dialects import mysql",
     ],
 )
-def test_the_scan_detects_a_database_fact(source: str) -> None:
-    assert list(find_database_facts(source))
+def test_scan_detects_database_specific_code(source: str) -> None:
+    assert list(find_database_references(source))
 
 
 def test_only_a_backend_names_its_database() -> None:
-    facts = {
-        path.relative_to(PACKAGE).as_posix(): set(find_database_facts(path.read_text(encoding="utf-8")))
+    references = {
+        path.relative_to(PACKAGE).as_posix(): set(find_database_references(path.read_text(encoding="utf-8")))
         for path in PACKAGE.rglob("*.py")
         if path.parent not in DIRECTORIES
     }
-    assert {module: names for module, names in facts.items() if names} == ALLOWED
+    assert {module: names for module, names in references.items() if names} == ALLOWED
 
 
 def test_loading_the_backends_imports_no_driver_or_dialect() -> None:
@@ -93,7 +93,7 @@ def test_the_schema_uses_the_types_of_its_backend(scheme: str, expected: list[st
 
 
 def test_an_invalid_url_lists_every_backend() -> None:
-    with pytest.raises(InvalidOption, match=r"use sqlite:///, postgresql:// or mysql://$"):
+    with pytest.raises(InvalidOption, match=r"scheme 'oracle'\. Expected sqlite:///, postgresql:// or mysql://\.$"):
         parse_url("oracle://host/database")
-    with pytest.raises(InvalidOption, match=r"write sqlite:///file\.db, postgresql://\S+ or mysql://\S+$"):
+    with pytest.raises(InvalidOption, match=r"URL such as sqlite:///file\.db, postgresql://\S+ or mysql://\S+\.$"):
         parse_url("not a URL")

@@ -1,4 +1,4 @@
-"""The conformance suite over every store there is."""
+"""The conformance suite on every supported database."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from actorjobs._support.clock import Clock, SystemClock
 from tests.store.conformance import OpenStore, StoreSuite
 from tests.store.conformance.claim import Delivering
 from tests.store.conformance.insert import Accepting
-from tests.store.conformance.leases import Owning
+from tests.store.conformance.leases import Leasing
 from tests.store.conformance.state_machine import Matching
 from tests.store.conformance.support import EVERYTHING, envelope, settle, take, worker
 from tests.store.databases import (
@@ -40,7 +40,7 @@ KEEPALIVE = (socket.SOL_SOCKET, socket.SO_KEEPALIVE)
 
 
 class OnDatabase:
-    """What stores on SQL databases have in common."""
+    """The suite's hooks for SQL databases."""
 
     def transactions(self, store: Store) -> Mapping[str, Begin]:
         return transactions_on(store)
@@ -53,8 +53,11 @@ class OnDatabase:
 
 
 class InRealTime:
-    """PostgreSQL has other statements for this, which read its clock. On SQLite and MariaDB only the source of the time
-    differs from a virtual clock, so that some parts of the suite are enough."""
+    """A mixin that uses the system clock.
+
+    PostgreSQL then runs different statements, which read the server's clock. On SQLite
+    and MariaDB only the time source changes, so part of the suite is enough.
+    """
 
     @pytest.fixture
     def clock(self) -> Clock:
@@ -87,11 +90,11 @@ class TestSqlite(OnSqlite, StoreSuite):
 
 
 @pytest.mark.long
-class TestSqliteInRealTime(InRealTime, OnSqlite, Accepting, Delivering, Owning, virtual_time=False):
+class TestSqliteInRealTime(InRealTime, OnSqlite, Accepting, Delivering, Leasing, virtual_time=False):
     pass
 
 
-@pytest.mark.long  # workers read the server's clock
+@pytest.mark.long  # Real workers use the server's clock, which the next class covers.
 class TestPostgres(OnPostgres, StoreSuite, Matching):
     pass
 
@@ -105,11 +108,11 @@ class TestMariadb(OnMariadb, StoreSuite, Matching):
 
 
 @pytest.mark.long
-class TestMariadbInRealTime(InRealTime, OnMariadb, Accepting, Delivering, Owning, virtual_time=False):
+class TestMariadbInRealTime(InRealTime, OnMariadb, Accepting, Delivering, Leasing, virtual_time=False):
     pass
 
 
-async def test_a_batch_does_not_end_while_a_run_is_being_added(any_url: str) -> None:
+async def test_batch_does_not_finish_while_run_is_being_added(any_url: str) -> None:
     async with opening(any_url) as open_store:
         store = await open_store("default", SystemClock())
         batch = await store.batches.open(new_id(), "import")
@@ -122,7 +125,7 @@ async def test_a_batch_does_not_end_while_a_run_is_being_added(any_url: str) -> 
         assert (await store.batches.get(batch)).ended_at is None
 
 
-async def test_a_run_that_moves_is_counted_once(any_url: str) -> None:
+async def test_run_changing_state_is_counted_once(any_url: str) -> None:
     async with opening(any_url) as open_store:
         store = await open_store("default", SystemClock())
         await store.dispatches.insert([envelope()])
@@ -134,66 +137,66 @@ async def test_a_run_that_moves_is_counted_once(any_url: str) -> None:
         moving = asyncio.create_task(move())
         while not moving.done():
             by_state = sum((await store.runs.count_by_state(EVERYTHING)).values())
-            listed = sum(one.waiting + one.running for one in await store.queues.list())
+            listed = sum(queue.waiting + queue.running for queue in await store.queues.list())
             queues = (await store.queues.backlog()).queues.values()
-            backlog = sum(one.ready + one.scheduled + one.running for one in queues)
+            backlog = sum(queue.ready + queue.scheduled + queue.running for queue in queues)
             assert (by_state, listed, backlog) == (1, 1, 1)
         await moving
 
 
 def connections_to(port: int | None) -> Iterator[socket.socket]:
-    """All that this process has open, whoever opened them."""
+    """Yield every socket that this process has open to `port`."""
     for number in os.listdir("/proc/self/fd"):
-        with suppress(OSError), socket.socket(fileno=os.dup(int(number))) as its:
-            if its.family == socket.AF_INET and its.getpeername()[1] == port:
-                yield its
+        with suppress(OSError), socket.socket(fileno=os.dup(int(number))) as sock:
+            if sock.family == socket.AF_INET and sock.getpeername()[1] == port:
+                yield sock
 
 
-@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="only Linux has this limit")
-async def test_every_connection_ends_soon_after_its_host_has_vanished(any_url: str) -> None:
+@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="TCP_USER_TIMEOUT is only available on Linux.")
+async def test_every_connection_has_tcp_timeout_and_keepalive(any_url: str) -> None:
     port = make_url(any_url).port
-    others = {its.getsockname() for its in connections_to(port)}  # what drivers left open when an event loop ended
+    leaked = {sock.getsockname() for sock in connections_to(port)}  # Left open by drivers in earlier tests.
     async with opening(any_url) as open_store:
         store = await open_store("default", SystemClock())
         async with store.listen(lambda _: None), store.engine.connect():
             await store.now()
 
-            def limits() -> list[tuple[int, int]]:
+            def socket_options() -> list[tuple[int, int]]:
                 return [
-                    (its.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT), its.getsockopt(*KEEPALIVE))
-                    for its in connections_to(port)
-                    if its.getsockname() not in others
+                    (sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT), sock.getsockopt(*KEEPALIVE))
+                    for sock in connections_to(port)
+                    if sock.getsockname() not in leaked
                 ]
 
-            # A connection that is being made gets its limits at the end of that.
-            await until(lambda: len(limits()) >= 2 and {*limits()} == {(6000, 1)})
+            # The options are set only after a connection is established.
+            await until(lambda: len(socket_options()) >= 2 and set(socket_options()) == {(6000, 1)})
 
 
-async def test_an_open_connection_shows_that_a_silent_worker_lives(any_url: str) -> None:
+async def test_open_connection_shows_that_worker_is_alive(any_url: str) -> None:
     async with opening(any_url) as open_store:
-        theirs, ours = [await open_store("default", SystemClock()) for _ in range(2)]
-        for owner in ("silent", "never-beat"):
-            await theirs.workers.register(worker(owner))
-        await theirs.workers.heartbeat("silent")
-        seen = await ours.workers.list()
-        assert [one.id for one in await ours.workers.without_connection(seen)] == ["never-beat"]
-        long_ago = [replace(one, last_heartbeat_at=datetime.now(UTC) - timedelta(minutes=2)) for one in seen]
-        assert await ours.workers.without_connection(long_ago) == long_ago
-        await theirs.close()
+        observed, observer = [await open_store("default", SystemClock()) for _ in range(2)]
+        for owner in ("silent", "no-heartbeat"):
+            await observed.workers.register(worker(owner))
+        await observed.workers.heartbeat("silent")
+        seen = await observer.workers.list()
+        assert [info.id for info in await observer.workers.without_connection(seen)] == ["no-heartbeat"]
+        long_ago = [replace(info, last_heartbeat_at=datetime.now(UTC) - timedelta(minutes=2)) for info in seen]
+        assert await observer.workers.without_connection(long_ago) == long_ago
+        await observed.close()
 
         async def are_all_disconnected() -> bool:
-            return await ours.workers.without_connection(seen) == seen
+            return await observer.workers.without_connection(seen) == seen
 
         await becomes(are_all_disconnected)
 
 
-async def test_a_server_that_refuses_is_not_called_silent(stores: Stores, any_url: str) -> None:
+async def test_rejected_login_is_not_reported_as_outage(stores: Stores, any_url: str) -> None:
     url = make_url(any_url)
-    wrong = [(url.set(password=SECRET), "refuses the login"), (url.set(database="nothing"), "has no such database")]
+    cases = [(url.set(password=SECRET), "rejected the login"), (url.set(database="nothing"), "has no such database")]
     if url.get_backend_name() == "postgresql":
-        twice = url.set(password=SECRET).update_query_pairs([("host", f"{url.host}:{url.port}")] * 2)
-        wrong.append((twice, "refuses the login"))
-    for address, words in wrong:
-        told = await is_unavailable(stores, address.render_as_string(hide_password=False))
-        assert words in told
-        assert "does not answer" not in told
+        two_hosts = url.set(password=SECRET).update_query_pairs([("host", f"{url.host}:{url.port}")] * 2)
+        cases.append((two_hosts, "rejected the login"))
+    for bad_url, expected in cases:
+        message = await is_unavailable(stores, bad_url.render_as_string(hide_password=False))
+        assert expected in message
+        assert "is unavailable" not in message

@@ -15,7 +15,7 @@ from actorjobs._store import Store
 from actorjobs._store.sql import pooled
 from actorjobs.errors import StoreUnavailable
 from tests.store.databases import Stores, create_database, drop_database
-from tests.store.test_pgbouncer import address, pgbouncer
+from tests.store.test_pgbouncer import pgbouncer, render_url
 
 POSTGRES_LEVEL = "SELECT current_setting('transaction_isolation')"
 
@@ -32,8 +32,8 @@ async def serializable_url(postgres_server: str) -> AsyncGenerator[str]:
     await drop_database(postgres_server, url)
 
 
-async def own_levels(store: Store, query: str) -> set[str]:
-    """Return the isolation levels of all kinds of transactions that the store has."""
+async def store_levels(store: Store, query: str) -> set[str]:
+    """Return the isolation levels of every kind of transaction that the store uses."""
     database = store._database  # pyright: ignore[reportPrivateUsage]
 
     def level(connection: Connection) -> str:
@@ -48,37 +48,37 @@ async def application_level(store: Store) -> object:
         return await connection.scalar(text(POSTGRES_LEVEL))
 
 
-async def test_a_direct_connection_keeps_single_round_trips(serializable_url: str, stores: Stores) -> None:
+async def test_direct_connection_keeps_autocommit(serializable_url: str, stores: Stores) -> None:
     store = await stores.opened(serializable_url)
-    assert await own_levels(store, POSTGRES_LEVEL) == {"read committed"}
+    assert await store_levels(store, POSTGRES_LEVEL) == {"read committed"}
     assert store.has_autocommit
     assert await application_level(store) == "serializable"
 
 
 @pytest.mark.parametrize("prepared", ["on", "off"])
-async def test_the_shared_sessions_of_pgbouncer_stay_unchanged(
-    pgbouncer_program: list[str], serializable_url: str, stores: Stores, tmp_path: Path, prepared: str
+async def test_pgbouncer_shared_sessions_stay_unchanged(
+    pgbouncer_command: list[str], serializable_url: str, stores: Stores, tmp_path: Path, prepared: str
 ) -> None:
     server = make_url(serializable_url)
-    with pgbouncer(pgbouncer_program, server, tmp_path, pool_mode="transaction", default_pool_size=1) as url:
-        store = await stores.opened(address(url, prepared_statements=prepared))
-        assert await own_levels(store, POSTGRES_LEVEL) == {"read committed"}
+    with pgbouncer(pgbouncer_command, server, tmp_path, pool_mode="transaction", default_pool_size=1) as url:
+        store = await stores.opened(render_url(url, prepared_statements=prepared))
+        assert await store_levels(store, POSTGRES_LEVEL) == {"read committed"}
         assert await application_level(store) == "serializable"
         await store.close()
 
 
-async def test_pgbouncer_keeps_single_round_trips_at_the_usual_default(
-    pgbouncer_program: list[str], postgres_url: str, stores: Stores, tmp_path: Path
+async def test_pgbouncer_keeps_autocommit_at_default_isolation_level(
+    pgbouncer_command: list[str], postgres_url: str, stores: Stores, tmp_path: Path
 ) -> None:
-    with pgbouncer(pgbouncer_program, make_url(postgres_url), tmp_path, pool_mode="transaction") as url:
-        store = await stores.opened(address(url))
+    with pgbouncer(pgbouncer_command, make_url(postgres_url), tmp_path, pool_mode="transaction") as url:
+        store = await stores.opened(render_url(url))
         assert store.has_autocommit
         await store.close()
 
 
-async def test_repeatable_read_of_innodb_is_overridden(mariadb_url: str, stores: Stores) -> None:
+async def test_innodb_repeatable_read_is_overridden(mariadb_url: str, stores: Stores) -> None:
     query = "SHOW SESSION VARIABLES WHERE variable_name IN ('tx_isolation', 'transaction_isolation')"
-    assert await own_levels(await stores.opened(mariadb_url), query) == {"READ-COMMITTED"}
+    assert await store_levels(await stores.opened(mariadb_url), query) == {"READ-COMMITTED"}
 
 
 async def test_a_serialization_failure_is_not_reported_as_an_outage(
@@ -86,4 +86,4 @@ async def test_a_serialization_failure_is_not_reported_as_an_outage(
 ) -> None:
     monkeypatch.setattr(pooled, "RETRIES", 2)
     with pytest.raises(StoreUnavailable, match="rolled back a transaction after a serialization failure"):
-        await own_levels(await stores.opened(postgres_url), "DO $$ BEGIN RAISE serialization_failure; END $$")
+        await store_levels(await stores.opened(postgres_url), "DO $$ BEGIN RAISE serialization_failure; END $$")

@@ -52,9 +52,10 @@ async def populate(store: Store) -> None:
             await store.batches.seal(batch)
         else:
             await accepted(store, envelope(batch=batch, tenant="acme"))
-    parent, child = in_state[RunState.SCHEDULED], in_state[RunState.SUCCEEDED]
+    parent = in_state[RunState.SCHEDULED]
+    child = in_state[RunState.SUCCEEDED]
     async with store.engine.begin() as connection:
-        # Worker ids are unique across namespaces.
+        # Worker IDs are unique across namespaces.
         await connection.execute(update(runs).where(runs.c.claimed_by == OWNER).values(claimed_by="neighbor-alive"))
         await connection.execute(
             insert(dependencies).values(dependent_id=parent, depends_on_id=child, input_fields=AWAITS_RESULT)
@@ -72,19 +73,21 @@ def filler_row(table: Table) -> dict[str, Any]:
         return 60 if str(column.type).endswith(("INT", "INTEGER")) else QUEUE
 
     required = [column for column in table.columns if not column.nullable and column.server_default is None]
-    return {one.name: value(one) for one in required if not isinstance(one.type, Serial)} | {"namespace": NEIGHBOR}
+    return {column.name: value(column) for column in required if not isinstance(column.type, Serial)} | {
+        "namespace": NEIGHBOR
+    }
 
 
 def read_rows(connection: Connection) -> Rows:
-    """Return the neighbor's rows without their generated ids."""
-    its_runs = select(runs.c.id).where(runs.c.namespace == NEIGHBOR)
-    found: Rows = {}
+    """Return the neighbor's rows without their generated IDs."""
+    neighbor_runs = select(runs.c.id).where(runs.c.namespace == NEIGHBOR)
+    rows: Rows = {}
     for table in TABLES:
         owner = next(table.c[name] for name in ("namespace", "run_id", "dependent_id") if name in table.c)
         query = select(*(column for column in table.columns if not isinstance(column.type, Serial)))
-        query = query.where(owner == NEIGHBOR if owner.name == "namespace" else owner.in_(its_runs))
-        found[table] = [dict(row) for row in connection.execute(query.order_by(*table.primary_key)).mappings()]
-    return found
+        query = query.where(owner == NEIGHBOR if owner.name == "namespace" else owner.in_(neighbor_runs))
+        rows[table] = [dict(row) for row in connection.execute(query.order_by(*table.primary_key)).mappings()]
+    return rows
 
 
 @pytest.fixture(scope="module")
@@ -114,14 +117,14 @@ class BesideNeighbor:
         async with engine.connect() as connection:
             assert await connection.run_sync(read_rows) == before
 
-    async def test_a_look_tells_what_its_queues_have(self, store: Store) -> None:
+    async def test_poll_reports_due_times_and_needed_sweeps(self, store: Store) -> None:
         """Replace the suite's test, because a dependency in any namespace triggers a sweep.
 
         Dependencies have no namespace column, and a join would make every poll scan them.
         """
         await store.queues.declare([QUEUE])
-        look = await store.queues.poll(OWNER, [QUEUE])
-        assert (look.due, look.limited, look.sweeps) == ({}, set(), {"dependencies"})
+        poll = await store.queues.poll(OWNER, [QUEUE])
+        assert (poll.due, poll.limited, poll.sweeps) == ({}, set(), {"dependencies"})
         assert await store.dependencies.sweep() == UnblockResult()
 
 
@@ -146,12 +149,12 @@ async def test_ids_of_another_namespace_are_not_found(every_url: str) -> None:
         store, neighbor = [await open_store(name, SystemClock()) for name in ("default", NEIGHBOR)]
         batch = await neighbor.batches.open(new_id(), "import", tenant="acme")
         [member] = await accepted(neighbor, envelope(batch=batch, tenant="acme"))
-        await neighbor.sessions.begin("digest", "ann", "proof", timedelta(days=1))
+        await neighbor.sessions.begin("digest", "ann", "token-mac", timedelta(days=1))
 
         await store.sessions.end("digest")
         await store.batches.set_callbacks(batch, {"then": [envelope()]})
 
-        assert await neighbor.sessions.find("digest") == ("ann", "proof")
+        assert await neighbor.sessions.find("digest") == ("ann", "token-mac")
         assert not (await neighbor.batches.flow(batch, 10)).callbacks["then"]
         assert await store.batches.tenants([batch]) == {}
         assert await store.batches.find_for_replay(member) is None

@@ -1,4 +1,4 @@
-"""A runtime whose store lies behind a real PgBouncer."""
+"""A runtime that connects to its store through a real PgBouncer."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ async def double(n: int) -> int:
 
 
 @contextmanager
-def pgbouncer(program: list[str], server: URL, folder: Path, **settings: object) -> Iterator[URL]:
-    """One in front of that server; the address through it. It lets everybody in."""
+def pgbouncer(command: list[str], server: URL, directory: Path, **settings: object) -> Iterator[URL]:
+    """Run PgBouncer without authentication in front of the server, and yield its URL."""
     port = free_port()
-    known = {"listen_addr": "127.0.0.1", "listen_port": port, "unix_socket_dir": "", "auth_type": "any"}
+    defaults = {"listen_addr": "127.0.0.1", "listen_port": port, "unix_socket_dir": "", "auth_type": "any"}
     login = f"host={server.host} port={server.port} user={server.username} password={server.password}"
-    lines = [f"{name} = {value}" for name, value in (known | settings).items()]
-    config = folder / "pgbouncer.ini"
+    lines = [f"{name} = {value}" for name, value in (defaults | settings).items()]
+    config = directory / "pgbouncer.ini"
     config.write_text("\n".join(["[databases]", f"* = {login}", "[pgbouncer]", *lines]))
     user = ["-u", "nobody"] if os.getuid() == 0 else []
-    if user:  # which has to read it, in a folder of root's
+    if user:  # The unprivileged user must be able to read the file.
         config.chmod(0o644)
-    log = folder / "pgbouncer.log"
+    log = directory / "pgbouncer.log"
     with log.open("w") as output:
-        process = subprocess.Popen([*program, *user, str(config)], stderr=output)
+        process = subprocess.Popen([*command, *user, str(config)], stderr=output)
     try:
         while "listening on" not in log.read_text():
             assert process.poll() is None, log.read_text()
@@ -52,12 +52,12 @@ def pgbouncer(program: list[str], server: URL, folder: Path, **settings: object)
         process.wait(60)
 
 
-def address(url: URL, **options: str) -> str:
+def render_url(url: URL, **options: str) -> str:
     return url.update_query_dict(options).render_as_string(hide_password=False)
 
 
-async def performs(store: str) -> dict[str, str]:
-    """Perform a hundred runs that another process could have dispatched. What the worker's health was then."""
+async def perform_runs(store: str) -> dict[str, str]:
+    """Perform 100 runs dispatched by a separate client, and return the worker's health."""
     async with aj.Runtime(store=store, jobs=[double]) as worker, aj.Runtime(store=store, jobs=[double]).client() as web:
         handles = [await web.dispatch(double.envelope(n)) for n in range(100)]
         async with asyncio.timeout(60):
@@ -65,61 +65,61 @@ async def performs(store: str) -> dict[str, str]:
         return worker.health
 
 
-async def test_in_session_mode_nothing_is_to_be_set(
-    pgbouncer_program: list[str], postgres_url: str, tmp_path: Path
+async def test_session_mode_needs_no_configuration(
+    pgbouncer_command: list[str], postgres_url: str, tmp_path: Path
 ) -> None:
-    with pgbouncer(pgbouncer_program, make_url(postgres_url), tmp_path, pool_mode="session") as url:
-        assert await performs(address(url)) == {}
+    with pgbouncer(pgbouncer_command, make_url(postgres_url), tmp_path, pool_mode="session") as url:
+        assert await perform_runs(render_url(url)) == {}
 
 
-async def test_in_transaction_mode_it_says_what_to_set(
-    pgbouncer_program: list[str], postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_transaction_mode_suggests_listen_option(
+    pgbouncer_command: list[str], postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(postgres, "ECHO_SECONDS", 0.5)
     server = make_url(postgres_url)
-    with pgbouncer(pgbouncer_program, server, tmp_path, pool_mode="transaction") as url:
-        async with aj.Runtime(store=address(url), jobs=[double]) as runtime, asyncio.timeout(60):
+    with pgbouncer(pgbouncer_command, server, tmp_path, pool_mode="transaction") as url:
+        async with aj.Runtime(store=render_url(url), jobs=[double]) as runtime, asyncio.timeout(60):
             while "?listen=HOST:PORT" not in runtime.health.get("notifications", ""):
                 await asyncio.sleep(0.05)
             assert await (await runtime.dispatch(double.envelope(1))).result() == 2
-        assert await performs(address(url, listen=f"{server.host}:{server.port}")) == {}
+        assert await perform_runs(render_url(url, listen=f"{server.host}:{server.port}")) == {}
 
 
-async def test_a_full_pool_is_not_blamed_on_listen(
-    pgbouncer_program: list[str], postgres_url: str, tmp_path: Path, stores: Stores, monkeypatch: pytest.MonkeyPatch
+async def test_full_pool_is_not_reported_as_listen_failure(
+    pgbouncer_command: list[str], postgres_url: str, tmp_path: Path, stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(postgres, "ECHO_TRIES", 1)
     server = make_url(postgres_url)
     settings = {"pool_mode": "transaction", "default_pool_size": 1, "query_wait_timeout": 0.2}
-    with pgbouncer(pgbouncer_program, server, tmp_path, **settings) as url:
-        store = await stores.made(address(url, listen=f"{server.host}:{server.port}"))
-        other = await asyncpg.connect(address(url))
+    with pgbouncer(pgbouncer_command, server, tmp_path, **settings) as url:
+        store = await stores.made(render_url(url, listen=f"{server.host}:{server.port}"))
+        other = await asyncpg.connect(render_url(url))
         while not other.is_in_transaction():
             try:
                 await other.execute("BEGIN")
-            except (asyncpg.PostgresError, asyncpg.InterfaceError):  # the short timeout also applies here
-                other = await asyncpg.connect(address(url))
-        async with store.listen(lambda _: None) as problem:
-            await until(lambda: problem() is not None)
-            reported = str(problem())
+            except (asyncpg.PostgresError, asyncpg.InterfaceError):  # The short timeout also applies here.
+                other = await asyncpg.connect(render_url(url))
+        async with store.listen(lambda _: None) as last_error:
+            await until(lambda: last_error() is not None)
+            reported = str(last_error())
         await other.close()
-    assert "does not answer" in reported
-    assert "notifications do not arrive" not in reported
+    assert "is unavailable: " in reported
+    assert "PostgreSQL notifications are not" not in reported
 
 
 @pytest.mark.long
-def test_without_prepared_statements_it_says_what_to_set(
-    pgbouncer_program: list[str], postgres_url: str, tmp_path: Path
+def test_missing_prepared_statement_support_suggests_url_option(
+    pgbouncer_command: list[str], postgres_url: str, tmp_path: Path
 ) -> None:
-    """As every PgBouncer before 1.21."""
+    """PgBouncer before 1.21 does not support prepared statements."""
     server = make_url(postgres_url)
-    # All share one connection to the server. The second process finds the statements of the first there.
-    old = {"pool_mode": "transaction", "max_prepared_statements": 0, "default_pool_size": 1}
-    with pgbouncer(pgbouncer_program, server, tmp_path, **old) as url:
-        check = [sys.executable, "-m", "actorjobs", "db", "check", "--store", address(url)]
+    # With one server connection, the second process collides with the first one's prepared statements.
+    settings = {"pool_mode": "transaction", "max_prepared_statements": 0, "default_pool_size": 1}
+    with pgbouncer(pgbouncer_command, server, tmp_path, **settings) as url:
+        check = [sys.executable, "-m", "actorjobs", "db", "check", "--store", render_url(url)]
         subprocess.run(check, check=True)
         second = subprocess.run(check, capture_output=True, text=True)
         assert second.returncode != 0
         assert "add ?prepared_statements=off" in second.stderr
         options = {"prepared_statements": "off", "listen": f"{server.host}:{server.port}"}
-        assert asyncio.run(performs(address(url, **options))) == {}
+        assert asyncio.run(perform_runs(render_url(url, **options))) == {}

@@ -1,4 +1,4 @@
-"""What only the PostgreSQL store must do: share a server with other transactions, and outlive its connections."""
+"""PostgreSQL-specific behavior with concurrent transactions and lost connections."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from actorjobs._model.claims import Claim
 from actorjobs._model.run import Accepted, After, Outcome, RunState, new_id
 from actorjobs._store import Store, open_store
 from actorjobs._store.backends.postgres import database as postgres
-from actorjobs._store.backends.postgres import failover as postgres_hosts
+from actorjobs._store.backends.postgres import failover
 from actorjobs._store.backends.postgres.dialect import PostgresDialect
 from actorjobs._store.schema.columns import EPOCH
 from actorjobs._store.schema.tables import HEAD, VERSION_TABLE, metadata
@@ -78,22 +78,22 @@ async def store(stores: Stores, postgres_url: str) -> Store:
 
 @pytest.fixture
 async def admin(postgres_url: str) -> AsyncGenerator[AsyncEngine]:
-    """A way into the database past the store."""
+    """Yield an engine that bypasses the store."""
     engine = admin_engine(postgres_url)
     yield engine
     await engine.dispose()
 
 
-async def until() -> AsyncIterator[None]:
-    """Try again, for a minute."""
+async def polling() -> AsyncIterator[None]:
+    """Yield repeatedly until the caller breaks, and fail after `TIMEOUT_SECONDS`."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         yield
         await asyncio.sleep(0.05)
-    raise AssertionError("that should have happened by now")
+    raise AssertionError("Timed out waiting for the condition.")
 
 
-# --- addresses -------------------------------------------------------------------------------------------------------
+# --- URLs ------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -111,17 +111,17 @@ async def until() -> AsyncIterator[None]:
         f"postgresql://user:{SECRET}@one:5432,two:99999/jobs",
     ],
 )
-async def test_an_address_that_cannot_be_is_refused_in_one_line(url: str) -> None:
-    with pytest.raises(InvalidOption) as refusal:
+async def test_invalid_url_is_rejected_with_one_line_error(url: str) -> None:
+    with pytest.raises(InvalidOption) as raised:
         await open_store(url, namespace="default", clock=SystemClock())
-    assert SECRET not in str(refusal.value)
-    assert "\n" not in str(refusal.value)
+    assert SECRET not in str(raised.value)
+    assert "\n" not in str(raised.value)
 
 
-async def test_a_session_in_the_schema_of_a_tenant_loses_no_run(store: Store, admin: AsyncEngine) -> None:
+async def test_session_in_tenant_schema_loses_no_run(store: Store, admin: AsyncEngine) -> None:
     async with admin.begin() as connection:
         await connection.execute(text("CREATE SCHEMA IF NOT EXISTS tenant"))
-    async with AsyncSession(store.engine) as session:  # the engine is known from now on
+    async with AsyncSession(store.engine) as session:  # The first insert caches the check of this engine.
         await store.dispatches.insert_all([envelope()], session)
         await session.commit()
         await session.execute(text("SET LOCAL search_path TO tenant"))
@@ -134,41 +134,43 @@ async def test_a_session_in_the_schema_of_a_tenant_loses_no_run(store: Store, ad
     assert (await store.runs.get(accepted.run_id)).state is RunState.QUEUED
 
 
-async def test_a_server_that_is_not_there_is_unavailable(stores: Stores, silent_port: int) -> None:
+async def test_unreachable_server_is_unavailable(stores: Stores, closed_port: int) -> None:
     for host in ("127.0.0.1", "no-such-host.invalid"):
-        assert host in await is_unavailable(stores, f"postgresql://user:{SECRET}@{host}:{silent_port}/jobs")
+        assert host in await is_unavailable(stores, f"postgresql://user:{SECRET}@{host}:{closed_port}/jobs")
 
 
 NOT_POSTGRES = b"HTTP/1.1 400 Bad Request\r\n\r\n"
-ASKS_FOR_PASSWORD = b"R\x00\x00\x00\x08\x00\x00\x00\x03"
-REFUSES_PASSWORD = b"E\x00\x00\x00\x3aSFATAL\0VFATAL\0C28P01\0Mpassword authentication failed\0\0"
+PASSWORD_REQUEST = b"R\x00\x00\x00\x08\x00\x00\x00\x03"
+PASSWORD_REJECTION = b"E\x00\x00\x00\x3aSFATAL\0VFATAL\0C28P01\0Mpassword authentication failed\0\0"
 
 
-@pytest.mark.parametrize("answers", [[NOT_POSTGRES], [ASKS_FOR_PASSWORD, REFUSES_PASSWORD]], ids=["other", "password"])
-async def test_a_server_that_refuses_is_unavailable(stores: Stores, answers: list[bytes]) -> None:
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        for line in answers:
+@pytest.mark.parametrize(
+    "responses", [[NOT_POSTGRES], [PASSWORD_REQUEST, PASSWORD_REJECTION]], ids=["other", "password"]
+)
+async def test_server_that_rejects_connection_is_unavailable(stores: Stores, responses: list[bytes]) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        for response in responses:
             await reader.read(1000)
-            writer.write(line)
+            writer.write(response)
         writer.close()
 
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         await is_unavailable(stores, f"postgresql://user:{SECRET}@127.0.0.1:{port}/jobs?sslmode=disable")
 
 
-async def test_strangers_are_not_let_in_and_no_password_is_shown(stores: Stores, postgres_url: str) -> None:
+async def test_login_failure_does_not_reveal_password(stores: Stores, postgres_url: str) -> None:
     url = make_url(postgres_url)
-    for wrong in (
-        url.set(username="nobody-of-that-name", password=SECRET),
+    for invalid_url in (
+        url.set(username="unknown-user", password=SECRET),
         url.set(password=SECRET, database="no-such-database"),
     ):
-        await is_unavailable(stores, wrong.render_as_string(hide_password=False))
+        await is_unavailable(stores, invalid_url.render_as_string(hide_password=False))
 
 
 @pytest.mark.parametrize("scheme", ["postgres", "postgresql", "postgresql+asyncpg"])
 @pytest.mark.parametrize("options", ["", "?sslmode=prefer", "?prepared_statements=off"])
-async def test_any_spelling_of_the_address_works(stores: Stores, postgres_url: str, scheme: str, options: str) -> None:
+async def test_every_url_variant_works(stores: Stores, postgres_url: str, scheme: str, options: str) -> None:
     store = await stores.opened(postgres_url.replace("postgresql", scheme, 1) + options)
     async with AsyncSession(store.engine) as session:
         [inside] = await store.dispatches.insert_all([envelope()], session)
@@ -176,25 +178,23 @@ async def test_any_spelling_of_the_address_works(stores: Stores, postgres_url: s
     assert [claim.run_id for claim in await take(store)] == [inside.run_id]
 
 
-async def test_prepared_statements_can_be_switched_off(stores: Stores, postgres_url: str) -> None:
-    left: dict[str, int] = {}
+async def test_prepared_statements_can_be_disabled(stores: Stores, postgres_url: str) -> None:
+    prepared: dict[str, int] = {}
     for switch in ("on", "off"):
         store = await stores.opened(f"{postgres_url}?prepared_statements={switch}")
         claim = await taken(store)
         assert list(await store.attempts.settle([ending(claim)])) == [RunState.SUCCEEDED]
         async with store.engine.connect() as connection:
-            others = "SELECT count(*) FROM pg_prepared_statements WHERE statement NOT LIKE '%pg_prepared_statements%'"
-            found = await connection.execute(text(others))
-            left[switch] = found.scalar_one()
-    assert left["on"] > 0
-    assert left["off"] == 0
+            query = "SELECT count(*) FROM pg_prepared_statements WHERE statement NOT LIKE '%pg_prepared_statements%'"
+            result = await connection.execute(text(query))
+            prepared[switch] = result.scalar_one()
+    assert prepared["on"] > 0
+    assert prepared["off"] == 0
 
 
-async def test_of_several_hosts_the_one_that_takes_writes_is_found(
-    stores: Stores, postgres_url: str, silent_port: int
-) -> None:
+async def test_multi_host_url_finds_writable_host(stores: Stores, postgres_url: str, closed_port: int) -> None:
     url = make_url(postgres_url)
-    hosts = f"127.0.0.1:{silent_port},{url.host}:{url.port}"
+    hosts = f"127.0.0.1:{closed_port},{url.host}:{url.port}"
     for options in ("", "?target_session_attrs=primary", "?target_session_attrs=prefer-standby"):
         store = await stores.opened(postgres_url.replace(f"{url.host}:{url.port}", hosts) + options)
         assert len(await accepted(store, envelope())) == 1
@@ -204,162 +204,161 @@ async def test_of_several_hosts_the_one_that_takes_writes_is_found(
 
 
 @pytest.mark.long
-async def test_a_host_that_has_vanished_is_waited_for_once(
+async def test_unresponsive_host_is_tried_only_once(
     stores: Stores, postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It gives no answer of any kind, and is named first. The driver's time-out is over before the next one's turn."""
+    """The first host never responds, so the driver would time out before trying the second."""
     monkeypatch.setattr(postgres, "HOST_TIMEOUT_SECONDS", 2.0)
     url = make_url(postgres_url)
-    with socket.create_server(("127.0.0.1", 0)) as vanished:
-        hosts = f"127.0.0.1:{vanished.getsockname()[1]},{url.host}:{url.port}"
-        address = postgres_url.replace(f"{url.host}:{url.port}", hosts)
-        for _ in range(2):  # the second one knows what the first has found out
-            store = await stores.opened(address)
+    with socket.create_server(("127.0.0.1", 0)) as unresponsive:
+        hosts = f"127.0.0.1:{unresponsive.getsockname()[1]},{url.host}:{url.port}"
+        failover_url = postgres_url.replace(f"{url.host}:{url.port}", hosts)
+        for _ in range(2):  # The second store reuses the first one's result.
+            store = await stores.opened(failover_url)
             await asyncio.gather(*(store.runs.list(EVERYTHING, limit=5, cursor=None) for _ in range(5)))
-        vanished.setblocking(False)
-        with vanished.accept()[0], pytest.raises(BlockingIOError):
-            vanished.accept()
+        unresponsive.setblocking(False)
+        with unresponsive.accept()[0], pytest.raises(BlockingIOError):
+            unresponsive.accept()
 
 
 @pytest.mark.long
-async def test_a_server_that_freezes_is_left_for_the_next_one(
+async def test_frozen_server_fails_over_to_next_host(
     stores: Stores, postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It closes no connection, and its system still takes what is sent. No statement may wait for its own time-out."""
+    """The server keeps its connections open. Statements must not wait for their own timeout."""
     monkeypatch.setattr(postgres, "STATEMENT_TIMEOUT_SECONDS", 10 * TIMEOUT_SECONDS)
-    for module in (postgres, postgres_hosts):
+    for module in (postgres, failover):
         monkeypatch.setattr(module, "HOST_TIMEOUT_SECONDS", 2.0)
     url = make_url(postgres_url)
-    async with Proxy(postgres_url) as one, Proxy(postgres_url) as other:
-        hosts = f"127.0.0.1:{one.port},127.0.0.1:{other.port}"
+    async with Proxy(postgres_url) as frozen, Proxy(postgres_url) as healthy:
+        hosts = f"127.0.0.1:{frozen.port},127.0.0.1:{healthy.port}"
         store = await stores.opened(postgres_url.replace(f"{url.host}:{url.port}", hosts))
         await store.now()
-        assert (one.connections > 0, other.connections) == (True, 0)
-        one.black_hole()
+        assert (frozen.connections > 0, healthy.connections) == (True, 0)
+        frozen.black_hole()
         await asyncio.gather(*(answered(store.now) for _ in range(5)))
 
 
-async def test_the_server_sees_who_is_connected_and_how_often(stores: Stores, postgres_url: str) -> None:
+async def test_application_name_and_pool_size_are_applied(stores: Stores, postgres_url: str) -> None:
     store = await stores.opened(f"{postgres_url}?application_name=shop&pool_size=3")
     await asyncio.gather(*(store.runs.list(EVERYTHING, limit=5, cursor=None) for _ in range(20)))
     async with store.engine.connect() as connection:
-        shop = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'shop'"
-        assert 1 <= (await connection.execute(text(shop))).scalar_one() <= 3
+        query = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'shop'"
+        assert 1 <= (await connection.execute(text(query))).scalar_one() <= 3
 
 
-async def test_connections_that_are_not_needed_are_closed(
+async def test_idle_connections_are_closed(
     stores: Stores, postgres_url: str, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = await stores.opened(f"{postgres_url}?application_name=spare")
 
-    async def are_open() -> int:
-        spare = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'spare'"
+    async def count_open() -> int:
+        query = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'spare'"
         async with admin.connect() as connection:
-            return int((await connection.execute(text(spare))).scalar_one())
+            return int((await connection.execute(text(query))).scalar_one())
 
     await asyncio.gather(*(store.now() for _ in range(200)))
-    assert await are_open() > 1
-    monkeypatch.setattr(pooled, "CLOSE_SPARE_SECONDS", 0)
-    monkeypatch.setattr(pooled, "SPARE_SECONDS", 0)
-    async for _ in until():  # the server takes a moment to end a session
+    assert await count_open() > 1
+    monkeypatch.setattr(pooled, "CLOSE_IDLE_INTERVAL", 0)
+    monkeypatch.setattr(pooled, "IDLE_CONNECTION_SECONDS", 0)
+    async for _ in polling():  # The server takes a moment to end a session.
         await store.now()
-        if await are_open() == 1:
+        if await count_open() == 1:
             break
 
 
-async def test_a_listening_connection_that_has_fallen_silent_is_replaced(
+async def test_silent_listener_connection_is_replaced(
     stores: Stores, postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(postgres, "LISTEN_CHECK_SECONDS", 0.1)
     monkeypatch.setattr(postgres, "ECHO_SECONDS", 0.5)
-    noticed = asyncio.Event()
+    notified = asyncio.Event()
     async with Proxy(postgres_url) as proxy:
         store = await stores.opened(f"{postgres_url}?listen=127.0.0.1:{proxy.port}")
-        async with store.listen(lambda _: noticed.set()) as problem:
-            await asyncio.wait_for(noticed.wait(), 60)
+        async with store.listen(lambda _: notified.set()) as last_error:
+            await asyncio.wait_for(notified.wait(), 60)
             proxy.black_hole()
-            async for _ in until():
-                if problem() is not None:
+            async for _ in polling():
+                if last_error() is not None:
                     break
             proxy.heal()
-            async for _ in until():
-                noticed.clear()
+            async for _ in polling():
+                notified.clear()
                 store.notify("default")
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(noticed.wait(), 0.5)
+                    await asyncio.wait_for(notified.wait(), 0.5)
                     break
 
 
-async def test_listening_may_have_an_address_of_its_own(stores: Stores, postgres_url: str, silent_port: int) -> None:
-    """As with PgBouncer in transaction mode, which passes on no notifications."""
-    url, other = make_url(postgres_url), await stores.opened(postgres_url)
-    noticed = asyncio.Event()
+async def test_listener_can_use_separate_host(stores: Stores, postgres_url: str, closed_port: int) -> None:
+    """PgBouncer in transaction mode needs this, because it does not forward notifications."""
+    url = make_url(postgres_url)
+    other = await stores.opened(postgres_url)
+    notified = asyncio.Event()
     store = await stores.opened(f"{postgres_url}?listen={url.host}:{url.port}")
-    async with store.listen(lambda _: noticed.set()) as problem:
-        async for _ in until():
+    async with store.listen(lambda _: notified.set()) as last_error:
+        async for _ in polling():
             other.notify("default")
-            if noticed.is_set():
+            if notified.is_set():
                 break
-        assert problem() is None
-    store = await stores.opened(f"{postgres_url}?listen=127.0.0.1:{silent_port}")
-    async with store.listen(lambda _: noticed.set()) as problem:
-        async for _ in until():
-            if problem() is not None:
+        assert last_error() is None
+    store = await stores.opened(f"{postgres_url}?listen=127.0.0.1:{closed_port}")
+    async with store.listen(lambda _: notified.set()) as last_error:
+        async for _ in polling():
+            if last_error() is not None:
                 break
 
 
-async def test_notifications_that_do_not_arrive_are_noticed(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_undelivered_notifications_are_detected(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(postgres, "ECHO_SECONDS", 0.2)
     monkeypatch.setattr(postgres, "LISTEN_CHECK_SECONDS", 0.1)
     monkeypatch.setattr(postgres, "NOTIFY", text("NOTIFY elsewhere"))
-    async with store.listen(lambda _: None) as problem:
-        async for _ in until():
-            if "?listen=HOST:PORT" in (problem() or ""):
+    async with store.listen(lambda _: None) as last_error:
+        async for _ in polling():
+            if "?listen=HOST:PORT" in (last_error() or ""):
                 break
 
 
-# --- errors ----------------------------------------------------------------------------------------------------------
+# --- Errors ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("state", "kind"),
     [
-        ("26000", StoreUnavailable),  # PgBouncer has changed servers under a prepared statement
-        ("25006", StoreUnavailable),  # read-only after a fail-over
+        ("26000", StoreUnavailable),  # PgBouncer switched servers under a prepared statement
+        ("25006", StoreUnavailable),  # read-only after a failover
         ("53300", StoreUnavailable),  # too many clients
         ("57P03", StoreUnavailable),  # starting up
         ("42P01", StoreUnavailable),  # a table that is being replaced
-        ("P0001", StoreUnavailable),  # whatever else there may be
+        ("P0001", StoreUnavailable),  # any other error
         ("42501", StorePermissionDenied),
         ("22001", ValueRejected),
         ("23514", ValueRejected),
         ("54000", ValueRejected),
     ],
 )
-async def test_only_what_is_surely_about_a_value_is_taken_for_that(
-    store: Store, state: str, kind: type[Exception]
-) -> None:
+async def test_only_data_errors_raise_value_rejected(store: Store, state: str, kind: type[Exception]) -> None:
     statement = text(f"DO $$ BEGIN RAISE EXCEPTION 'no' USING ERRCODE = '{state}'; END $$")
-    at_once = partial(store._database.write, only="one statement")
-    for perform in (store._database.write, at_once, store._database.read):
-        with pytest.raises(kind) as refusal:
+    write_single_statement = partial(store._database.write, only="one statement")
+    for perform in (store._database.write, write_single_statement, store._database.read):
+        with pytest.raises(kind) as raised:
             await perform(lambda connection: connection.execute(statement))
-        assert type(refusal.value) is kind
+        assert type(raised.value) is kind
     await accepted(store, envelope())
 
 
-# --- schema ----------------------------------------------------------------------------------------------------------
+# --- Schema ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 async def empty_url(postgres_server: str) -> AsyncGenerator[str]:
-    """A database without tables."""
+    """Yield the URL of a database without tables."""
     url = await create_database(postgres_server, is_migrated=False)
     yield url
     await drop_database(postgres_server, url)
 
 
-async def test_a_database_without_tables_is_outdated_until_it_is_upgraded(stores: Stores, empty_url: str) -> None:
+async def test_empty_database_is_outdated_until_upgraded(stores: Stores, empty_url: str) -> None:
     store = await stores.made(empty_url)
     assert await store.schema_version() is None
     with pytest.raises(SchemaOutdated, match="actorjobs db upgrade"):
@@ -371,7 +370,7 @@ async def test_a_database_without_tables_is_outdated_until_it_is_upgraded(stores
     await accepted(store, envelope())
 
 
-async def test_a_newer_schema_is_refused_once_it_does_not_serve_this_release(stores: Stores, empty_url: str) -> None:
+async def test_incompatible_newer_schema_is_rejected(stores: Stores, empty_url: str) -> None:
     store = await stores.made(empty_url)
     await store.migrate()
     async with store.engine.begin() as connection:
@@ -380,7 +379,7 @@ async def test_a_newer_schema_is_refused_once_it_does_not_serve_this_release(sto
     async with store.engine.begin() as connection:
         await connection.execute(text("UPDATE actorjobs_identity SET oldest_compatible = '9999'"))
     for attempt in (store.open, store.migrate):
-        with pytest.raises(SchemaOutdated, match=r"9999.*upgrade the package"):
+        with pytest.raises(SchemaOutdated, match=r"9999.*Upgrade the actorjobs package"):
             await attempt()
 
 
@@ -397,7 +396,7 @@ def downgrade():
 """
 
 
-async def test_an_upgrade_can_be_taken_back(
+async def test_upgrade_can_be_reverted(
     stores: Stores, empty_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.copytree(migrate.MIGRATIONS, tmp_path / "next")
@@ -417,11 +416,11 @@ async def test_an_upgrade_can_be_taken_back(
         await store.downgrade()
 
 
-async def test_the_migrated_schema_is_the_one_the_code_knows(admin: AsyncEngine) -> None:
+async def test_migrated_schema_matches_metadata(admin: AsyncEngine) -> None:
     def differences(connection: Connection) -> list[Any]:
         options = {"compare_type": True, "compare_server_default": True, "include_object": _is_not_the_version}
-        found: list[Any] = compare_metadata(MigrationContext.configure(connection, opts=options), metadata)
-        return found
+        changes: list[Any] = compare_metadata(MigrationContext.configure(connection, opts=options), metadata)
+        return changes
 
     async with admin.connect() as connection:
         assert await connection.run_sync(differences) == []
@@ -431,35 +430,42 @@ def _is_not_the_version(_item: object, name: str | None, *_rest: object) -> bool
     return name != VERSION_TABLE
 
 
-# --- time ------------------------------------------------------------------------------------------------------------
+# --- Time ------------------------------------------------------------------------------------------------------------
 
 
-class Wrong(SystemClock):
-    """The clock of a machine that is an hour ahead."""
+class SkewedClock(SystemClock):
+    """A clock that is one hour fast."""
 
     def now(self) -> Any:
         return super().now() + timedelta(hours=1)
 
 
-async def test_times_are_the_databases_not_the_machines(stores: Stores, postgres_url: str, admin: AsyncEngine) -> None:
-    store = await stores.opened(postgres_url, clock=Wrong())
-    joined = await store.workers.register(worker())
+async def test_timestamps_use_database_clock(stores: Stores, postgres_url: str, admin: AsyncEngine) -> None:
+    store = await stores.opened(postgres_url, clock=SkewedClock())
+    registered_at = await store.workers.register(worker())
     claim = await taken(store, expires_in=60)
     [state] = await store.attempts.settle([ending(claim, Outcome.FAILED)])
     assert state is RunState.RETRYING
     assert await expire(store, 10) == []
     await store.workers.heartbeat("worker-1")
-    [beaten] = await store.workers.list()
+    [worker_row] = await store.workers.list()
     await store.runs.cancel(claim.run_id, None, None)
     run = await store.runs.get(claim.run_id)
     async with admin.connect() as connection:
         now = (await connection.execute(text("SELECT clock_timestamp()"))).scalar_one()
-    times = [joined, beaten.last_heartbeat_at, claim.claimed_at, run.inserted_at, run.available_at, run.canceled_at]
+    times = [
+        registered_at,
+        worker_row.last_heartbeat_at,
+        claim.claimed_at,
+        run.inserted_at,
+        run.available_at,
+        run.canceled_at,
+    ]
     times += [entry.at for entry in await store.runs.history(run.id)]
     assert all(at is not None and abs(now - at) < timedelta(minutes=1) for at in times), times
 
 
-async def test_a_run_is_accepted_when_it_is_dispatched_not_when_the_transaction_began(store: Store) -> None:
+async def test_inserted_at_is_dispatch_time_not_transaction_start(store: Store) -> None:
     async with store.engine.connect() as connection:
         began = (await connection.execute(text("SELECT now()"))).scalar_one()
         await asyncio.sleep(0.3)
@@ -470,69 +476,69 @@ async def test_a_run_is_accepted_when_it_is_dispatched_not_when_the_transaction_
     assert run.available_at - run.inserted_at == timedelta(seconds=1)
 
 
-# --- other transactions ----------------------------------------------------------------------------------------------
+# --- Other transactions ----------------------------------------------------------------------------------------------
 
 
 @asynccontextmanager
-async def foreign_insert(admin: AsyncEngine, key: str) -> AsyncGenerator[None]:
-    """Somebody's open transaction that has taken this idempotency key; in the end it is rolled back."""
-    one = envelope(idempotency_key=key)
+async def hold_key(admin: AsyncEngine, key: str) -> AsyncGenerator[None]:
+    """Hold the idempotency key in another open transaction, and roll it back on exit."""
+    sent = envelope(idempotency_key=key)
     statements = PostgresDialect(SystemClock())
-    [row] = envelopes_to_rows([one])
+    [row] = envelopes_to_rows([sent])
     assert not isinstance(row, Exception)
     async with admin.connect() as connection:
-        await connection.run_sync(lambda c: statements.add_runs(c, "default", [(one, row)]))
+        await connection.run_sync(lambda c: statements.add_runs(c, "default", [(sent, row)]))
         yield
         await connection.rollback()
 
 
-async def test_a_key_in_somebodys_open_transaction_holds_up_nothing_else(
+async def test_uncommitted_key_does_not_block_other_dispatches(
     store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "KEY_WAIT_SECONDS", 25)
-    async with foreign_insert(admin, "k"):
+    monkeypatch.setattr(admission, "KEY_LOCK_TIMEOUT", 25)
+    async with hold_key(admin, "k"):
         keyed = asyncio.create_task(store.dispatches.insert([envelope(idempotency_key="k")]))
-        for number in range(5):  # what has no key, or another one
+        for number in range(5):  # Dispatch without a key and with other keys.
             await accepted(store, envelope())
             await accepted(store, envelope(idempotency_key=f"other-{number}"))
         assert not keyed.done()
-    [answer] = await keyed
-    assert isinstance(answer, Accepted)
+    [result] = await keyed
+    assert isinstance(result, Accepted)
 
 
-async def test_a_key_in_somebodys_open_transaction_is_waited_for_only_so_long(
+async def test_wait_for_uncommitted_key_times_out(
     store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "KEY_WAIT_SECONDS", 1)
-    async with foreign_insert(admin, "k"):
-        [answer] = await store.dispatches.insert([envelope(idempotency_key="k")])
-        assert isinstance(answer, StoreUnavailable)
+    monkeypatch.setattr(admission, "KEY_LOCK_TIMEOUT", 1)
+    async with hold_key(admin, "k"):
+        [result] = await store.dispatches.insert([envelope(idempotency_key="k")])
+        assert isinstance(result, StoreUnavailable)
     await accepted(store, envelope(idempotency_key="k"))
 
 
-async def test_of_a_group_only_the_run_whose_key_is_held_has_to_wait(
+async def test_locked_key_fails_only_its_own_run_in_group(
     store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "KEY_WAIT_SECONDS", 0.3)
+    monkeypatch.setattr(admission, "KEY_LOCK_TIMEOUT", 0.3)
     group = [envelope(idempotency_key=f"k{number}") for number in range(20)]
-    async with foreign_insert(admin, "k7"):
-        answers = await store.dispatches.insert(group)
-    assert isinstance(answers[7], StoreUnavailable)
-    assert group[7].id in str(answers[7])
-    for one, answer in zip(group[:7] + group[8:], [*answers[:7], *answers[8:]], strict=True):
-        assert answer == Accepted(run_id=one.id, existing=False)
+    async with hold_key(admin, "k7"):
+        results = await store.dispatches.insert(group)
+    assert isinstance(results[7], StoreUnavailable)
+    assert group[7].id in str(results[7])
+    for sent, result in zip(group[:7] + group[8:], [*results[:7], *results[8:]], strict=True):
+        assert result == Accepted(run_id=sent.id, existing=False)
 
 
-async def test_a_key_in_somebodys_transaction_is_ours_if_that_rolls_back(store: Store, admin: AsyncEngine) -> None:
-    async with foreign_insert(admin, "k"):
-        one = envelope(idempotency_key="k")
-        keyed = asyncio.create_task(store.dispatches.insert([one]))
+async def test_uncommitted_key_is_acquired_after_rollback(store: Store, admin: AsyncEngine) -> None:
+    async with hold_key(admin, "k"):
+        sent = envelope(idempotency_key="k")
+        keyed = asyncio.create_task(store.dispatches.insert([sent]))
         await asyncio.sleep(0.2)
         assert not keyed.done()
-    assert await keyed == [Accepted(run_id=one.id, existing=False)]
+    assert await keyed == [Accepted(run_id=sent.id, existing=False)]
 
 
-async def test_the_callers_own_patience_is_left_alone(store: Store) -> None:
+async def test_callers_lock_timeout_is_unchanged(store: Store) -> None:
     async with store.engine.connect() as connection:
         await connection.execute(text("SET LOCAL lock_timeout = '77s'"))
         await store.dispatches.insert_all([envelope(idempotency_key="k", payload=1)], connection)
@@ -542,20 +548,20 @@ async def test_the_callers_own_patience_is_left_alone(store: Store) -> None:
         await connection.commit()
 
 
-async def test_a_transaction_that_the_server_has_ended_cannot_be_committed(store: Store) -> None:
+async def test_rolled_back_transaction_cannot_be_committed(store: Store) -> None:
     async with store.engine.connect() as connection:
         await connection.execution_options(isolation_level="REPEATABLE READ")
         await connection.execute(text("SELECT count(*) FROM actorjobs_runs"))
         await accepted(store, envelope(idempotency_key="k"))
-        with pytest.raises(TransactionRolledBack, match="begin it again"):
+        with pytest.raises(TransactionRolledBack, match="Retry the transaction from the beginning"):
             await store.dispatches.insert_all([envelope(idempotency_key="k")], connection)
         with pytest.raises(PendingRollbackError):
             await connection.commit()
         await connection.rollback()
 
 
-async def test_an_old_snapshot_does_not_see_which_run_has_started(store: Store) -> None:
-    """Then two runs of a kind have started that know nothing of each other. The older one gives way when it fails."""
+async def test_duplicate_from_old_snapshot_supersedes_failed_run(store: Store) -> None:
+    """Two duplicates then exist without detecting each other. The older is superseded when it fails."""
     unique = {"unique": Unique(while_="queued").to_json()}
     await accepted(store, envelope(**unique))
     async with store.engine.connect() as connection:
@@ -565,24 +571,24 @@ async def test_an_old_snapshot_does_not_see_which_run_has_started(store: Store) 
         [newer] = await store.dispatches.insert_all([envelope(**unique)], connection)
         await connection.commit()
     ended = await end(store, older, Outcome.FAILED)
-    assert (ended.state, ended.reason) == (RunState.CANCELED, "a newer run has taken its place")
+    assert (ended.state, ended.reason) == (RunState.CANCELED, "superseded by a newer run with the same unique key")
     assert [claim.run_id for claim in await take(store)] == [newer.run_id]
 
 
-async def test_a_transaction_on_another_kind_of_database_is_refused(store: Store) -> None:
+async def test_transaction_on_another_backend_is_rejected(store: Store) -> None:
     engine = create_engine("sqlite://")
     with Session(engine) as session, pytest.raises(InvalidOption, match="sqlite"):
         await store.dispatches.insert_all([envelope()], session)
     engine.dispose()
 
 
-async def test_runs_that_somebody_holds_are_passed_over_not_waited_for(store: Store, admin: AsyncEngine) -> None:
+async def test_locked_runs_are_skipped(store: Store, admin: AsyncEngine) -> None:
     locked, free = await accepted(store, envelope(priority=9), envelope())
     [expiring] = await accepted(store, envelope(queue="other", expires_in=0))
     async with admin.begin() as connection:
         await connection.execute(
-            text("SELECT 1 FROM actorjobs_runs WHERE id IN (:one, :other) FOR UPDATE"),
-            {"one": locked, "other": expiring},
+            text("SELECT 1 FROM actorjobs_runs WHERE id IN (:locked, :expiring) FOR UPDATE"),
+            {"locked": locked, "expiring": expiring},
         )
         async with asyncio.timeout(60):
             assert [claim.run_id for claim in await take(store)] == [free]
@@ -592,7 +598,7 @@ async def test_runs_that_somebody_holds_are_passed_over_not_waited_for(store: St
     assert await expire(store, 10) == [expiring]
 
 
-async def test_a_run_that_is_just_being_reopened_is_not_purged(store: Store, admin: AsyncEngine) -> None:
+async def test_run_being_reopened_is_not_purged(store: Store, admin: AsyncEngine) -> None:
     run = await brought_to(store, RunState.CANCELED)
     await asyncio.sleep(0.01)
     async with admin.begin() as connection:
@@ -607,25 +613,25 @@ async def _deadlocks(admin: AsyncEngine) -> int:
     async with admin.connect() as connection:
         await connection.execute(text("SELECT pg_stat_force_next_flush()"))
         await connection.commit()
-        await asyncio.sleep(1.1)  # other backends report at most a second late
+        await asyncio.sleep(1.1)  # Other backends report up to a second late.
         query = text("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()")
         return int((await connection.execute(query)).scalar_one())
 
 
-async def test_groups_at_once_never_lock_each_other_out(stores: Stores, postgres_url: str, admin: AsyncEngine) -> None:
-    """The same runs settled in different orders, with claims and sweeps, for two seconds; longer on a busy machine."""
-    some = [await stores.opened(postgres_url) for _ in range(3)]
+async def test_concurrent_settles_never_deadlock(stores: Stores, postgres_url: str, admin: AsyncEngine) -> None:
+    """Settle the same runs in different orders, with claims and sweeps, for at least two seconds."""
+    open_stores = [await stores.opened(postgres_url) for _ in range(3)]
     before = await _deadlocks(admin)
-    await accepted(some[0], *(envelope(max_attempts=10_000) for _ in range(60)))
+    await accepted(open_stores[0], *(envelope(max_attempts=10_000) for _ in range(60)))
     shared: list[Claim] = []
     done = [0]
     deadline = time.monotonic() + 2
 
-    def goes_on() -> bool:
+    def should_continue() -> bool:
         return time.monotonic() < deadline or done[0] <= 10
 
     async def settle(store: Store, random: Random) -> None:
-        while goes_on():
+        while should_continue():
             claims = random.sample(shared, min(len(shared), 30))
             done[0] += sum(
                 state is not None
@@ -636,7 +642,7 @@ async def test_groups_at_once_never_lock_each_other_out(stores: Stores, postgres
             await asyncio.sleep(0)
 
     async def claim(store: Store, random: Random) -> None:
-        while goes_on():
+        while should_continue():
             claims = await take(store, f"worker-{random.randrange(3)}", limit=random.choice([3, 20]))
             random.shuffle(claims)
             shared.extend(claims)
@@ -645,69 +651,72 @@ async def test_groups_at_once_never_lock_each_other_out(stores: Stores, postgres
                 await asyncio.sleep(0.005)
 
     async def sweep(store: Store) -> None:
-        while goes_on():
+        while should_continue():
             await store.attempts.lost(10)
             await expire(store, 10)
             await store.retention.purge({RunState.SUCCEEDED: 0.0}, 10)
             await store.queues.list()
 
-    work = [settle(store, Random(n)) for n, store in enumerate(some * 2)]
-    work += [claim(store, Random(n)) for n, store in enumerate(some)]
-    await asyncio.gather(*work, sweep(some[0]))
+    work = [settle(store, Random(n)) for n, store in enumerate(open_stores * 2)]
+    work += [claim(store, Random(n)) for n, store in enumerate(open_stores)]
+    await asyncio.gather(*work, sweep(open_stores[0]))
     assert await _deadlocks(admin) == before
 
 
 @pytest.mark.long
-async def test_keys_at_once_never_lock_each_other_out(stores: Stores, postgres_url: str, admin: AsyncEngine) -> None:
-    some = [await stores.opened(postgres_url) for _ in range(3)]
-    before, random = await _deadlocks(admin), Random(7)
+async def test_concurrent_keyed_inserts_never_deadlock(stores: Stores, postgres_url: str, admin: AsyncEngine) -> None:
+    open_stores = [await stores.opened(postgres_url) for _ in range(3)]
+    before = await _deadlocks(admin)
+    random = Random(7)
     for round in range(12):
-        groups = [[envelope(idempotency_key=f"{round}-{key}") for key in random.sample(range(200), 200)] for _ in some]
-        answered = await asyncio.gather(
-            *(store.dispatches.insert(group) for store, group in zip(some, groups, strict=True))
+        groups = [
+            [envelope(idempotency_key=f"{round}-{key}") for key in random.sample(range(200), 200)] for _ in open_stores
+        ]
+        group_results = await asyncio.gather(
+            *(store.dispatches.insert(group) for store, group in zip(open_stores, groups, strict=True))
         )
-        answers = [answer for answers in answered for answer in answers]
-        assert sum(isinstance(answer, Accepted) and not answer.existing for answer in answers) == 200
-        assert sum(isinstance(answer, Accepted) for answer in answers) == 600
+        results = [result for group in group_results for result in group]
+        assert sum(isinstance(result, Accepted) and not result.existing for result in results) == 200
+        assert sum(isinstance(result, Accepted) for result in results) == 600
     assert await _deadlocks(admin) == before
 
 
-# --- connections that die --------------------------------------------------------------------------------------------
+# --- Lost connections ------------------------------------------------------------------------------------------------
 
 
 async def _terminate_all(admin: AsyncEngine) -> int:
     async with admin.connect() as connection:
         query = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = current_database()"
-        found = await connection.execute(text(f"{query} AND pid <> pg_backend_pid()"))
-        return int(found.scalar_one())
+        result = await connection.execute(text(f"{query} AND pid <> pg_backend_pid()"))
+        return int(result.scalar_one())
 
 
-async def test_connections_that_die_in_use_are_replaced(store: Store, admin: AsyncEngine) -> None:
+async def test_connections_lost_in_use_are_replaced(store: Store, admin: AsyncEngine) -> None:
     stopped = asyncio.Event()
     outages: list[StoreUnavailable] = []
     new: list[str] = []
 
     async def work() -> None:
         while not stopped.is_set():
-            one = envelope()
+            sent = envelope()
             try:
-                [answer] = await store.dispatches.insert([one])
-                await store.runs.get(one.id)
+                [result] = await store.dispatches.insert([sent])
+                await store.runs.get(sent.id)
             except StoreUnavailable as outage:
                 outages.append(outage)
             else:
-                assert isinstance(answer, Accepted)
-                new.append(one.id)
+                assert isinstance(result, Accepted)
+                new.append(sent.id)
 
     workers = [asyncio.create_task(work()) for _ in range(4)]
     for _ in range(5):
         before = len(new)
-        async for _ in until():
+        async for _ in polling():
             if len(new) > before + 20:
                 break
         assert await _terminate_all(admin) > 0
     before = len(new)
-    async for _ in until():
+    async for _ in polling():
         if len(new) > before + 20:
             break
     stopped.set()
@@ -717,18 +726,18 @@ async def test_connections_that_die_in_use_are_replaced(store: Store, admin: Asy
     assert set(new) <= set(await store.runs.states(new))
 
 
-async def test_a_watch_outlives_its_connection(
+async def test_listener_reconnects_after_losing_connection(
     stores: Stores, store: Store, admin: AsyncEngine, postgres_url: str
 ) -> None:
     other = await stores.opened(postgres_url)
-    noticed = asyncio.Event()
-    async with store.listen(lambda _: noticed.set()):
+    notified = asyncio.Event()
+    async with store.listen(lambda _: notified.set()):
         for _ in range(2):
-            async for _ in until():
-                noticed.clear()
+            async for _ in polling():
+                notified.clear()
                 other.notify("default")
                 await asyncio.sleep(0.05)
-                if noticed.is_set():
+                if notified.is_set():
                     break
             await _terminate_all(admin)
 
@@ -741,27 +750,27 @@ async def _list(store: Store) -> None:
     await store.runs.list(EVERYTHING, limit=5, cursor=None)
 
 
-# The lowest release of SQLAlchemy that is allowed closes some only when Python collects them.
+# The oldest supported SQLAlchemy closes some connections only during garbage collection.
 @pytest.mark.filterwarnings("ignore:The garbage collector is trying to clean up")
-async def test_canceled_callers_leave_no_connection_behind(store: Store, admin: AsyncEngine) -> None:
+async def test_canceled_callers_leak_no_connection(store: Store, admin: AsyncEngine) -> None:
     await accepted(store, envelope())
     random = Random(7)
-    verbs: list[Callable[[Store], Coroutine[Any, Any, object]]] = [_dispatch, take, _list]
+    operations: list[Callable[[Store], Coroutine[Any, Any, object]]] = [_dispatch, take, _list]
     for _ in range(40):
-        caller = asyncio.create_task(random.choice(verbs)(store))
+        caller = asyncio.create_task(random.choice(operations)(store))
         await asyncio.sleep(random.random() * 0.01)
         caller.cancel()
         with suppress(asyncio.CancelledError):
             await caller
     await accepted(store, envelope())
-    async for _ in until():
+    async for _ in polling():
         async with admin.connect() as connection:
             query = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in%'"
             if (await connection.execute(text(query))).scalar_one() == 0:
                 break
 
 
-async def test_a_key_waits_for_a_replay_that_is_not_committed_yet(store: Store, admin: AsyncEngine) -> None:
+async def test_keyed_dispatch_waits_for_uncommitted_replay(store: Store, admin: AsyncEngine) -> None:
     failed = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k", payload=1)
     replay = await store.runs.envelope(failed.id)
     async with store.engine.begin() as tx:
@@ -771,14 +780,14 @@ async def test_a_key_waits_for_a_replay_that_is_not_committed_yet(store: Store, 
         waiting = (
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
         )
-        async for _ in until():
+        async for _ in polling():
             async with admin.connect() as connection:
                 if await connection.scalar(text(waiting)):
                     break
     assert await dispatching == [Accepted(run_id=replay.id, existing=True)]
 
 
-# --- the ways of the planner -----------------------------------------------------------------------------------------
+# --- Query plans -----------------------------------------------------------------------------------------------------
 
 
 async def _vacuum(admin: AsyncEngine) -> None:
@@ -786,7 +795,7 @@ async def _vacuum(admin: AsyncEngine) -> None:
         await (await connection.execution_options(isolation_level="AUTOCOMMIT")).execute(text("VACUUM ANALYZE"))
 
 
-async def test_hot_statements_go_by_index(store: Store, admin: AsyncEngine) -> None:
+async def test_hot_statements_use_indexes(store: Store, admin: AsyncEngine) -> None:
     async with admin.begin() as connection:
         await connection.execute(text(FILL))
     await _vacuum(admin)
@@ -801,10 +810,10 @@ async def test_hot_statements_go_by_index(store: Store, admin: AsyncEngine) -> N
         "next due": (statements._next, where),
         "settle": (statements._settle, {"rows": settled % envelope().id}),
     }
-    await _go_by_index(admin, hot)
+    await _assert_index_scans(admin, hot)
 
 
-async def _go_by_index(admin: AsyncEngine, statements: dict[str, tuple[Any, dict[str, Any]]]) -> None:
+async def _assert_index_scans(admin: AsyncEngine, statements: dict[str, tuple[Any, dict[str, Any]]]) -> None:
     for name, (statement, values) in statements.items():
         async with admin.connect() as connection:
             explained = await connection.execute(text(f"EXPLAIN (ANALYZE, BUFFERS OFF) {statement.text}"), values)
@@ -813,19 +822,19 @@ async def _go_by_index(admin: AsyncEngine, statements: dict[str, tuple[Any, dict
         assert "Seq Scan on actorjobs_runs" not in plan, f"{name}:\n{plan}"
         assert "Index" in plan, f"{name}:\n{plan}"
         filtered = sum(int(line.split(":")[1]) for line in plan.splitlines() if "Rows Removed by" in line)
-        assert filtered < 20, f"{name} wades through {filtered} rows:\n{plan}"
+        assert filtered < 20, f"{name} filters out {filtered} rows:\n{plan}"
 
 
-async def test_plans_that_are_made_on_empty_tables_go_by_index(store: Store, admin: AsyncEngine) -> None:
-    """Such a plan is still in use when a hundred thousand runs have come at once."""
+async def test_plans_made_on_empty_tables_use_indexes(store: Store, admin: AsyncEngine) -> None:
+    """A cached plan is still in use after a burst of 100,000 runs."""
     database: Any = store._database
     statements: set[str] = set()
 
-    def note(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
+    def record(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
         statements.add(statement)
 
     await _vacuum(admin)
-    event.listen(database._engine, "before_cursor_execute", note)
+    event.listen(database._engine, "before_cursor_execute", record)
     await brought_to(store, RunState.SUCCEEDED)
     await take(store)
     await store.queues.poll("w", [QUEUE])
@@ -857,17 +866,17 @@ async def test_plans_that_are_made_on_empty_tables_go_by_index(store: Store, adm
     assert len(statements) > 12
 
 
-async def test_a_purge_reads_only_what_it_deletes(store: Store, admin: AsyncEngine) -> None:
+async def test_purge_reads_only_rows_it_deletes(store: Store, admin: AsyncEngine) -> None:
     async with admin.begin() as connection:
         await connection.execute(text(FILL))
         await connection.execute(
             text("UPDATE actorjobs_runs SET finished_at = now() + interval '1 day' WHERE id > '1'")
         )
     await _vacuum(admin)
-    old = store.retention._old(None, RunState.SUCCEEDED, EPOCH, datetime.now(UTC)).limit(100)
+    old = store.retention._select_old_runs(None, RunState.SUCCEEDED, EPOCH, datetime.now(UTC)).limit(100)
     query = old.compile(dialect=admin.dialect, compile_kwargs={"literal_binds": True})
     async with admin.connect() as connection:
-        await connection.execute(text("SET enable_seqscan = off"))  # as on our own connections
+        await connection.execute(text("SET enable_seqscan = off"))  # Match the store's connections.
         explained = await connection.exec_driver_sql(f"EXPLAIN (ANALYZE, BUFFERS OFF) {query}")
         plan = "\n".join(explained.scalars())
     assert "Index Scan using actorjobs_runs_ended" in plan, plan
@@ -885,7 +894,7 @@ FROM generate_series(1, 50000) n
 """
 
 
-async def test_everything_else_answers_on_many_rows(store: Store, admin: AsyncEngine) -> None:
+async def test_other_queries_complete_on_large_table(store: Store, admin: AsyncEngine) -> None:
     async with admin.begin() as connection:
         await connection.execute(text(FILL))
     page = await store.runs.list(EVERYTHING, limit=100, cursor=None)
@@ -896,7 +905,7 @@ async def test_everything_else_answers_on_many_rows(store: Store, admin: AsyncEn
     await store.retention.purge({RunState.SUCCEEDED: 1e9}, 1000)
 
 
-async def test_where_searches_are_slow_what_was_long_in_committing_is_found_a_little_later(
+async def test_late_commit_is_found_by_next_full_scan(
     store: Store, admin: AsyncEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scan_cursor, "SLOW_SECONDS", 0.0)
@@ -911,7 +920,7 @@ async def test_where_searches_are_slow_what_was_long_in_committing_is_found_a_li
     begin = scan_cursor.ScanCursor.begin
 
     def begin_an_hour_later(cursor: scan_cursor.ScanCursor, **options: bool) -> scan_cursor.Search:
-        cursor._next_whole -= 3600.0
+        cursor._next_full_scan -= 3600.0
         return begin(cursor, **options)
 
     monkeypatch.setattr(scan_cursor.ScanCursor, "begin", begin_an_hour_later)
@@ -921,38 +930,39 @@ async def test_where_searches_are_slow_what_was_long_in_committing_is_found_a_li
     assert [claim.run_id for claim in claims] == [late.run_id]
 
 
-async def test_news_name_their_queue(stores: Stores, store: Store, postgres_url: str) -> None:
-    """So that nobody looks for work who has no use for it."""
-    other, heard = await stores.opened(postgres_url), list[str | None]()
+async def test_notifications_include_their_queue(stores: Stores, store: Store, postgres_url: str) -> None:
+    """Workers of other queues then do not need to claim."""
+    other = await stores.opened(postgres_url)
+    queues: list[str | None] = []
     foreign = await open_store(postgres_url, namespace="foreign", clock=SystemClock())
     await foreign.open()
-    async with store.listen(lambda news: heard.append(news.queue)):
-        async for _ in until():
+    async with store.listen(lambda notification: queues.append(notification.queue)):
+        async for _ in polling():
             foreign.notify("mail")
             other.notify("mail")
-            if "mail" in heard:
+            if "mail" in queues:
                 break
         foreign.notify("reports")
-        for _ in range(3):  # each later than that
+        for _ in range(3):  # These are sent after the other namespace's notification.
             other.notify("invoices")
             await asyncio.sleep(0.05)
-        async for _ in until():
-            if "invoices" in heard:
+        async for _ in polling():
+            if "invoices" in queues:
                 break
     await foreign.close()
-    assert set(heard) == {None, "mail", "invoices"}
+    assert set(queues) == {None, "mail", "invoices"}
 
 
-async def test_a_transaction_of_the_application_holds_no_notification(store: Store) -> None:
-    """PostgreSQL commits transactions that have one, one at a time."""
+async def test_application_transaction_sends_no_notification(store: Store) -> None:
+    """PostgreSQL serializes the commits of transactions that send a notification."""
     executed: list[str] = []
 
-    def note(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+    def record(_connection: object, _cursor: object, statement: str, *_: object) -> None:
         executed.append(statement)
 
     async with AsyncSession(store.engine) as session:
-        event.listen(store.engine.sync_engine, "before_cursor_execute", note)
+        event.listen(store.engine.sync_engine, "before_cursor_execute", record)
         await store.dispatches.insert_all([envelope()], tx=session)
         await session.commit()
-    assert any("actorjobs_runs" in one for one in executed)
-    assert not any("notify" in one.lower() for one in executed)
+    assert any("actorjobs_runs" in statement for statement in executed)
+    assert not any("notify" in statement.lower() for statement in executed)

@@ -1,4 +1,4 @@
-"""Searches for what is due, while the index is full of entries of rows that have left it."""
+"""Scans for due runs while the index is full of dead entries."""
 
 from __future__ import annotations
 
@@ -9,60 +9,60 @@ from actorjobs._store.sql.scan_cursor import FULL_SCAN_INTERVAL, SLACK, SLOW_SEC
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 
 
-class Time:
+class FakeMonotonic:
     now = 100.0
 
     def __call__(self) -> float:
         return self.now
 
 
-def searched(cursor: ScanCursor, time: Time, *, seconds: float, found: list[tuple[int, datetime]]) -> bool:
-    """Whether it was a whole search."""
+def scan(cursor: ScanCursor, time: FakeMonotonic, *, seconds: float, due: list[tuple[int, datetime]]) -> bool:
+    """Simulate a scan, and return whether it was a full scan."""
     search = cursor.begin()
     time.now += seconds
-    cursor.end(search, found)
+    cursor.end(search, due)
     return search.is_complete
 
 
-def test_as_long_as_searches_are_quick_all_of_them_are_whole() -> None:
-    time = Time()
+def test_every_scan_is_full_while_scans_are_fast() -> None:
+    time = FakeMonotonic()
     cursor = ScanCursor(monotonic=time)
     for _ in range(3):
-        assert searched(cursor, time, seconds=SLOW_SECONDS / 2, found=[(0, NOON)])
+        assert scan(cursor, time, seconds=SLOW_SECONDS / 2, due=[(0, NOON)])
 
 
-def test_after_a_slow_one_they_begin_where_it_got_to() -> None:
-    time = Time()
+def test_scan_after_slow_scan_resumes_from_last_position() -> None:
+    time = FakeMonotonic()
     cursor = ScanCursor(bands=2, monotonic=time)
-    assert searched(cursor, time, seconds=SLOW_SECONDS * 2, found=[(1, NOON), (1, NOON - timedelta(hours=1))])
+    assert scan(cursor, time, seconds=SLOW_SECONDS * 2, due=[(1, NOON), (1, NOON - timedelta(hours=1))])
     search = cursor.begin()
     assert not search.is_complete
     assert search.since[1] == NOON - SLACK
-    assert search.since[0] < NOON - timedelta(days=10_000), "in the other band nothing was found"
+    assert search.since[0] < NOON - timedelta(days=10_000), "the other priority had no due runs"
 
 
-def test_now_and_then_one_is_whole_again() -> None:
-    time = Time()
+def test_full_scan_repeats_periodically() -> None:
+    time = FakeMonotonic()
     cursor = ScanCursor(monotonic=time)
-    assert searched(cursor, time, seconds=SLOW_SECONDS * 2, found=[(0, NOON)])
-    assert not searched(cursor, time, seconds=0.001, found=[])
+    assert scan(cursor, time, seconds=SLOW_SECONDS * 2, due=[(0, NOON)])
+    assert not scan(cursor, time, seconds=0.001, due=[])
     time.now += FULL_SCAN_INTERVAL
-    assert searched(cursor, time, seconds=0.001, found=[]), "and this one was quick:"
-    assert searched(cursor, time, seconds=0.001, found=[])
+    assert scan(cursor, time, seconds=0.001, due=[]), "a full scan is due, and this one is fast"
+    assert scan(cursor, time, seconds=0.001, due=[])
 
 
-def test_very_slow_ones_take_a_tenth_of_the_time() -> None:
-    time = Time()
+def test_slow_full_scans_use_at_most_a_tenth_of_the_time() -> None:
+    time = FakeMonotonic()
     cursor = ScanCursor(monotonic=time)
-    searched(cursor, time, seconds=2.0, found=[(0, NOON)])
+    scan(cursor, time, seconds=2.0, due=[(0, NOON)])
     time.now += 17.0
-    assert not searched(cursor, time, seconds=0.001, found=[])
+    assert not scan(cursor, time, seconds=0.001, due=[])
     time.now += 1.5
-    assert searched(cursor, time, seconds=0.001, found=[])
+    assert scan(cursor, time, seconds=0.001, due=[])
 
 
-def test_a_search_that_found_all_there_was_need_not_be_repeated() -> None:
-    time = Time()
+def test_exhaustive_scan_advances_cursor_to_its_start_time() -> None:
+    time = FakeMonotonic()
     cursor = ScanCursor(bands=2, monotonic=time)
     search = cursor.begin()
     time.now += 2.0
@@ -70,8 +70,8 @@ def test_a_search_that_found_all_there_was_need_not_be_repeated() -> None:
     assert cursor.begin().since == [NOON - timedelta(seconds=2) - SLACK] * 2
 
 
-def test_what_was_committed_late_is_searched_from_there_on() -> None:
-    time = Time()
+def test_late_commit_moves_cursor_back() -> None:
+    time = FakeMonotonic()
     cursor = ScanCursor(monotonic=time)
     search = cursor.begin()
     time.now += 1.0
@@ -79,6 +79,6 @@ def test_what_was_committed_late_is_searched_from_there_on() -> None:
     assert not cursor.begin().is_complete
     time.now += FULL_SCAN_INTERVAL * 10
     late = NOON - timedelta(seconds=5)
-    assert searched(cursor, time, seconds=SLOW_SECONDS * 2, found=[(0, late)] * 20)
+    assert scan(cursor, time, seconds=SLOW_SECONDS * 2, due=[(0, late)] * 20)
     search = cursor.begin()
     assert (search.is_complete, search.since) == (False, [late - SLACK])

@@ -14,7 +14,7 @@ from tests.store.databases import Stores, create_database, drop_database
 
 
 @pytest.fixture
-async def own_url(every_server: str | None, sqlite_url: str) -> AsyncGenerator[str]:
+async def scratch_url(every_server: str | None, sqlite_url: str) -> AsyncGenerator[str]:
     """Return the URL of a database whose tables the test may alter."""
     url = sqlite_url if every_server is None else await create_database(every_server)
     yield url
@@ -28,8 +28,8 @@ async def execute(store: Store, *statements: str) -> None:
             await connection.execute(text(statement))
 
 
-async def test_only_incompatible_changes_are_rejected(own_url: str, stores: Stores) -> None:
-    store = await stores.opened(own_url)
+async def test_only_incompatible_changes_are_rejected(scratch_url: str, stores: Stores) -> None:
+    store = await stores.opened(scratch_url)
     await execute(
         store,
         "CREATE TABLE actorjobs_future (id INTEGER NOT NULL)",
@@ -38,7 +38,7 @@ async def test_only_incompatible_changes_are_rejected(own_url: str, stores: Stor
         "ALTER TABLE actorjobs_queues DROP COLUMN concurrency",
         "ALTER TABLE actorjobs_queues ADD COLUMN concurrency BIGINT",
     )
-    await accepted(await stores.opened(own_url), envelope())
+    await accepted(await stores.opened(scratch_url), envelope())
 
     await execute(
         store,
@@ -48,7 +48,7 @@ async def test_only_incompatible_changes_are_rejected(own_url: str, stores: Stor
         "CREATE TABLE actorjobs_limit_settings (namespace VARCHAR(64), name VARCHAR(128), rule INTEGER,"
         " reason VARCHAR(9) NOT NULL, legacy INTEGER NOT NULL)",
     )
-    for check in (store.check_schema, store.migrate, aj.Runtime(store=own_url).open):
+    for check in (store.check_schema, store.migrate, aj.Runtime(store=scratch_url).open):
         with pytest.raises(aj.SchemaOutdated) as raised:
             await check()
         raised.match("column actorjobs_attempts.trace_id is missing")
@@ -58,16 +58,16 @@ async def test_only_incompatible_changes_are_rejected(own_url: str, stores: Stor
         raised.match("column actorjobs_limit_settings.legacy is unknown and requires a value")
 
 
-async def test_a_missing_unique_index_is_rejected(own_url: str, stores: Stores) -> None:
-    store = await stores.opened(own_url)
-    table = " ON actorjobs_runs" if own_url.startswith("mysql") else ""
+async def test_a_missing_unique_index_is_rejected(scratch_url: str, stores: Stores) -> None:
+    store = await stores.opened(scratch_url)
+    table = " ON actorjobs_runs" if scratch_url.startswith("mysql") else ""
     await execute(store, f"DROP INDEX actorjobs_runs_key{table}")
     with pytest.raises(aj.SchemaOutdated, match="unique index actorjobs_runs_key is missing"):
         await store.check_schema()
 
 
-async def test_a_schema_error_is_not_reported_as_an_outage(own_url: str, stores: Stores) -> None:
-    store = await stores.opened(own_url)
+async def test_a_schema_error_is_not_reported_as_an_outage(scratch_url: str, stores: Stores) -> None:
+    store = await stores.opened(scratch_url)
     for change in ("ALTER TABLE actorjobs_runs DROP COLUMN tags", "DROP TABLE actorjobs_runs"):
         await execute(store, change)
         with pytest.raises(aj.StoreUnavailable, match=r"does not have the schema .* `actorjobs db check`"):

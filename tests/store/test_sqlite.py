@@ -1,4 +1,4 @@
-"""What only the SQLite store must do: live with other writers, other processes and broken files."""
+"""SQLite-specific behavior with other writers, other processes and broken files."""
 
 from __future__ import annotations
 
@@ -44,42 +44,45 @@ async def store(stores: Stores, sqlite_url: str) -> Store:
     return await stores.opened(sqlite_url)
 
 
-def format_path(url: str) -> Path:
+def database_path(url: str) -> Path:
     return Path(url.removeprefix("sqlite:///"))
 
 
-def modes_in(folder: Path) -> dict[str, int]:
-    return {file.name: file.stat().st_mode & 0o777 for file in folder.iterdir()}
+def file_modes(directory: Path) -> dict[str, int]:
+    return {file.name: file.stat().st_mode & 0o777 for file in directory.iterdir()}
 
 
 def other_writer(url: str) -> sqlite3.Connection:
-    """Somebody else's connection, in the middle of a writing transaction."""
-    connection = sqlite3.connect(format_path(url), isolation_level=None)
+    """Return a separate connection with an open write transaction."""
+    connection = sqlite3.connect(database_path(url), isolation_level=None)
     connection.execute("BEGIN IMMEDIATE")
     return connection
 
 
 @pytest.mark.parametrize("mode", [None, 0o664])
-async def test_a_new_file_belongs_to_this_user_and_others_stay(
+async def test_new_file_is_private_and_existing_file_keeps_its_mode(
     stores: Stores, tmp_path: Path, mode: int | None
 ) -> None:
-    """It has payloads in it. The files beside it get its mode."""
-    path, before = tmp_path / "own.db", os.umask(0)
+    """The file contains payloads. Its companion files get the same mode."""
+    path = tmp_path / "own.db"
+    before = os.umask(0)
     try:
         if mode is not None:
             path.touch(mode)
         await accepted(await stores.opened(f"sqlite:///{path}"), envelope())
-        assert modes_in(tmp_path) == dict.fromkeys(("own.db", "own.db-wal", "own.db-shm", "own.db-turn"), mode or 0o600)
+        assert file_modes(tmp_path) == dict.fromkeys(
+            ("own.db", "own.db-wal", "own.db-shm", "own.db-turn"), mode or 0o600
+        )
     finally:
         os.umask(before)
 
 
-# --- other writers ---------------------------------------------------------------------------------------------------
+# --- Other writers ---------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-async def impatient(sqlite_url: str) -> AsyncGenerator[Store]:
-    """A store that waits for others only half a second."""
+async def short_timeout_store(sqlite_url: str) -> AsyncGenerator[Store]:
+    """Yield a store with a lock timeout of half a second."""
     database = SqliteDatabase(parse_url(sqlite_url), lock_timeout=0.5)
     store = Store(database=database, namespace="default", clock=SystemClock())
     await store.open()
@@ -87,26 +90,24 @@ async def impatient(sqlite_url: str) -> AsyncGenerator[Store]:
     await store.close()
 
 
-async def test_a_writer_that_holds_the_file_makes_it_unavailable_and_tx_is_named(
-    impatient: Store, sqlite_url: str
-) -> None:
+async def test_lock_timeout_raises_unavailable_and_suggests_tx(short_timeout_store: Store, sqlite_url: str) -> None:
     with closing(other_writer(sqlite_url)) as writer:
         began = time.monotonic()
         with pytest.raises(StoreUnavailable, match=r"held .* for 0\.5 s.* tx="):
-            await impatient.dispatches.insert([envelope()])
+            await short_timeout_store.dispatches.insert([envelope()])
         assert time.monotonic() - began > 0.4
-        assert len(await impatient.runs.list(EVERYTHING, limit=5, cursor=None)) == 0  # reading goes on
+        assert len(await short_timeout_store.runs.list(EVERYTHING, limit=5, cursor=None)) == 0  # Reads still work.
         writer.execute("ROLLBACK")
-    await accepted(impatient, envelope())
+    await accepted(short_timeout_store, envelope())
 
 
-async def test_a_writer_is_waited_for(store: Store, sqlite_url: str) -> None:
+async def test_write_waits_for_another_writer(store: Store, sqlite_url: str) -> None:
     with closing(other_writer(sqlite_url)) as writer:
         asyncio.get_running_loop().call_later(0.3, writer.execute, "COMMIT")
         await accepted(store, envelope())
 
 
-async def test_a_process_that_starts_waits_for_who_makes_the_tables(sqlite_url: str) -> None:
+async def test_open_waits_for_concurrent_migration(sqlite_url: str) -> None:
     store = Store(
         database=SqliteDatabase(parse_url(sqlite_url), lock_timeout=0.05), namespace="default", clock=SystemClock()
     )
@@ -118,8 +119,8 @@ async def test_a_process_that_starts_waits_for_who_makes_the_tables(sqlite_url: 
 
 
 @pytest.mark.long
-async def test_processes_that_write_all_the_time_take_turns(sqlite_url: str) -> None:
-    """SQLite alone lets one of them write for as long as it likes."""
+async def test_continuous_writers_take_turns(sqlite_url: str) -> None:
+    """SQLite's own locking would let one writer starve the others."""
     databases = [SqliteDatabase(parse_url(sqlite_url), lock_timeout=60) for _ in range(4)]
     counts = [0] * len(databases)
 
@@ -134,21 +135,21 @@ async def test_processes_that_write_all_the_time_take_turns(sqlite_url: str) -> 
         await database.close()
 
 
-async def test_dispatching_beside_ones_own_open_transaction_names_tx(impatient: Store, sqlite_url: str) -> None:
+async def test_dispatch_during_own_open_transaction_suggests_tx(short_timeout_store: Store, sqlite_url: str) -> None:
     engine = create_engine(sqlite_url)
     with Session(engine) as session:
         session.execute(text("CREATE TABLE orders (id INTEGER)"))
         session.execute(text("INSERT INTO orders VALUES (1)"))
         with pytest.raises(StoreUnavailable, match="tx="):
-            await impatient.dispatches.insert([envelope()])
-        [inside] = await impatient.dispatches.insert_all([envelope()], session)
+            await short_timeout_store.dispatches.insert([envelope()])
+        [inside] = await short_timeout_store.dispatches.insert_all([envelope()], session)
         session.commit()
     engine.dispose()
-    assert (await impatient.runs.get(inside.run_id)).state is RunState.QUEUED
+    assert (await short_timeout_store.runs.get(inside.run_id)).state is RunState.QUEUED
 
 
 @pytest.mark.parametrize("begin", [None, "BEGIN", "BEGIN IMMEDIATE"])
-async def test_a_locked_file_is_a_typed_error_in_the_callers_transaction(
+async def test_locked_file_raises_unavailable_in_callers_transaction(
     store: Store, sqlite_url: str, begin: str | None
 ) -> None:
     engine = create_engine(sqlite_url, connect_args={"timeout": 0})
@@ -163,28 +164,29 @@ async def test_a_locked_file_is_a_typed_error_in_the_callers_transaction(
     engine.dispose()
 
 
-async def test_a_synchronous_caller_inserts_in_its_own_transaction(store: Store, sqlite_url: str) -> None:
+async def test_synchronous_caller_inserts_in_its_own_transaction(store: Store, sqlite_url: str) -> None:
     engine = create_engine(sqlite_url)
     with Session(engine) as session, engine.connect() as connection:
-        one, two = envelope(), envelope()
-        assert store.dispatches.insert_in([one], session) == [Accepted(run_id=one.id, existing=False)]
+        first = envelope()
+        second = envelope()
+        assert store.dispatches.insert_in([first], session) == [Accepted(run_id=first.id, existing=False)]
         session.rollback()
-        assert store.dispatches.insert_in([two], connection) == [Accepted(run_id=two.id, existing=False)]
+        assert store.dispatches.insert_in([second], connection) == [Accepted(run_id=second.id, existing=False)]
         connection.commit()
     engine.dispose()
-    assert [run.id for run in await store.runs.list(EVERYTHING, limit=5, cursor=None)] == [two.id]
+    assert [run.id for run in await store.runs.list(EVERYTHING, limit=5, cursor=None)] == [second.id]
 
 
-async def test_outside_the_loop_only_synchronous_transactions_are_taken(store: Store) -> None:
+async def test_synchronous_insert_rejects_async_connection(store: Store) -> None:
     async with store.engine.connect() as connection:
         with pytest.raises(InvalidOption, match="Session or Connection"):
             store.dispatches.insert_in([envelope()], connection)
 
 
-# --- how it is set up ------------------------------------------------------------------------------------------------
+# --- Configuration ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_commit_survives_a_power_cut(sqlite_url: str) -> None:
+async def test_commits_use_wal_and_full_sync(sqlite_url: str) -> None:
     database = SqliteDatabase(parse_url(sqlite_url))
 
     def settings(connection: Connection) -> tuple[Any, ...]:
@@ -194,16 +196,16 @@ async def test_a_commit_survives_a_power_cut(sqlite_url: str) -> None:
     await database.close()
 
 
-async def test_a_new_file_migrates_itself(stores: Stores, tmp_path: Path) -> None:
+async def test_new_file_is_migrated_automatically(stores: Stores, tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path / 'new.db'}"
     store = await stores.opened(url)
     await accepted(store, envelope())
     await store.close()
-    again = await stores.opened(url)
-    assert len(await again.runs.list(EVERYTHING, limit=5, cursor=None)) == 1
+    reopened = await stores.opened(url)
+    assert len(await reopened.runs.list(EVERYTHING, limit=5, cursor=None)) == 1
 
 
-async def test_the_migrated_schema_is_the_one_the_code_knows(sqlite_url: str) -> None:
+async def test_migrated_schema_matches_metadata(sqlite_url: str) -> None:
     engine = create_engine(sqlite_url)
     options = {"compare_type": True, "include_object": _is_not_the_version}
     with engine.connect() as connection:
@@ -215,55 +217,52 @@ def _is_not_the_version(_item: object, name: str | None, *_rest: object) -> bool
     return name != VERSION_TABLE
 
 
-async def test_a_newer_schema_is_refused_once_it_does_not_serve_this_release(
-    stores: Stores, store: Store, sqlite_url: str
-) -> None:
+async def test_incompatible_newer_schema_is_rejected(stores: Stores, store: Store, sqlite_url: str) -> None:
     async with store.engine.begin() as connection:
         await connection.execute(text(f"UPDATE {VERSION_TABLE} SET version_num = '9999'"))
     await accepted(await stores.opened(sqlite_url), envelope())
     async with store.engine.begin() as connection:
         await connection.execute(text("UPDATE actorjobs_identity SET oldest_compatible = '9999'"))
-    newer = await stores.made(sqlite_url)
-    with pytest.raises(SchemaOutdated, match=r"9999.*upgrade the package"):
-        await newer.open()
+    outdated = await stores.made(sqlite_url)
+    with pytest.raises(SchemaOutdated, match=r"9999.*Upgrade the actorjobs package"):
+        await outdated.open()
 
 
-async def test_in_memory_and_inline_it_is_a_store_too(stores: Stores, sqlite_url: str) -> None:
+async def test_in_memory_and_inline_stores_work(stores: Stores, sqlite_url: str) -> None:
     for url, inline in (("sqlite://", False), ("sqlite:///:memory:", True), (sqlite_url, True)):
         store = await stores.opened(url, inline=inline)
         [new] = await accepted(store, envelope())
         assert [claim.run_id for claim in await take(store)] == [new]
 
 
-async def test_a_store_in_memory_has_no_engine_for_others(stores: Stores) -> None:
+async def test_in_memory_store_exposes_no_engine(stores: Stores) -> None:
     store = await stores.opened("sqlite://")
-    with pytest.raises(InvalidOption, match="use a file"):
+    with pytest.raises(InvalidOption, match="Use a file"):
         _ = store.engine
 
 
-async def test_a_closed_store_says_so(store: Store) -> None:
+async def test_closed_store_raises_unavailable(store: Store) -> None:
     await store.close()
-    for verb in (store.dispatches.insert([envelope()]), store.runs.list(EVERYTHING, limit=1, cursor=None)):
+    for call in (store.dispatches.insert([envelope()]), store.runs.list(EVERYTHING, limit=1, cursor=None)):
         with pytest.raises(StoreUnavailable, match="closed"):
-            await verb
+            await call
 
 
-async def test_a_canceled_caller_leaves_nothing_half_done(store: Store, sqlite_url: str) -> None:
-    one = envelope()
+async def test_canceled_insert_is_atomic(store: Store, sqlite_url: str) -> None:
+    sent = envelope()
     with closing(other_writer(sqlite_url)) as writer:
-        waiting = asyncio.create_task(store.dispatches.insert([one]))
+        waiting = asyncio.create_task(store.dispatches.insert([sent]))
         await asyncio.sleep(0.1)
         waiting.cancel()
         asyncio.get_running_loop().call_later(0.1, writer.execute, "COMMIT")
         with pytest.raises(asyncio.CancelledError):
             await waiting
-    assert (
-        await store.runs.get(one.id)
-    ).id == one.id  # it was on its way, and had an end before the cancel was passed on
+    # The insert was in flight, so it completed before the cancellation propagated.
+    assert (await store.runs.get(sent.id)).id == sent.id
     await accepted(store, envelope())
 
 
-# --- addresses and files that cannot be ------------------------------------------------------------------------------
+# --- Invalid URLs and files ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -278,19 +277,19 @@ async def test_a_canceled_caller_leaves_nothing_half_done(store: Store, sqlite_u
         "sqlite://localhost/store.db",
         f"sqlite://user:{SECRET}@/store.db",
         "sqlite:///store.db?mode=ro",
-        "sqlite:////no/such/folder/store.db",
+        "sqlite:////no/such/directory/store.db",
         f"sqlite:///{Path(__file__).parent}",
     ],
 )
-async def test_an_address_that_cannot_be_is_refused_in_one_line(url: str) -> None:
-    with pytest.raises(InvalidOption) as refusal:
+async def test_invalid_url_is_rejected_with_one_line_error(url: str) -> None:
+    with pytest.raises(InvalidOption) as raised:
         await open_store(url, namespace="default", clock=SystemClock())
-    assert SECRET not in str(refusal.value)
-    assert "\n" not in str(refusal.value)
+    assert SECRET not in str(raised.value)
+    assert "\n" not in str(raised.value)
 
 
-async def test_a_network_file_system_is_refused(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(sqlite, "file_system", lambda _folder: "nfs4")
+async def test_network_file_system_is_rejected(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(sqlite, "file_system", lambda _directory: "nfs4")
     with pytest.raises(InvalidOption, match=r"network file system \(nfs4\)"):
         await open_store(f"sqlite:///{tmp_path}/store.db", namespace="default", clock=SystemClock())
 
@@ -300,34 +299,35 @@ async def _use(store: Store) -> None:
     await store.dispatches.insert([envelope()])
 
 
-async def _is_unavailable(stores: Stores, path: Path) -> None:
+async def _assert_unavailable(stores: Stores, path: Path) -> None:
     store = await stores.made(f"sqlite:///{path}")
-    with pytest.raises(StoreUnavailable) as refusal:
+    with pytest.raises(StoreUnavailable) as raised:
         await _use(store)
-    assert "\n" not in str(refusal.value)
-    assert str(path) in str(refusal.value)
+    assert "\n" not in str(raised.value)
+    assert str(path) in str(raised.value)
 
 
-async def test_a_file_that_is_no_database_is_unavailable(stores: Stores, tmp_path: Path) -> None:
+async def test_non_database_file_is_unavailable(stores: Stores, tmp_path: Path) -> None:
     path = tmp_path / "letter.db"
     path.write_text("Dear Sir or Madam, " * 500)
-    await _is_unavailable(stores, path)
+    await _assert_unavailable(stores, path)
     assert path.read_text().startswith("Dear Sir")
 
 
-async def test_a_damaged_database_is_unavailable(stores: Stores, store: Store, sqlite_url: str) -> None:
+async def test_corrupt_database_is_unavailable(stores: Stores, store: Store, sqlite_url: str) -> None:
     await accepted(store, *(envelope(payload="x" * 1000) for _ in range(300)))
     await store.close()
-    path, noise = format_path(sqlite_url), random.Random(7)
+    path = database_path(sqlite_url)
+    noise = random.Random(7)
     content = bytearray(path.read_bytes())
     content[4096:] = noise.randbytes(len(content) - 4096)
     path.write_bytes(content)
-    await _is_unavailable(stores, path)
+    await _assert_unavailable(stores, path)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc, where even root cannot create files")
-async def test_a_file_that_cannot_be_made_is_unavailable(stores: Stores) -> None:
-    await _is_unavailable(stores, Path("/proc/self/store.db"))
+async def test_file_that_cannot_be_created_is_unavailable(stores: Stores) -> None:
+    await _assert_unavailable(stores, Path("/proc/self/store.db"))
 
 
 READ_ONLY = """
@@ -347,8 +347,8 @@ async def main():
     try:
         await store.open()
         await store.dispatches.insert([Envelope(job="j", queue="q")])
-    except StoreUnavailable as refusal:
-        print(refusal)
+    except StoreUnavailable as error:
+        print(error)
     await store.close()
 
 asyncio.run(main())
@@ -356,7 +356,7 @@ asyncio.run(main())
 
 
 def run_python(script: str, *arguments: str) -> subprocess.Popen[str]:
-    """A process of its own that runs this."""
+    """Run the script in a subprocess."""
     return subprocess.Popen(
         [sys.executable, "-c", script, *arguments],
         cwd=ROOT,
@@ -368,25 +368,25 @@ def run_python(script: str, *arguments: str) -> subprocess.Popen[str]:
     )
 
 
-async def test_a_file_that_may_not_be_written_is_unavailable(store: Store, sqlite_url: str) -> None:
+async def test_read_only_file_is_unavailable(store: Store, sqlite_url: str) -> None:
     await store.close()
-    path = format_path(sqlite_url)
+    path = database_path(sqlite_url)
     path.chmod(0o444)
-    for folder in (path.parent, path.parent.parent):
-        folder.chmod(0o555)
+    for directory in (path.parent, path.parent.parent):
+        directory.chmod(0o555)
     try:
-        output, problems = await asyncio.to_thread(run_python(READ_ONLY, sqlite_url).communicate, timeout=60)
+        output, stderr = await asyncio.to_thread(run_python(READ_ONLY, sqlite_url).communicate, timeout=60)
     finally:
-        for folder in (path.parent, path.parent.parent):
-            folder.chmod(0o755)
-    assert problems == ""
-    assert "does not answer" in output
+        for directory in (path.parent, path.parent.parent):
+            directory.chmod(0o755)
+    assert stderr == ""
+    assert "is unavailable: " in output
     assert len(output.splitlines()) == 1
 
 
-# --- other processes -------------------------------------------------------------------------------------------------
+# --- Other processes -------------------------------------------------------------------------------------------------
 
-INSERT_WHEN_TOLD = """
+INSERT_ON_REQUEST = """
 import asyncio, sys, time
 from actorjobs._support.clock import SystemClock
 from actorjobs._model.run import Envelope
@@ -406,43 +406,43 @@ asyncio.run(main())
 """
 
 
-class Process:
-    """Another process, which inserts five runs into any file it is told of."""
+class Inserter:
+    """A subprocess that inserts five runs into each database whose URL it receives."""
 
     def __init__(self) -> None:
-        self._process = run_python(INSERT_WHEN_TOLD)
+        self._process = run_python(INSERT_ON_REQUEST)
 
-    async def line(self) -> str:
+    async def read_line(self) -> str:
         assert self._process.stdout is not None
         return (await asyncio.to_thread(self._process.stdout.readline)).strip()
 
-    def tell(self, url: str) -> None:
+    def send_url(self, url: str) -> None:
         assert self._process.stdin is not None
         self._process.stdin.write(f"{url}\n")
         self._process.stdin.flush()
 
-    async def end(self) -> str:
-        """What it complained of."""
-        _, problems = await asyncio.to_thread(self._process.communicate, timeout=60)
-        return problems
+    async def finish(self) -> str:
+        """Wait for the subprocess to exit, and return its standard error."""
+        _, stderr = await asyncio.to_thread(self._process.communicate, timeout=60)
+        return stderr
 
 
 @pytest.mark.long
-async def test_many_processes_open_a_new_file_at_once(stores: Stores, quick_folder: Path) -> None:
-    processes = [Process() for _ in range(4)]
-    assert [await process.line() for process in processes] == ["ready"] * 4
+async def test_many_processes_open_new_file_concurrently(stores: Stores, fast_directory: Path) -> None:
+    processes = [Inserter() for _ in range(4)]
+    assert [await process.read_line() for process in processes] == ["ready"] * 4
     for round in range(8):
-        url = f"sqlite:///{quick_folder}/fresh-{round}.db"
+        url = f"sqlite:///{fast_directory}/fresh-{round}.db"
         for process in processes:
-            process.tell(url)
+            process.send_url(url)
         for process in processes:
-            assert await process.line() == "done", await process.end()
+            assert await process.read_line() == "done", await process.finish()
         store = await stores.opened(url)
         assert len(await store.runs.list(EVERYTHING, limit=100, cursor=None)) == 5 * 4
-    assert [await process.end() for process in processes] == [""] * 4
+    assert [await process.finish() for process in processes] == [""] * 4
 
 
-async def test_a_file_that_was_deleted_under_an_open_store_takes_no_more_runs(stores: Stores, tmp_path: Path) -> None:
+async def test_deleted_file_accepts_no_more_runs(stores: Stores, tmp_path: Path) -> None:
     store = await stores.opened(f"sqlite:///{tmp_path}/gone.db")
     await accepted(store, envelope())
     (tmp_path / "gone.db").unlink()
@@ -450,37 +450,38 @@ async def test_a_file_that_was_deleted_under_an_open_store_takes_no_more_runs(st
         await accepted(store, envelope())
 
 
-async def test_another_processs_commit_is_noticed(store: Store, sqlite_url: str) -> None:
-    process, noticed = Process(), asyncio.Event()
-    await process.line()
-    async with store.listen(lambda _: noticed.set()):
+async def test_commit_by_another_process_notifies_listener(store: Store, sqlite_url: str) -> None:
+    process = Inserter()
+    notified = asyncio.Event()
+    await process.read_line()
+    async with store.listen(lambda _: notified.set()):
         for _ in range(3):
             await asyncio.sleep(0.05)
-            noticed.clear()
-            process.tell(sqlite_url)
-            await asyncio.wait_for(noticed.wait(), 60)
-            await process.line()
-    await process.end()
+            notified.clear()
+            process.send_url(sqlite_url)
+            await asyncio.wait_for(notified.wait(), 60)
+            await process.read_line()
+    await process.finish()
 
 
-async def test_ones_own_commits_are_no_news(store: Store) -> None:
-    noticed: list[str] = []
-    async with store.listen(lambda _: noticed.append("!")):
-        await until(lambda: noticed)  # The first poll always notifies.
-        noticed.clear()
+async def test_own_commits_do_not_notify_listener(store: Store) -> None:
+    notified: list[str] = []
+    async with store.listen(lambda _: notified.append("!")):
+        await until(lambda: notified)  # The first poll always notifies.
+        notified.clear()
         for _ in range(3):
             await accepted(store, envelope())
         await asyncio.sleep(0.1)
-    assert noticed == []
+    assert notified == []
 
 
-async def test_a_watch_outlives_trouble(store: Store) -> None:
+async def test_listener_survives_closed_store(store: Store) -> None:
     async with store.listen(lambda _: None):
         await store.close()
         await asyncio.sleep(0.1)
 
 
-async def test_a_closed_store_keeps_no_connection(stores: Stores, sqlite_url: str) -> None:
+async def test_closed_store_keeps_no_file_open(stores: Stores, sqlite_url: str) -> None:
     for _ in range(20):
         store = await stores.opened(sqlite_url)
         async with store.listen(lambda _: None):
@@ -488,7 +489,7 @@ async def test_a_closed_store_keeps_no_connection(stores: Stores, sqlite_url: st
             await asyncio.sleep(0)
             await store.close()
             await asyncio.gather(*reads, return_exceptions=True)
-        database = format_path(sqlite_url)
+        database = database_path(sqlite_url)
         files = [path.stat() for path in database.parent.glob(f"{database.name}*")]
         assert not any(os.path.samestat(opened, file) for opened in _open_files() for file in files)
 
@@ -499,22 +500,23 @@ def _open_files() -> Iterator[os.stat_result]:
             yield os.fstat(int(descriptor))
 
 
-async def test_of_many_at_once_each_gets_its_answer(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_insert_returns_one_result_per_envelope(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (dispatches, sqlite_dialect):
         monkeypatch.setattr(module, "LARGE_INSERT_SIZE", 5)
-    new, key = [envelope() for _ in range(5)], envelope(idempotency_key="k")
-    answers = await store.dispatches.insert_all([*new, key])
-    assert [answer.existing for answer in answers] == [False] * 6
+    new = [envelope() for _ in range(5)]
+    key = envelope(idempotency_key="k")
+    results = await store.dispatches.insert_all([*new, key])
+    assert [result.existing for result in results] == [False] * 6
     more = [envelope() for _ in range(5)]
-    answers = await store.dispatches.insert_all([new[0], *more, envelope(idempotency_key="k")])
-    assert [answer.run_id for answer in answers] == [one.id for one in (new[0], *more, key)]
-    assert [answer.existing for answer in answers] == [True, *[False] * 5, True]
-    with pytest.raises(InvalidOption, match="envelope 5"):
+    results = await store.dispatches.insert_all([new[0], *more, envelope(idempotency_key="k")])
+    assert [result.run_id for result in results] == [sent.id for sent in (new[0], *more, key)]
+    assert [result.existing for result in results] == [True, *[False] * 5, True]
+    with pytest.raises(InvalidOption, match="Envelope 5: priority"):
         await store.dispatches.insert_all([*(envelope() for _ in range(5)), envelope(priority=99)])
     assert (await store.runs.count_by_state(EVERYTHING))[RunState.QUEUED] == 11
 
 
-async def test_text_in_the_place_of_a_truth_value_pauses_no_queue(store: Store) -> None:
+async def test_text_in_boolean_column_does_not_pause_queue(store: Store) -> None:
     await store.queues.declare(["q"])
     async with store.engine.begin() as connection:
         await connection.exec_driver_sql("UPDATE actorjobs_queues SET is_paused = 'x'")
@@ -522,7 +524,7 @@ async def test_text_in_the_place_of_a_truth_value_pauses_no_queue(store: Store) 
     assert (queue.is_paused, queue.reason) == (False, "is_paused cannot be read")
 
 
-# --- statements ------------------------------------------------------------------------------------------------------
+# --- Query plans -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -536,11 +538,11 @@ async def test_text_in_the_place_of_a_truth_value_pauses_no_queue(store: Store) 
     ],
     ids=["due", "poison candidates", "next", "poison candidate due", "settle"],
 )
-async def test_hot_statements_go_by_index(store: Store, statement: str) -> None:
+async def test_hot_statements_use_indexes(store: Store, statement: str) -> None:
     await brought_to(store, RunState.SUCCEEDED)
-    places: Any = dict.fromkeys(re.findall(r":(\w+)", statement), 0) | {"jobs": "[]"}
+    parameters: Any = dict.fromkeys(re.findall(r":(\w+)", statement), 0) | {"jobs": "[]"}
     async with store.engine.connect() as connection:
-        plan = (await connection.exec_driver_sql(f"EXPLAIN QUERY PLAN {statement}", places)).mappings().all()
+        plan = (await connection.exec_driver_sql(f"EXPLAIN QUERY PLAN {statement}", parameters)).mappings().all()
     steps = [str(row["detail"]) for row in plan]
     assert any("INDEX" in step for step in steps), steps
     assert not [

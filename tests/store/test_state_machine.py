@@ -1,6 +1,7 @@
-"""Random work through the embedded broker on SQLite, held against a ledger. It is the same work every time.
+"""Check a deterministic random workload on SQLite against the reference model.
 
-What the other databases do is held against SQLite: see `Matching` in `tests/store/conformance/state_machine.py`.
+Other databases are compared with SQLite by `Matching` in
+`tests/store/conformance/state_machine.py`.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ EXAMPLES = 25
 
 
 @pytest.mark.long
-def test_random_work_ends_as_the_ledger_says(sqlite_url: str) -> None:
+def test_random_operations_match_reference_model(sqlite_url: str) -> None:
     ended_in: Counter[RunState] = Counter()
     machine: Any = partial(DeliveryMachine, sqlite_url, ended_in)
     run_state_machine_as_test(
@@ -32,12 +33,12 @@ def test_random_work_ends_as_the_ledger_says(sqlite_url: str) -> None:
             derandomize=True,
             database=None,
             report_multiple_bugs=False,
-            # Phase.shrink makes a failure shorter, which takes many minutes: add it when there is one to look at.
+            # Add Phase.shrink to debug a failure. Shrinking takes many minutes.
             phases=[Phase.generate],
             suppress_health_check=list(HealthCheck),
         ),
     )
     print(ended_in)
-    # Fewer would mean that the machine no longer does anything.
+    # Lower counts would mean that the state machine has stopped exercising the store.
     assert ended_in.total() >= 2 * EXAMPLES
     assert ended_in[RunState.SUCCEEDED] >= EXAMPLES

@@ -1,1 +1,1 @@
-"""Helpers that several folders share."""
+"""Helpers shared by several test packages."""

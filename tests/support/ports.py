@@ -1,4 +1,4 @@
-"""Ports for servers of the tests."""
+"""Port allocation for test servers."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ from contextlib import suppress
 
 
 def free_port() -> int:
-    """A free port, after which the next one is free too. They stay the server's own over restarts: outgoing connections
-    never get one below 30000."""
+    """Return a free port whose successor is also free.
+
+    Ports below 30000 are outside the ephemeral range, so an outgoing connection cannot
+    take them while a server restarts.
+    """
     while True:
         port = random.SystemRandom().randrange(20000, 30000, 2)
         with suppress(OSError), socket.create_server(("", port)), socket.create_server(("", port + 1)):

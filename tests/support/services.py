@@ -1,4 +1,4 @@
-"""What the parts of a runtime share, for tests of a single part."""
+"""Shared runtime services for tests of a single component."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from actorjobs.testing import RecordingDispatcher
 
 
 def core_on(store: Store, clock: Clock | None = None) -> Services:
-    """Without jobs, hooks, policy and spans. Dispatches of handlers are only recorded."""
-    clock, random = clock or SystemClock(), Random(0)
+    """Build services with no jobs, hooks, policy or spans, and a recording dispatcher."""
+    clock = clock or SystemClock()
+    random = Random(0)
     notifier = Notifier(store=store, clock=clock, random=random)
     return Services(
         registry=Registry({}),

@@ -1,4 +1,4 @@
-"""Waiting for what must come, however slow the machine is."""
+"""Polling helpers that tolerate slow machines."""
 
 from __future__ import annotations
 
@@ -11,28 +11,30 @@ import actorjobs as aj
 T = TypeVar("T")
 
 TIMEOUT_SECONDS = 100.0
-"""Ends a hung wait shortly before pytest-timeout would, with a better traceback."""
+"""A timeout that fires shortly before pytest-timeout's and gives a better traceback."""
 
 
-async def until(is_so: Callable[[], object]) -> None:
+async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(TIMEOUT_SECONDS):
-        while not is_so():
+        while not condition():
             await asyncio.sleep(0.01)
 
 
-async def becomes(is_so: Callable[[], Awaitable[object]]) -> None:
-    """The same for a question that has to wait for its answer."""
+async def becomes(condition: Callable[[], Awaitable[object]]) -> None:
+    """Poll an async condition until it is true."""
     async with asyncio.timeout(TIMEOUT_SECONDS):
-        while not await is_so():
+        while not await condition():
             await asyncio.sleep(0.05)
 
 
-async def answered(ask: Callable[[], Awaitable[T]]) -> T:
-    """What the store answers. On a busy machine others may hold it for longer than the product waits: then ask again,
-    as the error says."""
+async def answered(query: Callable[[], Awaitable[T]]) -> T:
+    """Return the result of `query`, retrying while the store is unavailable.
+
+    On a busy machine, other processes can hold a lock for longer than the store's timeout.
+    """
     async with asyncio.timeout(TIMEOUT_SECONDS):
         while True:
             try:
-                return await ask()
+                return await query()
             except aj.StoreUnavailable:
                 await asyncio.sleep(0.05)

@@ -6,30 +6,30 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import DATABASES, address_of
+from tests.conftest import DATABASES, require_server_url
 from tests.store.databases import create_database, drop_database
 from tests.system.support.postgres import find_programs
 
 
 @pytest.fixture(params=["sqlite", *DATABASES])
 def system_server(request: pytest.FixtureRequest) -> str:
-    """The address of each database server in turn, after `sqlite`, which needs none."""
-    return "sqlite" if request.param == "sqlite" else address_of(request.param)
+    """Return `sqlite`, which needs no server, and then the URL of each database server."""
+    return "sqlite" if request.param == "sqlite" else require_server_url(request.param)
 
 
 @pytest.fixture
 def postgres_programs() -> Path:
-    """The folder of the programs that make and start a PostgreSQL server."""
-    programs = find_programs()
-    if programs is None:
-        leave_out = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
-        leave_out("needs PostgreSQL's own programs: scripts/services up installs them")
-    return programs
+    """Return the directory of the PostgreSQL server executables."""
+    bin_directory = find_programs()
+    if bin_directory is None:
+        skip_or_fail = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
+        skip_or_fail("Requires the PostgreSQL server executables. Run `scripts/services up` to install them.")
+    return bin_directory
 
 
 @pytest.fixture
 async def system_store_url(system_server: str, tmp_path: Path) -> AsyncIterator[str]:
-    """A store of the test's own, ready to use: a file, or a database that is dropped afterwards."""
+    """Yield the URL of a new SQLite file or of a temporary, migrated database."""
     if system_server == "sqlite":
         yield f"sqlite:///{tmp_path}/runs.db"
         return

@@ -1,4 +1,4 @@
-"""Steps, sleeps and messages while worker processes are killed at random: nothing done is lost or done again."""
+"""Kill workers at random during steps, sleeps and waits. No recorded step is lost or repeated."""
 
 from __future__ import annotations
 
@@ -16,95 +16,106 @@ from sqlalchemy import text
 import actorjobs as aj
 from tests.support.waiting import answered
 from tests.system.apps import crash_app
-from tests.system.support.checker import Effects, read_effects, summary
-from tests.system.support.fleet import Fleet, seed_of_test
-from tests.system.test_crash import KILL_EVERY_SECONDS, SECONDS, WORKERS, until_all_over
+from tests.system.support.checker import Effects, read_effects, summarize
+from tests.system.support.fleet import Fleet, choose_seed
+from tests.system.test_crash import KILL_INTERVAL, SECONDS, WORKERS, wait_until_finished
 
 CUSTOMERS = 30
-KILLS = round(SECONDS / KILL_EVERY_SECONDS)
-SENT = (("1", "2"), ("1", "1", "2"), ("1", "2", "1"), ("1", "2", "2"))
-"""What is sent to a run. Each message has its text as its key, so that the run gets it once."""
-DISCONNECTED = {aj.Outcome.LOST, aj.Outcome.INTERRUPTED}
-"""The ends of an attempt whose worker was killed, or stood still for so long that its runs were taken from it."""
+KILLS = round(SECONDS / KILL_INTERVAL)
+MESSAGE_SEQUENCES = (("1", "2"), ("1", "1", "2"), ("1", "2", "1"), ("1", "2", "2"))
+"""The message sequences. The text of a message is also its key, so duplicates are dropped."""
+ABORTED_OUTCOMES = {aj.Outcome.LOST, aj.Outcome.INTERRUPTED}
+"""The outcomes of an attempt whose worker was killed or stalled until it lost its lease."""
 
 
-async def until_it_waits(runtime: aj.Runtime, run_id: str) -> None:
-    """Until the run waits for a message. Not for ever: what never comes to wait is found at the end."""
+async def wait_for_suspension(runtime: aj.Runtime, run_id: str) -> None:
+    """Wait up to 10 s for the run to wait for a message. The final check detects a stuck run."""
     for _ in range(20):
         steps = await answered(lambda: runtime.runs.steps(run_id))
-        if any(one.name.startswith("wait_for") and not one.is_finished for one in steps):
+        if any(step.name.startswith("wait_for") and not step.is_finished for step in steps):
             return
         await asyncio.sleep(0.5)
 
 
-async def place_order(runtime: aj.Runtime, dice: random.Random) -> str:
-    """Dispatch a run and send its messages: some wake it, others come before it waits for them. Returns its id."""
-    envelope = crash_app.order.envelope()  # sent twice, it makes one run
+async def place_order(runtime: aj.Runtime, rng: random.Random) -> str:
+    """Dispatch a run, send its messages, and return its ID.
+
+    Some messages resume the run, and others arrive before it waits for them.
+    """
+    envelope = crash_app.order.envelope()  # Dispatching an envelope twice creates one run.
     run = await answered(lambda: runtime.dispatch(envelope))
-    sent = dice.choice(SENT)
+    sent = rng.choice(MESSAGE_SEQUENCES)
     for number, message in enumerate(sent):
-        if message not in sent[:number] and dice.random() < 0.5:
-            await until_it_waits(runtime, run.id)
-        with suppress(aj.RunStateConflict):  # it is over: the end shows whether it has got both
+        if message not in sent[:number] and rng.random() < 0.5:
+            await wait_for_suspension(runtime, run.id)
+        with suppress(aj.RunStateConflict):  # The run has finished. The final check verifies its messages.
             await answered(partial(runtime.runs.send, run.id, "part", message, key=message))
-        await asyncio.sleep(dice.uniform(0, dice.choice((0, 0.2, 2))))  # many come just when the run falls asleep
+        await asyncio.sleep(rng.uniform(0, rng.choice((0, 0.2, 2))))  # Many messages arrive just as the run suspends.
     return run.id
 
 
-async def customer(runtime: aj.Runtime, dice: random.Random, kills: asyncio.Task[None]) -> Sequence[str]:
-    """Place one order after the other, as long as workers are killed. Returns the ids of their runs."""
-    placed = list[str]()
+async def place_orders(runtime: aj.Runtime, rng: random.Random, kills: asyncio.Task[None]) -> Sequence[str]:
+    """Place orders for as long as workers are being killed, and return the run IDs."""
+    placed: list[str] = []
     while not kills.done():
-        placed.append(await place_order(runtime, dice))
+        placed.append(await place_order(runtime, rng))
     return placed
 
 
-async def kill(fleet: Fleet, effects: Path, dice: random.Random) -> None:
-    """Kill workers one by one, each when it has just had an effect, or soon after. One that still starts has nothing to
-    lose, and on a slow machine that would be most of them."""
+async def kill(fleet: Fleet, effects: Path, rng: random.Random) -> None:
+    """Kill workers one at a time, each shortly after it has logged an effect.
 
-    def written() -> Mapping[int, int]:
+    Killing a worker that is still starting tests nothing, and on a slow machine most
+    workers would be starting.
+    """
+
+    def log_sizes() -> Mapping[int, int]:
         return {int(file.stem): file.stat().st_size for file in effects.glob("*.jsonl")}
 
     for _ in range(KILLS):
-        await asyncio.sleep(dice.uniform(0, 2) * KILL_EVERY_SECONDS)
-        before = now = written()
-        while not (at_work := [one for one in fleet.processes if now.get(one.pid, 0) > before.get(one.pid, 0)]):
+        await asyncio.sleep(rng.uniform(0, 2) * KILL_INTERVAL)
+        before = now = log_sizes()
+        while not (
+            active := [worker for worker in fleet.processes if now.get(worker.pid, 0) > before.get(worker.pid, 0)]
+        ):
             await asyncio.sleep(0.005)
-            now = written()
-        await asyncio.sleep(dice.choice((0, dice.uniform(0, 0.5))))
-        victim = dice.choice(at_work)
+            now = log_sizes()
+        await asyncio.sleep(rng.choice((0, rng.uniform(0, 0.5))))
+        victim = rng.choice(active)
         victim.kill()
         await victim.wait()
         await fleet.replace_dead()
 
 
-def broken(
-    run: aj.Run, attempts: Sequence[aj.Attempt], seen: Mapping[int, Effects], bookings: Sequence[int]
+def check_run(
+    run: aj.Run, attempts: Sequence[aj.Attempt], run_effects: Mapping[int, Effects], bookings: Sequence[int]
 ) -> Iterable[str]:
-    """What is wrong with a run. `bookings` are the attempts that have left a row in the application's table."""
-    about = f"{run.id} after {[str(one.outcome) for one in attempts]}"
+    """Yield the violations in a run.
+
+    `bookings` lists the attempts that inserted a row into the application's table.
+    """
+    label = f"{run.id} after {[str(attempt.outcome) for attempt in attempts]}"
     if run.state is not aj.RunState.SUCCEEDED:
-        yield f"{about} is {run.state} ({run.reason}): {[error.message for error in run.errors]}"
+        yield f"{label} is {run.state} ({run.reason}): {[error.message for error in run.errors]}"
     elif len(bookings) != 1:
-        yield f"{about} has booked {len(bookings)} times, in attempts {bookings}"
+        yield f"{label} has booked {len(bookings)} times, in attempts {bookings}"
     elif run.result != [*bookings, "1", "2"]:
-        yield f"{about} has returned {run.result}, should be the attempt that booked ({bookings}) and messages 1 and 2"
-    charges = [number for number, effects in seen.items() for _ in effects.started]
-    shipments = [number for number, effects in seen.items() if effects.ended]
-    cut_off = [one.number for one in attempts if one.outcome in DISCONNECTED]
-    if not charges or not shipments or len(charges) + len(shipments) > 2 + len(cut_off):
-        yield f"{about} has charged in attempts {charges} and shipped in {shipments}, cut off were only {cut_off}"
+        yield f"{label} has returned {run.result}, should be the attempt that booked ({bookings}) and messages 1 and 2"
+    charges = [number for number, effects in run_effects.items() for _ in effects.started]
+    shipments = [number for number, effects in run_effects.items() if effects.ended]
+    aborted = [attempt.number for attempt in attempts if attempt.outcome in ABORTED_OUTCOMES]
+    if not charges or not shipments or len(charges) + len(shipments) > 2 + len(aborted):
+        yield f"{label} has charged in attempts {charges} and shipped in {shipments}, but only {aborted} were aborted"
 
 
 @pytest.mark.long
-async def test_steps_are_kept_when_workers_are_killed(system_store_url: str, tmp_path: Path) -> None:
-    seed = seed_of_test()
-    dice = random.Random(seed)
+async def test_steps_are_not_repeated_when_workers_are_killed(system_store_url: str, tmp_path: Path) -> None:
+    seed = choose_seed()
+    rng = random.Random(seed)
     effects = tmp_path / "effects"
     effects.mkdir()
     environment = {"ACTORJOBS_STORE_URL": system_store_url, "CRASH_EFFECTS": str(effects)}
-    environment["ACTORJOBS_COUNT_LOST_ATTEMPTS"] = "false"  # a run that is hit five times in a row is not to blame
+    environment["ACTORJOBS_COUNT_LOST_ATTEMPTS"] = "false"  # Five random kills must not poison a run.
     fleet = Fleet("tests.system.apps.crash_app:runtime", environment, tmp_path)
     runtime = aj.Runtime(store=system_store_url, jobs=[crash_app.order])
     async with runtime.client():
@@ -114,22 +125,22 @@ async def test_steps_are_kept_when_workers_are_killed(system_store_url: str, tmp
             for _ in range(WORKERS):
                 await fleet.start()
             async with asyncio.TaskGroup() as tasks:
-                kills = tasks.create_task(kill(fleet, effects, dice))
-                customers = [tasks.create_task(customer(runtime, dice, kills)) for _ in range(CUSTOMERS)]
-            await until_all_over(runtime, fleet)
+                kills = tasks.create_task(kill(fleet, effects, rng))
+                customers = [tasks.create_task(place_orders(runtime, rng, kills)) for _ in range(CUSTOMERS)]
+            await wait_until_finished(runtime, fleet)
         finally:
             await fleet.stop()
         bookings = defaultdict[str, list[int]](list)
         async with runtime.store.engine.begin() as connection:
             for run_id, attempt in await connection.execute(text("SELECT run, attempt FROM bookings")):
                 bookings[run_id].append(attempt)
-        seen = read_effects(effects)
-        runs = {run_id: await runtime.runs.get(run_id) for one in customers for run_id in one.result()}
+        effects_by_run = read_effects(effects)
+        runs = {run_id: await runtime.runs.get(run_id) for task in customers for run_id in task.result()}
         attempts = {run_id: await runtime.runs.attempts(run_id) for run_id in runs}
-        wrong: list[str] = []
+        errors: list[str] = []
         for run_id, run in runs.items():
-            for words in broken(run, attempts[run_id], seen[run_id], bookings[run_id]):
-                steps = [f"{one.name} {one.result}" for one in await runtime.runs.steps(run_id)]
-                wrong.append(f"{words}. Its steps: {steps}")
-    print(f"\nseed {seed}: {KILLS} kills, {summary(runs, attempts)}")
-    assert not wrong, f"seed {seed}: {len(wrong)} promises broken, among them:\n" + "\n".join(wrong[:20])
+            for error in check_run(run, attempts[run_id], effects_by_run[run_id], bookings[run_id]):
+                steps = [f"{step.name} {step.result}" for step in await runtime.runs.steps(run_id)]
+                errors.append(f"{error}. Its steps: {steps}")
+    print(f"\nseed {seed}: {KILLS} kills, {summarize(runs, attempts)}")
+    assert not errors, f"seed {seed}: {len(errors)} violations, including:\n" + "\n".join(errors[:20])

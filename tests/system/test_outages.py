@@ -1,5 +1,8 @@
-"""A database that restarts, fails over, is full or is being changed, with a worker under load: nothing is lost or done
-twice, every queue is served again within seconds, and no caller ever sees an error of the driver."""
+"""Restart, fail over, saturate and alter the database under a loaded worker.
+
+No run is lost or performed twice, every queue recovers within seconds, and callers
+never see a driver error.
+"""
 
 from __future__ import annotations
 
@@ -24,19 +27,19 @@ from tests.system.support.postgres import PostgresServer
 RECOVERY_SECONDS = 60.0
 QUEUES = {"short": 5, "long": 40, "other": 5}
 
-ended: Counter[str] = Counter()
+completions: Counter[str] = Counter()
 
 
 @aj.job("outages:work")
 async def work(ctx: aj.JobContext, seconds: float = 0.0) -> str:
     await asyncio.sleep(seconds)
-    ended[ctx.run_id] += 1
+    completions[ctx.run_id] += 1
     return "done"
 
 
 @pytest.fixture(autouse=True)
-def _nothing_yet() -> None:
-    ended.clear()
+def _reset_completions() -> None:
+    completions.clear()
 
 
 @pytest.fixture
@@ -49,8 +52,8 @@ async def server(postgres_programs: Path) -> AsyncGenerator[PostgresServer]:
 
 
 @asynccontextmanager
-async def at_work(url: str) -> AsyncGenerator[aj.Runtime]:
-    """A worker, and somebody who dispatches all the time and meets nothing but `StoreUnavailable`."""
+async def worker_under_load(url: str) -> AsyncGenerator[aj.Runtime]:
+    """Run a worker and a continuous dispatcher that tolerates only `StoreUnavailable`."""
     ids: list[str] = []
 
     async def dispatch() -> None:
@@ -72,11 +75,11 @@ async def at_work(url: str) -> AsyncGenerator[aj.Runtime]:
             await asyncio.wait({dispatching})
         runs = [await runtime.runs.wait(run_id, timeout=60) for run_id in ids]
         assert Counter(run.state for run in runs) == {aj.RunState.SUCCEEDED: len(ids)}
-        assert {ended[run_id] for run_id in ids} == {1}
+        assert {completions[run_id] for run_id in ids} == {1}
 
 
-async def has_worker(runtime: aj.Runtime) -> None:
-    """All is well within seconds, and the first dispatch to every queue after that goes through."""
+async def assert_recovers(runtime: aj.Runtime) -> None:
+    """Check that the runtime recovers and that the next dispatch to each queue succeeds."""
     deadline = time.monotonic() + RECOVERY_SECONDS
     while runtime.health:
         assert time.monotonic() < deadline, runtime.health
@@ -86,42 +89,42 @@ async def has_worker(runtime: aj.Runtime) -> None:
         assert await handle.result(timeout=60) == "done"
 
 
-async def is_unwell(runtime: aj.Runtime, holds: Callable[[dict[str, str]], bool] = bool) -> None:
+async def wait_until_unhealthy(runtime: aj.Runtime, predicate: Callable[[dict[str, str]], bool] = bool) -> None:
     deadline = time.monotonic() + RECOVERY_SECONDS
-    while not holds(runtime.health):
+    while not predicate(runtime.health):
         assert time.monotonic() < deadline, runtime.health
         await asyncio.sleep(0.02)
 
 
 @pytest.mark.long
-async def test_ten_restarts_cost_nothing(server: PostgresServer) -> None:
-    async with at_work(server.url) as runtime:
+async def test_no_run_is_lost_across_ten_database_restarts(server: PostgresServer) -> None:
+    async with worker_under_load(server.url) as runtime:
         for number in range(10):
             await asyncio.sleep(1)
             await server.stop("immediate" if number % 2 else "fast")
-            await is_unwell(runtime)
+            await wait_until_unhealthy(runtime)
             await server.start()
-            await has_worker(runtime)
+            await assert_recovers(runtime)
 
 
 @pytest.mark.long
-async def test_a_server_without_room_for_us_is_waited_for(server: PostgresServer) -> None:
-    async with at_work(server.url) as runtime:
+async def test_worker_recovers_from_server_connection_limit(server: PostgresServer) -> None:
+    async with worker_under_load(server.url) as runtime:
         await asyncio.sleep(0.5)
         others = admin_engine(server.url, pool_size=40, isolation_level="AUTOCOMMIT")
-        taken = [await others.connect()]
-        while not runtime.health:  # the worker may connect again before the server is full
-            await taken[0].execute(text(f"{TERMINATE_OTHERS} AND application_name = 'actorjobs'"))
-            await taken[0].execute(text("SELECT pg_sleep(0.01)"))
-            with suppress(Exception):  # until the server says that it has too many clients
+        connections = [await others.connect()]
+        while not runtime.health:  # The worker may reconnect before the server is full.
+            await connections[0].execute(text(f"{TERMINATE_OTHERS} AND application_name = 'actorjobs'"))
+            await connections[0].execute(text("SELECT pg_sleep(0.01)"))
+            with suppress(Exception):  # Connect until the server reports too many clients.
                 while True:
-                    taken.append(await others.connect())
+                    connections.append(await others.connect())
             await asyncio.sleep(0.5)
         await asyncio.sleep(3)
-        for connection in taken:
+        for connection in connections:
             await connection.close()
         await others.dispose()
-        await has_worker(runtime)
+        await assert_recovers(runtime)
 
 
 TERMINATE_OTHERS = """
@@ -131,82 +134,82 @@ TERMINATE_OTHERS = """
 
 
 @pytest.mark.long
-async def test_connections_to_a_server_that_became_read_only_are_replaced(postgres_url: str) -> None:
-    """As after a fail-over: for a while the address leads to a standby, which still answers all who only read."""
+async def test_connections_to_read_only_server_are_replaced(postgres_url: str) -> None:
+    """After a failover, the URL can briefly point to a standby that still serves reads."""
     admin = admin_engine(postgres_url, isolation_level="AUTOCOMMIT")
-    async with at_work(postgres_url) as runtime, admin.connect() as connection:
+    async with worker_under_load(postgres_url) as runtime, admin.connect() as connection:
         await asyncio.sleep(0.5)
         name = (await connection.execute(text("SELECT current_database()"))).scalar_one()
         await connection.execute(text(f"ALTER DATABASE {name} SET default_transaction_read_only = on"))
         await connection.execute(text(TERMINATE_OTHERS))
-        await is_unwell(runtime, lambda health: "read-only" in str(health))
+        await wait_until_unhealthy(runtime, lambda health: "read-only" in str(health))
         await asyncio.sleep(2)
-        # Sessions of the read-only time stay as they are.
+        # Sessions that were opened in the meantime remain read-only.
         await connection.execute(text(f"ALTER DATABASE {name} RESET default_transaction_read_only"))
-        await has_worker(runtime)
+        await assert_recovers(runtime)
     await admin.dispose()
 
 
 @pytest.mark.long
-async def test_a_table_that_is_away_for_a_moment_stops_nobody(any_url: str) -> None:
+async def test_worker_recovers_from_temporarily_missing_table(any_url: str) -> None:
     admin = admin_engine(any_url, isolation_level="AUTOCOMMIT")
-    async with at_work(any_url) as runtime, admin.connect() as connection:
+    async with worker_under_load(any_url) as runtime, admin.connect() as connection:
         await asyncio.sleep(0.5)
         await connection.execute(text("ALTER TABLE actorjobs_runs RENAME TO elsewhere"))
-        await is_unwell(runtime, lambda health: "actorjobs_runs" in str(health))
+        await wait_until_unhealthy(runtime, lambda health: "actorjobs_runs" in str(health))
         await asyncio.sleep(2)
         await connection.execute(text("ALTER TABLE elsewhere RENAME TO actorjobs_runs"))
-        await has_worker(runtime)
+        await assert_recovers(runtime)
     await admin.dispose()
 
 
-async def test_an_outcome_that_is_refused_holds_up_no_other(postgres_url: str) -> None:
-    """For whatever reason: here a trigger refuses every outcome of one queue."""
+async def test_rejected_outcome_does_not_block_other_outcomes(postgres_url: str) -> None:
+    """A trigger rejects every successful outcome in one queue."""
     admin = admin_engine(postgres_url, isolation_level="AUTOCOMMIT")
     async with aj.Runtime(store=postgres_url, jobs=[work], queues=QUEUES) as runtime, admin.connect() as connection:
-        for statement in REFUSE:
+        for statement in REJECT_OUTCOMES:
             await connection.execute(text(statement))
-        refused = [await runtime.dispatch(work.options(queue="other").envelope()) for _ in range(20)]
-        await is_unwell(runtime, lambda health: "not now" in str(health))
+        rejected = [await runtime.dispatch(work.options(queue="other").envelope()) for _ in range(20)]
+        await wait_until_unhealthy(runtime, lambda health: "not now" in str(health))
         for _ in range(20):
             assert await (await runtime.dispatch(work.options(queue="short").envelope())).result(timeout=60) == "done"
         assert "not now" in str(runtime.health)
-        await connection.execute(text("DROP FUNCTION refuse CASCADE"))
-        for handle in refused:
+        await connection.execute(text("DROP FUNCTION reject_outcome CASCADE"))
+        for handle in rejected:
             assert await handle.result(timeout=60) == "done"
-        assert {ended[handle.id] for handle in refused} == {1}
-        await has_worker(runtime)
+        assert {completions[handle.id] for handle in rejected} == {1}
+        await assert_recovers(runtime)
     await admin.dispose()
 
 
-REFUSE = (
-    """CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+REJECT_OUTCOMES = (
+    """CREATE FUNCTION reject_outcome() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
         IF NEW.queue = 'other' AND NEW.state = 'succeeded' THEN RAISE EXCEPTION 'not now'; END IF;
         RETURN NEW;
     END $$""",
-    "CREATE TRIGGER refuse BEFORE UPDATE ON actorjobs_runs FOR EACH ROW EXECUTE FUNCTION refuse()",
+    "CREATE TRIGGER reject_outcome BEFORE UPDATE ON actorjobs_runs FOR EACH ROW EXECUTE FUNCTION reject_outcome()",
 )
 
 
-async def refusal(dispatching: Awaitable[object]) -> aj.StoreUnavailable:
-    with pytest.raises(aj.StoreUnavailable) as refused:
+async def expect_unavailable(dispatching: Awaitable[object]) -> aj.StoreUnavailable:
+    with pytest.raises(aj.StoreUnavailable) as raised:
         await dispatching
-    return refused.value
+    return raised.value
 
 
-async def test_a_dispatch_whose_answer_is_lost_says_that_its_run_may_exist(postgres_url: str) -> None:
-    """A trigger holds the insert until the way back is cut."""
+async def test_dispatch_with_lost_response_reports_possible_commit(postgres_url: str) -> None:
+    """A trigger blocks the insert until the proxy drops the server's responses."""
     admin = admin_engine(postgres_url, isolation_level="AUTOCOMMIT")
     async with Proxy(postgres_url) as proxy, admin.connect() as connection:
-        for statement in (*HOLD, "SELECT pg_advisory_lock(7)"):
+        for statement in (*BLOCK_INSERTS, "SELECT pg_advisory_lock(7)"):
             await connection.execute(text(statement))
         async with aj.Runtime(store=proxy.url, jobs=[work]).client() as runtime:
-            dispatching = asyncio.create_task(refusal(runtime.dispatch(work.envelope(0.0))))
-            await becomes(connection, IS_BLOCKED)
+            dispatching = asyncio.create_task(expect_unavailable(runtime.dispatch(work.envelope(0.0))))
+            await wait_for_sql(connection, IS_BLOCKED)
             proxy.black_hole(to_server=False)
             await connection.execute(text("SELECT pg_advisory_unlock(7)"))
-            await becomes(connection, "SELECT count(*) = 1 FROM actorjobs_runs")
-            proxy.refuse()  # the second try is sure to have made no run
+            await wait_for_sql(connection, "SELECT count(*) = 1 FROM actorjobs_runs")
+            proxy.refuse()  # The retry certainly creates no run.
             proxy.reset()
             error = await dispatching
         await connection.execute(text("DROP FUNCTION hold CASCADE"))
@@ -215,13 +218,13 @@ async def test_a_dispatch_whose_answer_is_lost_says_that_its_run_may_exist(postg
     assert "same idempotency key" in str(error)
 
 
-async def becomes(connection: AsyncConnection, condition: str) -> None:
+async def wait_for_sql(connection: AsyncConnection, condition: str) -> None:
     async with asyncio.timeout(RECOVERY_SECONDS):
         while not (await connection.execute(text(condition))).scalar_one():
             await asyncio.sleep(0.02)
 
 
-HOLD = (
+BLOCK_INSERTS = (
     """CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
         PERFORM pg_advisory_xact_lock(7);
         RETURN NEW;
@@ -235,27 +238,27 @@ IS_BLOCKED = """
 
 
 @pytest.mark.core
-async def test_a_dispatch_that_cannot_be_sent_says_that_there_is_no_run(any_url: str) -> None:
+async def test_unsent_dispatch_reports_that_nothing_was_dispatched(any_url: str) -> None:
     async with Proxy(any_url) as proxy, aj.Runtime(store=proxy.url, jobs=[work]).client() as runtime:
         proxy.refuse()
         proxy.reset()
-        many = [work.envelope(0.0), work.envelope(0.0)]
-        while (await refusal(runtime.dispatch_many(many))).may_have_committed:
-            pass  # a connection whose end has not arrived yet
-        for dispatching in (runtime.dispatch_many(many), runtime.dispatch(many[0])):
-            error = await refusal(dispatching)
+        envelopes = [work.envelope(0.0), work.envelope(0.0)]
+        while (await expect_unavailable(runtime.dispatch_many(envelopes))).may_have_committed:
+            pass  # The reset has not reached this connection yet.
+        for dispatching in (runtime.dispatch_many(envelopes), runtime.dispatch(envelopes[0])):
+            error = await expect_unavailable(dispatching)
             assert not error.may_have_committed
-            assert str(error).endswith("Nothing was accepted")
+            assert str(error).endswith("Nothing was dispatched.")
 
 
-async def test_health_may_be_asked_for_while_a_runtime_is_being_opened(sqlite_url: str) -> None:
+async def test_health_is_available_while_runtime_is_starting(sqlite_url: str) -> None:
     runtime = aj.Runtime(store=sqlite_url, jobs=[work], queues=QUEUES)
     opening = asyncio.create_task(runtime.open())
-    seen: list[dict[str, str]] = []
+    reports: list[dict[str, str]] = []
     while not opening.done():
         await asyncio.sleep(0)
         if runtime.is_open:
-            seen.append(runtime.health)
+            reports.append(runtime.health)
     await opening
-    assert seen[0] == {"runtime": "it is still being opened"}
+    assert reports[0] == {"runtime": "The runtime is still starting."}
     await runtime.close()

@@ -1,5 +1,8 @@
-"""Half an hour of unique, debounced, limited, batched and scheduled jobs, while workers are restarted: `make soak`. At
-the end every queue is served, and nothing waits."""
+"""Run every kind of waiting job for 30 minutes while workers restart (`make soak`).
+
+The jobs are unique, debounced, limited, batched and scheduled. At the end, every queue
+must still be processed and no run may be left waiting.
+"""
 
 from __future__ import annotations
 
@@ -17,39 +20,42 @@ import actorjobs as aj
 from tests.brokers.topologies import forget
 from tests.system.apps.soak_app import KEYS, callback, debounced, limited, part, scheduled, unique
 from tests.system.support.checker import TERMINAL
-from tests.system.support.fleet import Fleet, seed_of_test
-from tests.system.test_crash import IDLE_POLL_INTERVAL, WORKERS, until_all_over
+from tests.system.support.fleet import Fleet, choose_seed
+from tests.system.test_crash import STALL_TIMEOUT, WORKERS, wait_until_finished
 
 SECONDS = float(os.environ.get("ACTORJOBS_SOAK_SECONDS", "1800"))
 DISPATCHES_PER_SECOND = 10
-"""Of each kind."""
-RESTART_EVERY_SECONDS = 15
+"""The dispatch rate per kind of job."""
+RESTART_INTERVAL = 15
 
 
 async def add_batch(app: aj.Runtime, key: int) -> aj.RunHandle[None]:
-    """Returns the last run of a chain beside it."""
+    """Dispatch a batch and a separate chain, and return the chain's last run."""
     async with app.batch(f"soak {key}", then=callback) as batch:
         await batch.dispatch_many([part.envelope(key=n) for n in range(key)])
     return await aj.chain(part.step(key), part.step(key)).dispatch()
 
 
-async def restart(fleet: Fleet, dice: random.Random, until: float) -> int:
-    """End workers in good order or at once, and replace them."""
+async def restart(fleet: Fleet, rng: random.Random, deadline: float) -> int:
+    """Terminate or kill workers at random, and replace them."""
     count = 0
-    while (left := until - time.monotonic()) > 0:
-        await asyncio.sleep(min(left, RESTART_EVERY_SECONDS * dice.uniform(0.5, 1.5)))
-        process = dice.choice(fleet.processes)
-        dice.choice((process.terminate, process.kill))()
+    while (left := deadline - time.monotonic()) > 0:
+        await asyncio.sleep(min(left, RESTART_INTERVAL * rng.uniform(0.5, 1.5)))
+        process = rng.choice(fleet.processes)
+        rng.choice((process.terminate, process.kill))()
         await process.wait()
         count += await fleet.replace_dead()
     return count
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(SECONDS + 2 * IDLE_POLL_INTERVAL + 120)
-async def test_every_queue_is_served_in_the_end(postgres_url: str, rabbitmq_server: str, tmp_path: Path) -> None:
-    seed = seed_of_test()
-    dice, namespace = random.Random(seed), f"soak-{uuid4().hex[:12]}"
+@pytest.mark.timeout(SECONDS + 2 * STALL_TIMEOUT + 120)
+async def test_every_queue_drains_after_long_run_with_restarts(
+    postgres_url: str, rabbitmq_server: str, tmp_path: Path
+) -> None:
+    seed = choose_seed()
+    rng = random.Random(seed)
+    namespace = f"soak-{uuid4().hex[:12]}"
     settings = {"STORE_URL": postgres_url, "BROKER_URL": rabbitmq_server, "NAMESPACE": namespace}
     fleet = Fleet(
         "tests.system.apps.soak_app:runtime", {f"ACTORJOBS_{name}": value for name, value in settings.items()}, tmp_path
@@ -63,29 +69,29 @@ async def test_every_queue_is_served_in_the_end(postgres_url: str, rabbitmq_serv
         lambda key: add_batch(app, key),
     ]
 
-    async def dispatch(kind: Callable[[int], Awaitable[aj.RunHandle[None]]], until: float) -> int:
+    async def dispatch(kind: Callable[[int], Awaitable[aj.RunHandle[None]]], deadline: float) -> int:
         count = 0
-        while time.monotonic() < until:
-            await kind(dice.randrange(KEYS))
+        while time.monotonic() < deadline:
+            await kind(rng.randrange(KEYS))
             count += 1
-            await asyncio.sleep(dice.expovariate(DISPATCHES_PER_SECOND))
+            await asyncio.sleep(rng.expovariate(DISPATCHES_PER_SECOND))
         return count
 
     try:
         async with app.client():
             for _ in range(WORKERS):
                 await fleet.start()
-            until = time.monotonic() + SECONDS
+            deadline = time.monotonic() + SECONDS
             async with asyncio.TaskGroup() as tasks:
-                restarts = tasks.create_task(restart(fleet, dice, until))
-                counts = [tasks.create_task(dispatch(kind, until)) for kind in kinds]
+                restarts = tasks.create_task(restart(fleet, rng, deadline))
+                counts = [tasks.create_task(dispatch(kind, deadline)) for kind in kinds]
             try:
                 last = [await kind(0) for kind in kinds]
-                last += [await app.schedules.run_now(one.name) for one in await app.schedules.list()]
-                ended = [await app.runs.wait(run.id, IDLE_POLL_INTERVAL) for run in last]
-                for one in await app.schedules.list():
-                    await app.schedules.pause(one.name)
-                await until_all_over(app, fleet)
+                last += [await app.schedules.run_now(schedule.name) for schedule in await app.schedules.list()]
+                finished = [await app.runs.wait(run.id, STALL_TIMEOUT) for run in last]
+                for schedule in await app.schedules.list():
+                    await app.schedules.pause(schedule.name)
+                await wait_until_finished(app, fleet)
                 left = [
                     run for state in aj.RunState if state not in TERMINAL for run in await app.runs.list(state=state)
                 ]
@@ -94,5 +100,5 @@ async def test_every_queue_is_served_in_the_end(postgres_url: str, rabbitmq_serv
     finally:
         await forget(rabbitmq_server, namespace)
     print(f"\nseed {seed}: {restarts.result()} restarts, dispatches {[count.result() for count in counts]}")
-    assert [run.state for run in ended] == [aj.RunState.SUCCEEDED] * len(last), f"seed {seed}: {ended}"
+    assert [run.state for run in finished] == [aj.RunState.SUCCEEDED] * len(last), f"seed {seed}: {finished}"
     assert not left, f"seed {seed}: {[(run.id, run.job, run.state) for run in left]}"

@@ -1,4 +1,4 @@
-"""A primary that keeps dead rows for its standby, and for a transaction that was prepared and forgotten."""
+"""A primary that retains dead rows for a standby or for an abandoned prepared transaction."""
 
 from __future__ import annotations
 
@@ -18,29 +18,33 @@ from tests.system.support.postgres import PostgresServer
 
 
 @pytest.mark.long
-async def test_what_keeps_dead_rows_without_a_session(postgres_programs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_doctor_reports_prepared_transactions_and_replication_slots(
+    postgres_programs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(doctor, "OLD_TRANSACTION_SECONDS", 0.0)
     monkeypatch.setattr(server_info, "MANY_TRANSACTIONS", 0)
     monkeypatch.setattr(server_info, "VERY_MANY_TRANSACTIONS", 0)
-    more = "-c max_prepared_transactions=2 -c hot_standby_feedback=on -c wal_receiver_status_interval=1"
-    monkeypatch.setattr(postgres, "SETTINGS", f"{postgres.SETTINGS} {more}")
+    extra_settings = "-c max_prepared_transactions=2 -c hot_standby_feedback=on -c wal_receiver_status_interval=1"
+    monkeypatch.setattr(postgres, "SETTINGS", f"{postgres.SETTINGS} {extra_settings}")
     async with AsyncExitStack() as stack:
         primary = await stack.enter_async_context(PostgresServer(postgres_programs))
         store = await open_store(primary.url, namespace="default", clock=SystemClock())
         stack.push_async_callback(store.close)
         await store.migrate()
 
-        async def names(what: str) -> bool:
-            return any(what in f"{one.message} {one.advice}" for one in await doctor.diagnose(store, {}))
+        async def doctor_reports(fragment: str) -> bool:
+            return any(
+                fragment in f"{finding.message} {finding.advice}" for finding in await doctor.diagnose(store, {})
+            )
 
         session = await asyncpg.connect(primary.url)
         await session.execute("BEGIN; CREATE TABLE mine (id int); PREPARE TRANSACTION 'transfer'")
-        assert await names("ROLLBACK PREPARED 'transfer'")
+        assert await doctor_reports("ROLLBACK PREPARED 'transfer'")
         await session.execute("ROLLBACK PREPARED 'transfer'")
         await session.close()
-        assert not await names("transfer")
+        assert not await doctor_reports("transfer")
         standby = await stack.enter_async_context(PostgresServer(postgres_programs, primary=primary))
-        await becomes(lambda: names("replication slot standby (in use)"))
+        await becomes(lambda: doctor_reports("replication slot standby (in use)"))
         await standby.stop("fast")
-        await becomes(lambda: names("replication slot standby (not in use)"))
+        await becomes(lambda: doctor_reports("replication slot standby (not in use)"))
         await standby.start()

@@ -1,4 +1,4 @@
-"""Every part of a worker may fail with an error that nobody foresaw: it says so, goes on by itself, loses nothing."""
+"""Each worker component reports an unexpected error, recovers, and loses no run."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ from tests.telemetry.support.measured import Measured
 
 RECOVERY_SECONDS = 60.0
 
-DUTIES = {
+STORE_METHODS = {
     "claiming": "attempts.claim_due",
     "recording": "attempts.settle",
     "heartbeat": "workers.heartbeat",
-    "control": "queues.poll",
+    "poll": "queues.poll",
     "rescue": "attempts.lost",
     "reconcile": "attempts.running",
     "expiry": "retention.expire",
     "schedules": "schedules.due",
     "dependencies": "dependencies.sweep",
 }
-"""What a worker does all the time, by the verb of the store that it needs for it."""
+"""The store method that each of a worker's recurring activities depends on."""
 
-ON_RABBITMQ = {"claiming": "attempts.claim_due", "recording": "attempts.settle"}
+RABBITMQ_STORE_METHODS = {"claiming": "attempts.claim_due", "recording": "attempts.settle"}
 
-LASTING = {"default/1", "fetcher of default", "actorjobs-watch"}
-LASTING |= {"lease guard", "reconcile", "rescue", "expiry", "dependencies", "retention", "control"}
-"""Tasks that live as long as their worker."""
+LONG_LIVED_TASKS = {"default/1", "fetcher for default", "actorjobs-listener"}
+LONG_LIVED_TASKS |= {"lease guard", "reconcile", "rescue", "expiry", "dependencies", "retention", "poll"}
+"""The names of the tasks that run for the lifetime of a worker."""
 
 
 @aj.job("supervision:count")
@@ -47,7 +47,7 @@ async def count(n: int) -> int:
 
 
 class Load:
-    """Dispatches all the time, and knows what it has dispatched."""
+    """A continuous dispatcher that records its run IDs."""
 
     def __init__(self, runtime: aj.Runtime) -> None:
         self._runtime = runtime
@@ -62,7 +62,7 @@ class Load:
 
 @asynccontextmanager
 async def under_load(runtime: aj.Runtime) -> AsyncGenerator[Load]:
-    """In the end every run has succeeded, at its first attempt."""
+    """Dispatch continuously, then check that every run succeeded on its first attempt."""
     load = Load(runtime)
     task = asyncio.create_task(load.run())
     try:
@@ -74,57 +74,62 @@ async def under_load(runtime: aj.Runtime) -> AsyncGenerator[Load]:
     assert {(run.state, run.attempt) for run in runs} == {(aj.RunState.SUCCEEDED, 1)}
 
 
-async def until(holds: Callable[[], object], seconds: float = RECOVERY_SECONDS) -> None:
+async def until(condition: Callable[[], object], seconds: float = RECOVERY_SECONDS) -> None:
     deadline = time.monotonic() + seconds
-    while not holds():
-        assert time.monotonic() < deadline, "that should have happened by now"
+    while not condition():
+        assert time.monotonic() < deadline, "Timed out waiting for the condition."
         await asyncio.sleep(0.02)
 
 
-async def fails_and_returns(
-    runtime: aj.Runtime, verb: str, measured: Measured, monkeypatch: pytest.MonkeyPatch
+async def assert_recovers_from_error(
+    runtime: aj.Runtime, method_path: str, measured: Measured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A verb fails for a while, wherever it is called. The worker goes on; health, metrics and doctor say why."""
+    """Make a store method fail temporarily, and check that the worker recovers.
+
+    The health report, the metrics and the doctor must all report the error.
+    """
 
     async def fail(*_: Any, **__: Any) -> Any:
-        raise RuntimeError(f"nobody foresaw this in {verb}")
+        raise RuntimeError(f"injected failure in {method_path}")
 
-    duty, _, method = verb.partition(".")
+    repository, _, method = method_path.partition(".")
     with monkeypatch.context() as patch:
-        patch.setattr(type(getattr(runtime.store, duty)), method, fail)
-        await until(lambda: any("nobody foresaw this" in problem for problem in runtime.health.values()))
-        part = next(part for part, problem in runtime.health.items() if "nobody foresaw this" in problem)
-        await until(lambda: measured.values("actorjobs.worker.errors", "actorjobs.worker.component").get(part) == 1)
+        patch.setattr(type(getattr(runtime.store, repository)), method, fail)
+        await until(lambda: any("injected failure" in error for error in runtime.health.values()))
+        component = next(component for component, error in runtime.health.items() if "injected failure" in error)
+        await until(
+            lambda: measured.values("actorjobs.worker.errors", "actorjobs.worker.component").get(component) == 1
+        )
         async with asyncio.timeout(RECOVERY_SECONDS):
-            while not any(f": {part}: " in finding.message for finding in await runtime.diagnose()):
+            while not any(f": {component}: " in finding.message for finding in await runtime.diagnose()):
                 await asyncio.sleep(0.1)
     await until(lambda: not runtime.health)
     assert await (await runtime.dispatch(count.envelope(-1))).result(timeout=RECOVERY_SECONDS) == -1
 
 
 @pytest.mark.long
-async def test_every_duty_returns_after_an_error(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    await every_duty_returns(sqlite_url, monkeypatch)
+async def test_every_component_recovers_from_unexpected_error(sqlite_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    await assert_all_components_recover(sqlite_url, monkeypatch)
 
 
-@pytest.mark.repeats  # the errors do not come from the database
+@pytest.mark.repeats  # The errors do not depend on the database.
 @pytest.mark.long
-async def test_every_duty_returns_on_each_server(any_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    await every_duty_returns(any_url, monkeypatch)
+async def test_every_component_recovers_on_each_server(any_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    await assert_all_components_recover(any_url, monkeypatch)
 
 
-async def every_duty_returns(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def assert_all_components_recover(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease, "SEARCH_SECONDS", 0)
     monkeypatch.setattr("actorjobs._worker.maintenance.task.FALLBACK_INTERVAL", 0)
     measured = Measured()
     runtime = aj.Runtime(store=url, jobs=[count], queues={"default": 5}, grace=5, meter_provider=measured.provider)
     async with runtime, under_load(runtime):
-        for verb in DUTIES.values():
-            await fails_and_returns(runtime, verb, measured, monkeypatch)
+        for method_path in STORE_METHODS.values():
+            await assert_recovers_from_error(runtime, method_path, measured, monkeypatch)
 
 
 @pytest.mark.long
-async def test_every_duty_returns_on_rabbitmq(
+async def test_claiming_and_settling_recover_on_rabbitmq(
     postgres_url: str, rabbitmq_server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     namespace = f"supervision-{uuid4().hex[:12]}"
@@ -133,32 +138,32 @@ async def test_every_duty_returns_on_rabbitmq(
     runtime = aj.Runtime(store=postgres_url, broker=rabbitmq_server, namespace=namespace, **options)
     try:
         async with runtime, under_load(runtime):
-            for verb in ON_RABBITMQ.values():
-                await fails_and_returns(runtime, verb, measured, monkeypatch)
+            for method_path in RABBITMQ_STORE_METHODS.values():
+                await assert_recovers_from_error(runtime, method_path, measured, monkeypatch)
     finally:
         await forget(rabbitmq_server, namespace)
 
 
 @pytest.mark.parametrize("kind", ["file", "server"])
-async def test_every_task_returns_when_somebody_cancels_it(kind: str, sqlite_url: str, postgres_url: str) -> None:
-    """As `for task in asyncio.all_tasks(): task.cancel()` does somewhere in an application."""
+async def test_every_task_restarts_after_external_cancellation(kind: str, sqlite_url: str, postgres_url: str) -> None:
+    """Simulate an application that cancels everything in `asyncio.all_tasks()`."""
     before = asyncio.all_tasks()
     url = sqlite_url if kind == "file" else postgres_url
     runtime = aj.Runtime(store=url, jobs=[count], queues={"default": 5}, grace=5)
     async with runtime:
         await (await runtime.dispatch(count.envelope(0))).result(timeout=RECOVERY_SECONDS)
         names = sorted({task.get_name() for task in asyncio.all_tasks() - before})
-        assert set(names) >= LASTING
+        assert set(names) >= LONG_LIVED_TASKS
         for name in names:
             for task in asyncio.all_tasks():
                 if task.get_name() == name:
                     task.cancel()
             await asyncio.sleep(0)
-            if name in LASTING:
+            if name in LONG_LIVED_TASKS:
                 await until(lambda name=name: name in {task.get_name() for task in asyncio.all_tasks()})
             await until(lambda: not runtime.health)
             handle = await runtime.dispatch(count.envelope(1))
-            # A run whose actor was just canceled is released when nobody has performed it for 10 s.
+            # If the run's actor was just canceled, the run is released after 10 s.
             assert await handle.result(timeout=RECOVERY_SECONDS) == 1, name
 
 
@@ -171,20 +176,20 @@ async def cancel_everything() -> None:
 application = aj.Runtime(jobs=[cancel_everything, count], grace=1)
 
 
-async def test_a_worker_survives_the_end_of_all_its_tasks(sqlite_url: str) -> None:
+async def test_worker_survives_cancellation_of_all_its_tasks(sqlite_url: str) -> None:
     before = asyncio.all_tasks()
     async with aj.Runtime(store=sqlite_url, jobs=[count]) as runtime:
         for task in asyncio.all_tasks() - before:
             task.cancel()
         await asyncio.sleep(0)
         handle = await runtime.dispatch(count.envelope(1))
-        # A claim that was canceled under way may have got the run: it is released after 10 s.
+        # A claim canceled in flight may have claimed the run, which is then released after 10 s.
         assert await handle.result(timeout=RECOVERY_SECONDS) == 1
         assert not runtime.health
 
 
 @pytest.mark.long
-async def test_a_job_that_cancels_all_tasks_does_not_end_its_process(sqlite_url: str) -> None:
+async def test_job_that_cancels_all_tasks_does_not_stop_worker_process(sqlite_url: str) -> None:
     async with aj.Runtime(store=sqlite_url, jobs=[cancel_everything, count]).client() as client:
         worker = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "actorjobs", "worker", "tests.system.test_supervision:application"),

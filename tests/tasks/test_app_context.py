@@ -1,4 +1,4 @@
-"""The application's context manager is entered and left in one task, whichever tasks open and close the runtime."""
+"""The app context is entered and exited in one task, whichever tasks start and stop it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from actorjobs._runtime.app_context import AppContext
 from tests.tasks.conftest import loop_turns
 
 
-async def test_entered_and_left_in_one_task() -> None:
+async def test_context_is_entered_and_exited_in_one_task() -> None:
     tasks: list[object] = []
 
     @asynccontextmanager
@@ -30,7 +30,7 @@ async def test_entered_and_left_in_one_task() -> None:
     assert tasks[0] is tasks[1]
 
 
-async def test_what_entering_or_leaving_raises_comes_out() -> None:
+async def test_errors_on_enter_and_exit_propagate() -> None:
     @asynccontextmanager
     async def broken(when: str) -> AsyncGenerator[None]:
         if when == "entering":
@@ -38,13 +38,14 @@ async def test_what_entering_or_leaving_raises_comes_out() -> None:
         yield
         raise ValueError(when)
 
-    entering, leaving = AppContext(lambda: broken("entering")), AppContext(lambda: broken("leaving"))
+    entering = AppContext(lambda: broken("entering"))
+    exiting = AppContext(lambda: broken("exiting"))
     with pytest.raises(ValueError, match="entering"):
         await entering.start()
     await entering.stop()
-    await leaving.start()
-    with pytest.raises(ValueError, match="leaving"):
-        await leaving.stop()
+    await exiting.start()
+    with pytest.raises(ValueError, match="exiting"):
+        await exiting.stop()
 
 
 async def test_a_canceled_start_is_undone() -> None:

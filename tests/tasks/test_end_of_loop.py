@@ -1,4 +1,4 @@
-"""A program that ends without closing its runtime."""
+"""An application that exits without closing its runtime."""
 
 import asyncio
 import logging
@@ -9,7 +9,7 @@ import pytest
 import actorjobs as aj
 
 
-def test_a_forgotten_close_is_one_line_in_the_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_unclosed_runtime_logs_one_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
 
     async def main() -> None:

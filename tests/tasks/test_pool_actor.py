@@ -1,4 +1,4 @@
-"""An actor of a pool performs one run at a time, and keeps the application's own actor between them."""
+"""A pool actor performs one run at a time and keeps the user's actor between runs."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from actorjobs._tasks import ErrorLog
 from tests.tasks.conftest import loop_turns
 
 
-class Stage:
-    """An actor whose runs are words: "wait" waits, "renew" asks for a new instance, "crash" is a bug of ours."""
+class Harness:
+    """A pool actor whose claims are strings: "wait" hangs, "restart" restarts, "crash" raises."""
 
     def __init__(self, clock: VirtualClock) -> None:
         self.events: list[str] = []
         self.start_times: list[float] = []
-        self.refusals: list[BaseException] = []
+        self.start_errors: list[BaseException] = []
         self.stop_error: Exception | None = None
         self.is_alive: bool | BaseException = True
-        self.asked = asyncio.Event()
-        self.may_answer = asyncio.Event()
-        self.may_answer.set()
+        self.check_started = asyncio.Event()
+        self.may_finish_check = asyncio.Event()
+        self.may_finish_check.set()
         self.may_stop = asyncio.Event()
         self.may_stop.set()
         self.claims = asyncio.Queue[Any]()
@@ -41,7 +41,7 @@ class Stage:
             perform=self.perform,
             release=self.claims.put_nowait,
             load=self.load,
-            make=lambda: Own(self),
+            make=lambda: UserActor(self),
             start_error=self.last_error,
             clock=clock,
         )
@@ -52,10 +52,10 @@ class Stage:
             await asyncio.Event().wait()
         if claim == "crash":
             raise ValueError(claim)
-        slot.needs_restart = claim == "renew"
+        slot.needs_restart = claim == "restart"
 
-    async def see(self, *claims: str) -> list[str]:
-        """What has happened after these runs came."""
+    async def feed(self, *claims: str) -> list[str]:
+        """Queue the claims, let the actor process them, and return all events so far."""
         for claim in claims:
             self.claims.put_nowait(claim)
         self.actor.start()
@@ -64,117 +64,122 @@ class Stage:
 
     async def stop(self) -> None:
         self.actor.cancel()
-        await self.actor.ended()
+        await self.actor.wait_stopped()
 
 
-class Own(aj.Actor):
-    """The application's own actor."""
+class UserActor(aj.Actor):
+    """A user-defined actor that records its lifecycle in the harness."""
 
-    def __init__(self, stage: Stage) -> None:
-        self.stage = stage
+    def __init__(self, harness: Harness) -> None:
+        self.harness = harness
 
     async def on_start(self) -> None:
-        self.stage.start_times.append(round(self.stage.clock.monotonic(), 1))
-        if self.stage.refusals:
-            raise self.stage.refusals.pop()
-        self.stage.events.append("start")
+        self.harness.start_times.append(round(self.harness.clock.monotonic(), 1))
+        if self.harness.start_errors:
+            raise self.harness.start_errors.pop()
+        self.harness.events.append("start")
 
     async def is_alive(self) -> bool:
-        self.stage.asked.set()
-        await self.stage.may_answer.wait()
-        self.stage.events.append("asked")
-        if isinstance(self.stage.is_alive, BaseException):
-            raise self.stage.is_alive
-        return self.stage.is_alive
+        self.harness.check_started.set()
+        await self.harness.may_finish_check.wait()
+        self.harness.events.append("check")
+        if isinstance(self.harness.is_alive, BaseException):
+            raise self.harness.is_alive
+        return self.harness.is_alive
 
     async def on_stop(self) -> None:
-        await self.stage.may_stop.wait()
-        self.stage.events.append("stop")
-        if self.stage.stop_error is not None:
-            raise self.stage.stop_error
+        await self.harness.may_stop.wait()
+        self.harness.events.append("stop")
+        if self.harness.stop_error is not None:
+            raise self.harness.stop_error
 
 
 @pytest.fixture
-async def stage(clock: VirtualClock) -> AsyncIterator[Stage]:
-    stage = Stage(clock)
-    yield stage
-    await stage.stop()
-    assert stage.load.ready == 0
+async def harness(clock: VirtualClock) -> AsyncIterator[Harness]:
+    harness = Harness(clock)
+    yield harness
+    await harness.stop()
+    assert harness.load.ready == 0
 
 
-async def test_it_performs_one_run_after_the_other(stage: Stage) -> None:
-    assert await stage.see("one", "two", "wait", "three") == ["start", "one", "two", "wait"]
-    assert stage.load.ready == 1
-    await stage.stop()
-    assert stage.events[-1] == "stop"
+async def test_performs_runs_sequentially(harness: Harness) -> None:
+    assert await harness.feed("one", "two", "wait", "three") == ["start", "one", "two", "wait"]
+    assert harness.load.ready == 1
+    await harness.stop()
+    assert harness.events[-1] == "stop"
 
 
-async def test_a_failed_start_is_tried_again_within_five_seconds(stage: Stage, clock: VirtualClock) -> None:
-    stage.refusals = [ConnectionError("down"), SystemExit(3), asyncio.CancelledError(), *[ConnectionError("down")] * 6]
-    stage.actor.start()
+async def test_failed_start_is_retried_within_five_seconds(harness: Harness, clock: VirtualClock) -> None:
+    harness.start_errors = [
+        ConnectionError("down"),
+        SystemExit(3),
+        asyncio.CancelledError(),
+        *[ConnectionError("down")] * 6,
+    ]
+    harness.actor.start()
     await clock.advance(1)
-    assert stage.last_error.last_error == "ConnectionError: down"
-    assert stage.load.ready == 0
+    assert harness.last_error.last_error == "ConnectionError: down"
+    assert harness.load.ready == 0
     await clock.advance(30)
-    pauses = [after - before for before, after in zip(stage.start_times, stage.start_times[1:], strict=False)]
+    pauses = [after - before for before, after in zip(harness.start_times, harness.start_times[1:], strict=False)]
     assert pauses == pytest.approx([0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5, 5, 5], rel=0.15, abs=0.1)
-    assert (stage.last_error.last_error, stage.load.ready, stage.actor.failed_starts) == (None, 1, 0)
+    assert (harness.last_error.last_error, harness.load.ready, harness.actor.failed_starts) == (None, 1, 0)
 
 
 @pytest.mark.parametrize("stop_error", [None, ConnectionError("gone already")])
-async def test_a_handler_has_it_renewed_at_once(stage: Stage, stop_error: Exception | None) -> None:
-    stage.stop_error = stop_error
-    assert await stage.see("renew", "one") == ["start", "renew", "stop", "start", "one"]
+async def test_handler_restarts_actor_immediately(harness: Harness, stop_error: Exception | None) -> None:
+    harness.stop_error = stop_error
+    assert await harness.feed("restart", "one") == ["start", "restart", "stop", "start", "one"]
 
 
-@pytest.mark.parametrize("answer", [False, ConnectionError("gone"), SystemExit(3), asyncio.CancelledError()])
+@pytest.mark.parametrize("liveness", [False, ConnectionError("gone"), SystemExit(3), asyncio.CancelledError()])
 @pytest.mark.parametrize("stop_error", [None, ConnectionError("gone already")])
-async def test_one_that_is_gone_is_replaced_before_a_run_and_not_asked_while_it_is_busy(
-    stage: Stage, clock: VirtualClock, answer: bool | BaseException, stop_error: Exception | None
+async def test_dead_actor_is_replaced_and_busy_actor_is_not_checked(
+    harness: Harness, clock: VirtualClock, liveness: bool | BaseException, stop_error: Exception | None
 ) -> None:
-    stage.stop_error = stop_error
-    assert await stage.see("one", "two") == ["start", "one", "two"]
+    harness.stop_error = stop_error
+    assert await harness.feed("one", "two") == ["start", "one", "two"]
     await clock.advance(2)
-    assert await stage.see("three") == ["start", "one", "two", "asked", "three"]
-    stage.events.clear()
-    stage.is_alive = answer  # and so says the new one
+    assert await harness.feed("three") == ["start", "one", "two", "check", "three"]
+    harness.events.clear()
+    harness.is_alive = liveness  # This also applies to the replacement.
     for _ in range(2):
         await clock.advance(2)
-        await stage.see("four", "five")
-    assert stage.events == ["asked", "stop", "start", "five", "four"] * 2
+        await harness.feed("four", "five")
+    assert harness.events == ["check", "stop", "start", "five", "four"] * 2
 
 
-async def test_a_run_is_not_lost_if_it_is_stopped_while_it_asks(stage: Stage, clock: VirtualClock) -> None:
-    await stage.see("one")
+async def test_stop_during_liveness_check_releases_run(harness: Harness, clock: VirtualClock) -> None:
+    await harness.feed("one")
     await clock.advance(2)
-    stage.may_answer.clear()
-    stage.claims.put_nowait("two")
-    await stage.asked.wait()
-    await stage.stop()
-    assert stage.events == ["start", "one", "stop"]
-    assert stage.claims.get_nowait() == "two"
+    harness.may_finish_check.clear()
+    harness.claims.put_nowait("two")
+    await harness.check_started.wait()
+    await harness.stop()
+    assert harness.events == ["start", "one", "stop"]
+    assert harness.claims.get_nowait() == "two"
 
 
-async def test_retired_it_finishes_its_run(stage: Stage) -> None:
-    await stage.see("wait", "one")
-    stage.actor.retire()
+async def test_retired_actor_finishes_its_run(harness: Harness) -> None:
+    await harness.feed("wait", "one")
+    harness.actor.retire()
     await loop_turns(5)
-    assert stage.actor.is_running
-    await stage.stop()
-    assert stage.events == ["start", "wait", "stop"]
+    assert harness.actor.is_running
+    await harness.stop()
+    assert harness.events == ["start", "wait", "stop"]
 
 
-async def test_stopping_it_does_not_cut_on_stop_short(stage: Stage) -> None:
-    stage.may_stop.clear()
-    await stage.see("renew")
-    stopping = asyncio.gather(stage.stop(), stage.stop())
+async def test_stop_does_not_interrupt_on_stop(harness: Harness) -> None:
+    harness.may_stop.clear()
+    await harness.feed("restart")
+    stopping = asyncio.gather(harness.stop(), harness.stop())
     await loop_turns(5)
     assert not stopping.done()
-    stage.may_stop.set()
+    harness.may_stop.set()
     await stopping
-    assert stage.events == ["start", "renew", "stop"]
+    assert harness.events == ["start", "restart", "stop"]
 
 
-async def test_a_crash_ends_the_own_actor_too(stage: Stage) -> None:
-    assert await stage.see("crash") == ["start", "crash", "stop"]
-    assert stage.load.ready == 0
+async def test_crash_also_stops_user_actor(harness: Harness) -> None:
+    assert await harness.feed("crash") == ["start", "crash", "stop"]
+    assert harness.load.ready == 0

@@ -15,7 +15,7 @@ from tests.telemetry.support.trees import tree
 
 @dataclass(frozen=True)
 class Traces:
-    """A provider of the test's own, and what was recorded with it."""
+    """A tracer provider for one test, and the spans that it recorded."""
 
     provider: TracerProvider
     exporter: InMemorySpanExporter
@@ -34,7 +34,8 @@ class Traces:
 
 @pytest.fixture
 def traces() -> Iterator[Traces]:
-    provider, exporter = TracerProvider(), InMemorySpanExporter()
+    provider = TracerProvider()
+    exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     yield Traces(provider, exporter)
     provider.shutdown()

@@ -1,4 +1,4 @@
-"""The names are those of the semantic conventions, and spans use no name besides."""
+"""Attribute names follow the OpenTelemetry semantic conventions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.telemetry.test_span_trees import Mail, broken
 NAMES = {name: value for name, value in vars(conventions).items() if name.isupper()}
 
 
-def test_they_are_those_of_the_package_that_has_them() -> None:
+def test_names_match_the_semantic_conventions_package() -> None:
     messaging: Any = pytest.importorskip("opentelemetry.semconv._incubating.attributes.messaging_attributes")
     metrics: Any = pytest.importorskip("opentelemetry.semconv._incubating.metrics.messaging_metrics")
     code: Any = pytest.importorskip("opentelemetry.semconv._incubating.attributes.code_attributes")
@@ -21,20 +21,20 @@ def test_they_are_those_of_the_package_that_has_them() -> None:
     from opentelemetry.semconv.schemas import Schemas
 
     if not hasattr(Schemas, "V1_44_0"):
-        pytest.skip("the installed conventions are older than those that the names are from")
-    theirs: dict[str, Any] = {}
+        pytest.skip("The installed semantic conventions are older than 1.44.0.")
+    upstream: dict[str, Any] = {}
     for module in (messaging, metrics, code, error_attributes, exception_attributes, server_attributes):
-        theirs |= vars(module)
-    shared = [name for name in NAMES if name in theirs]
+        upstream |= vars(module)
+    shared = [name for name in NAMES if name in upstream]
     assert len(shared) >= 18
-    assert {name: NAMES[name] for name in shared} == {name: theirs[name] for name in shared}
+    assert {name: NAMES[name] for name in shared} == {name: upstream[name] for name in shared}
     assert Schemas.V1_44_0.value == conventions.SCHEMA_URL
-    operations = {one.value for one in messaging.MessagingOperationTypeValues}
+    operations = {operation.value for operation in messaging.MessagingOperationTypeValues}
     assert {conventions.CREATE, conventions.SEND, conventions.PROCESS} <= operations
     assert messaging.MessagingSystemValues.RABBITMQ.value == conventions.RABBITMQ
 
 
-async def test_no_span_uses_another_name(traces: Traces, sqlite_url: str) -> None:
+async def test_spans_use_only_declared_attribute_names(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, broken) as runtime:
         run = await broken.dispatch(Mail(), tenant="acme")
         await runtime.runs.wait(run.id, timeout=60)

@@ -1,4 +1,4 @@
-"""One trace from a web request over RabbitMQ and a worker process to a retry that succeeds, at a real receiver."""
+"""End-to-end export to a real OTLP receiver from a web app, RabbitMQ, and a worker."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from tests.telemetry.support.receiver import Received, Receiver, program, receiv
 pytestmark = [
     pytest.mark.system,
     pytest.mark.long,
-    # In CI it is to be there, as the servers are: without it these fail.
+    # CI must have the receiver, so these tests fail there instead of being skipped.
     pytest.mark.skipif(
         program() is None and os.environ.get("CI") != "true",
-        reason="the receiver has no wheel for this platform: pip install rotel",
+        reason="rotel is not installed. It may have no wheel for this platform.",
     ),
 ]
 
@@ -101,9 +101,10 @@ def receiver(tmp_path: Path) -> Iterator[Receiver]:
 def shop(tmp_path: Path, postgres_url: str, rabbitmq_server: str) -> Iterator[Shell]:
     for name, text in (("shop", SHOP), ("web", WEB)):
         (tmp_path / f"{name}.py").write_text(textwrap.dedent(text), encoding="utf-8")
-    shell, namespace = Shell(tmp_path), f"traces-{uuid4().hex[:12]}"
+    shell = Shell(tmp_path)
+    namespace = f"traces-{uuid4().hex[:12]}"
     shell.environment |= {"ACTORJOBS_STORE_URL": postgres_url, "ACTORJOBS_BROKER_URL": rabbitmq_server}
-    # Nothing is sent before the end of a process: what arrives was handed over as it drained.
+    # Delay the periodic export, so that spans arrive only if they are flushed at shutdown.
     shell.environment |= {"ACTORJOBS_NAMESPACE": namespace, "OTEL_BSP_SCHEDULE_DELAY": "600000"}
     yield shell
     shell.close()
@@ -111,15 +112,15 @@ def shop(tmp_path: Path, postgres_url: str, rabbitmq_server: str) -> Iterator[Sh
 
 
 @pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
-def test_one_trace_from_the_request_to_the_success(shop: Shell, receiver: Receiver, protocol: str) -> None:
+def test_one_trace_covers_the_request_and_all_attempts(shop: Shell, receiver: Receiver, protocol: str) -> None:
     shop.environment |= receiver.variables(protocol)
-    (shop.folder / "exporting.py").write_text(EXPORTING[protocol], encoding="utf-8")
+    (shop.directory / "exporting.py").write_text(EXPORTING[protocol], encoding="utf-8")
     worker = shop.start("worker")
-    run_id = _signed_up(shop, "/signup")
-    attempts = _attempts_of(shop, run_id)
-    _ends(worker)
-    request, send, first, second, *smtp = _in_order(receiver.spans)
-    assert [one.name for one in (request, send, first, second, *smtp)] == [
+    run_id = _sign_up(shop, "/signup")
+    attempts = _wait_for_attempts(shop, run_id)
+    _stop(worker)
+    request, send, first, second, *smtp = _sort_spans(receiver.spans)
+    assert [span.name for span in (request, send, first, second, *smtp)] == [
         "POST /signup",
         "send mail:welcome",
         "process mail:welcome",
@@ -142,31 +143,31 @@ def test_one_trace_from_the_request_to_the_success(shop: Shell, receiver: Receiv
     assert [attempt["span_id"] for attempt in attempts] == [first.span_id, second.span_id]
 
 
-def test_spans_made_in_a_child_process_arrive_too(shop: Shell, receiver: Receiver) -> None:
+def test_spans_from_a_child_process_are_exported(shop: Shell, receiver: Receiver) -> None:
     shop.environment |= receiver.variables("grpc")
-    (shop.folder / "exporting.py").write_text(EXPORTING["grpc"], encoding="utf-8")
+    (shop.directory / "exporting.py").write_text(EXPORTING["grpc"], encoding="utf-8")
     worker = shop.start("worker")
-    _attempts_of(shop, _signed_up(shop, "/signup?check=1"))
-    _ends(worker)
-    found = {span.name: span for span in receiver.spans}
-    assert found["lookup"].parent_id == found["process mail:check"].span_id
-    assert found["lookup"].service == "shop"
-    assert found["process mail:check"].trace_id == found["POST /signup"].trace_id == found["lookup"].trace_id
+    _wait_for_attempts(shop, _sign_up(shop, "/signup?check=1"))
+    _stop(worker)
+    spans = {span.name: span for span in receiver.spans}
+    assert spans["lookup"].parent_id == spans["process mail:check"].span_id
+    assert spans["lookup"].service == "shop"
+    assert spans["process mail:check"].trace_id == spans["POST /signup"].trace_id == spans["lookup"].trace_id
 
 
-def test_a_dispatch_from_the_shell_is_sent_before_it_ends(shop: Shell, receiver: Receiver) -> None:
-    done = shop("dispatch", "mail:welcome", '{"email": "ada@example.org"}', **receiver.variables("http/protobuf"))
-    assert done.returncode == 0, done.stderr
+def test_cli_dispatch_exports_its_span_before_exiting(shop: Shell, receiver: Receiver) -> None:
+    completed = shop("dispatch", "mail:welcome", '{"email": "ada@example.org"}', **receiver.variables("http/protobuf"))
+    assert completed.returncode == 0, completed.stderr
     assert [span.name for span in receiver.spans] == ["send mail:welcome"]
 
 
 @pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
-def test_metrics_of_a_worker_arrive(shop: Shell, tmp_path: Path, protocol: str) -> None:
-    with receiving(tmp_path, shows="metrics") as receiver:
+def test_worker_metrics_are_exported(shop: Shell, tmp_path: Path, protocol: str) -> None:
+    with receiving(tmp_path, signal_name="metrics") as receiver:
         variables = receiver.variables(protocol, metrics=True) | {"OTEL_TRACES_EXPORTER": "none"}
         assert shop("dispatch", "mail:check", '{"email": "ada@example.org"}', **variables).returncode == 0
-        done = shop("worker", "--burst", **variables)
-        assert done.returncode == 0, done.stdout + done.stderr
+        completed = shop("worker", "--burst", **variables)
+        assert completed.returncode == 0, completed.stdout + completed.stderr
         assert receiver.metrics >= {
             "messaging.client.sent.messages",
             "messaging.client.operation.duration",
@@ -177,19 +178,19 @@ def test_metrics_of_a_worker_arrive(shop: Shell, tmp_path: Path, protocol: str) 
         }
 
 
-def test_a_receiver_that_is_down_holds_up_no_drain_for_long(shop: Shell) -> None:
+def test_unavailable_receiver_does_not_block_shutdown(shop: Shell) -> None:
     variables = {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{free_port()}", "OTEL_METRICS_EXPORTER": "none"}
     assert shop("dispatch", "mail:check", '{"email": "ada@example.org"}').returncode == 0
-    done = shop("worker", "--burst", **variables)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "not taken in time" in done.stderr
+    completed = shop("worker", "--burst", **variables)
+    assert completed.returncode == 0, completed.stdout + completed.stderr
+    assert "Timed out exporting the last spans and metrics" in completed.stderr
 
 
-def _signed_up(shop: Shell, path: str) -> str:
-    """What a web server of its own answers; it has ended by then."""
+def _sign_up(shop: Shell, path: str) -> str:
+    """Start the web server, send one request, stop it, and return the run ID."""
     port = free_port()
     command = [sys.executable, "-m", "uvicorn", "web:app", "--port", str(port), "--log-level", "warning"]
-    with subprocess.Popen(command, cwd=shop.folder, env=shop.environment) as web:
+    with subprocess.Popen(command, cwd=shop.directory, env=shop.environment) as web:
         try:
             wait_for_port(port)
             body = json.dumps({"email": "ada@example.org"}).encode()
@@ -203,26 +204,26 @@ def _signed_up(shop: Shell, path: str) -> str:
     return run_id
 
 
-def _attempts_of(shop: Shell, run_id: str) -> list[dict[str, str]]:
-    """Once the run has succeeded."""
+def _wait_for_attempts(shop: Shell, run_id: str) -> list[dict[str, str]]:
+    """Wait for the run to succeed, and return its attempts."""
     deadline = time.monotonic() + 60
     while True:
-        told = shop.json("runs", "show", run_id)
-        if told["run"]["state"] == "succeeded":
-            attempts: list[dict[str, str]] = told["attempts"]
+        details = shop.json("runs", "show", run_id)
+        if details["run"]["state"] == "succeeded":
+            attempts: list[dict[str, str]] = details["attempts"]
             return attempts
-        assert time.monotonic() < deadline, told
+        assert time.monotonic() < deadline, details
         time.sleep(0.2)
 
 
-def _ends(worker: subprocess.Popen[str]) -> None:
+def _stop(worker: subprocess.Popen[str]) -> None:
     worker.send_signal(signal.SIGTERM)
     output, _ = worker.communicate(timeout=300)
     assert worker.returncode == 0, output
 
 
-def _in_order(spans: list[Received]) -> list[Received]:
-    """The way of the request first; attempts by their number; then what handlers made."""
+def _sort_spans(spans: list[Received]) -> list[Received]:
+    """Order the spans: request, dispatch, attempts by number, then handler spans."""
     order = ["POST /signup", "send mail:welcome", "process mail:welcome", "smtp"]
     number = "actorjobs.attempt.number"
     return sorted(spans, key=lambda span: (order.index(span.name), span.attributes.get(number, "")))

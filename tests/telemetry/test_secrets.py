@@ -1,4 +1,4 @@
-"""Traces show marked fields, and no secrets in them or in errors."""
+"""Secrets in traced fields and in errors are redacted."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Payment(BaseModel):
 
 @aj.job("shop:pay", retry=aj.Retry(attempts=1))
 async def pay(payment: Payment) -> None:
-    raise ValueError(f"refused: {payment.pin}")
+    raise ValueError(f"declined: {payment.pin}")
 
 
 @aj.job("shop:notify", retry=aj.Retry(attempts=1))
@@ -33,7 +33,7 @@ async def notify(url: str) -> None:
     raise ValueError(f"cannot reach {url}")
 
 
-async def test_query_credentials_reach_no_span_or_log(
+async def test_query_credentials_are_redacted_in_spans_and_logs(
     traces: Traces, sqlite_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with traces.runtime(sqlite_url, notify):
@@ -45,13 +45,15 @@ async def test_query_credentials_reach_no_span_or_log(
         assert SECRET not in output
 
 
-async def test_spans_show_no_secret(traces: Traces, sqlite_url: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_secret_fields_are_redacted_in_spans(
+    traces: Traces, sqlite_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
     async with traces.runtime(sqlite_url, pay):
         run = await pay.dispatch(Payment(card=Card(holder="ann", pin=SECRET), pin=SECRET))
         with pytest.raises(aj.RunFailed) as failed:
             await run.result(timeout=60)
         recorded = await run.run()
-    shown = "".join(span.to_json() for span in traces.spans)
-    assert ("ann" in shown, "refused: " in shown, SECRET in shown) == (True, True, False)
+    exported = "".join(span.to_json() for span in traces.spans)
+    assert ("ann" in exported, "declined: " in exported, SECRET in exported) == (True, True, False)
     assert SECRET not in caplog.text + str(failed.value) + str(recorded.errors)
     assert recorded.payload["pin"] == SECRET

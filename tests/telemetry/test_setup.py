@@ -1,5 +1,7 @@
-"""When the command line sets up the SDK, and when it leaves that alone. Each case in a process of its own: what is set
-up is the process's for good."""
+"""OpenTelemetry SDK setup by the CLI.
+
+Each case runs in a separate process, because global providers can be set only once.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from typing import Any
 
 import pytest
 
-LOOK = """
+SCRIPT = """
     import json, logging, sys
     logging.basicConfig(level=logging.WARNING, format="%(message)s")
     {before}
@@ -22,30 +24,30 @@ LOOK = """
     provider = trace.get_tracer_provider()
     resource = dict(provider.resource.attributes) if hasattr(provider, "resource") else {{}}
     processors = getattr(getattr(provider, "_active_span_processor", None), "_span_processors", ())
-    exporters = [type(one.span_exporter).__module__ for one in processors]
-    told = dict(traces=type(provider).__module__, metrics=type(metrics.get_meter_provider()).__module__,
-                is_ours=bool(telemetry), resource=resource, exporters=exporters)
+    exporters = [type(processor.span_exporter).__module__ for processor in processors]
+    report = dict(traces=type(provider).__module__, metrics=type(metrics.get_meter_provider()).__module__,
+                  is_configured=bool(telemetry), resource=resource, exporters=exporters)
     assert telemetry.close(5)
-    print(json.dumps(told))
+    print(json.dumps(report))
 """
 SDK = "opentelemetry.sdk"
 ENDPOINT = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:9"}
 
 
-def look(before: str = "", arguments: str = "", **variables: str) -> dict[str, Any]:
-    """What is there after `configure` in a new process, and what it has logged."""
-    program = textwrap.dedent(LOOK).format(before=before, arguments=arguments)
+def run_configure(before: str = "", arguments: str = "", **variables: str) -> dict[str, Any]:
+    """Call `configure` in a new process, and return its providers and log lines."""
+    source = textwrap.dedent(SCRIPT).format(before=before, arguments=arguments)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
-    done = subprocess.run(
-        [sys.executable, "-c", program], env=environment | variables, capture_output=True, text=True, timeout=300
+    completed = subprocess.run(
+        [sys.executable, "-c", source], env=environment | variables, capture_output=True, text=True, timeout=300
     )
-    assert done.returncode == 0, done.stderr
-    told: dict[str, Any] = json.loads(done.stdout)
-    return {**told, "log": done.stderr.splitlines()}
+    assert completed.returncode == 0, completed.stderr
+    report: dict[str, Any] = json.loads(completed.stdout)
+    return {**report, "log": completed.stderr.splitlines()}
 
 
-def is_sdk(told: dict[str, Any]) -> tuple[bool, bool]:
-    return told["traces"].startswith(SDK), told["metrics"].startswith(SDK)
+def is_sdk(report: dict[str, Any]) -> tuple[bool, bool]:
+    return report["traces"].startswith(SDK), report["metrics"].startswith(SDK)
 
 
 @pytest.mark.long
@@ -62,10 +64,10 @@ def is_sdk(told: dict[str, Any]) -> tuple[bool, bool]:
         (ENDPOINT | {"OTEL_SDK_DISABLED": "True"}, (False, False)),
     ],
 )
-def test_only_what_the_environment_asks_for(variables: dict[str, str], expected: tuple[bool, bool]) -> None:
-    told = look(**variables)
-    assert is_sdk(told) == expected
-    assert told["is_ours"] == any(expected)
+def test_environment_selects_the_enabled_signals(variables: dict[str, str], expected: tuple[bool, bool]) -> None:
+    report = run_configure(**variables)
+    assert is_sdk(report) == expected
+    assert report["is_configured"] == any(expected)
 
 
 @pytest.mark.parametrize(
@@ -77,90 +79,96 @@ def test_only_what_the_environment_asks_for(variables: dict[str, str], expected:
     ],
 )
 @pytest.mark.long
-def test_the_protocol(variables: dict[str, str], exporter: str) -> None:
-    [module] = look(**ENDPOINT, **variables, OTEL_METRICS_EXPORTER="none")["exporters"]
+def test_environment_selects_the_otlp_protocol(variables: dict[str, str], exporter: str) -> None:
+    [module] = run_configure(**ENDPOINT, **variables, OTEL_METRICS_EXPORTER="none")["exporters"]
     assert module.startswith(f"opentelemetry.exporter.otlp.proto.{exporter}.")
 
 
-def test_a_provider_that_is_there_stays() -> None:
+def test_existing_provider_is_kept() -> None:
     before = (
         "from opentelemetry.sdk.trace import TracerProvider; from opentelemetry import trace as t; "
-        "mine = TracerProvider(); t.set_tracer_provider(mine)"
+        "existing = TracerProvider(); t.set_tracer_provider(existing)"
     )
-    told = look(before, **ENDPOINT, OTEL_METRICS_EXPORTER="none")
-    assert not told["is_ours"]
-    assert told["exporters"] == []
-    assert told["log"] == []
+    report = run_configure(before, **ENDPOINT, OTEL_METRICS_EXPORTER="none")
+    assert not report["is_configured"]
+    assert report["exporters"] == []
+    assert report["log"] == []
 
 
 @pytest.mark.long
-def test_who_reports() -> None:
-    own = look(**ENDPOINT, OTEL_METRICS_EXPORTER="none")["resource"]
-    assert own["service.name"] == "shop"
-    assert ":" in own["service.instance.id"]
-    given = look(
+def test_resource_identifies_the_service_and_instance() -> None:
+    default = run_configure(**ENDPOINT, OTEL_METRICS_EXPORTER="none")["resource"]
+    assert default["service.name"] == "shop"
+    assert ":" in default["service.instance.id"]
+    overridden = run_configure(
         **ENDPOINT,
         OTEL_METRICS_EXPORTER="none",
         OTEL_SERVICE_NAME="till",
         OTEL_RESOURCE_ATTRIBUTES="service.instance.id=one,deployment=eu",
     )["resource"]
-    assert (given["service.name"], given["service.instance.id"], given["deployment"]) == ("till", "one", "eu")
+    assert (overridden["service.name"], overridden["service.instance.id"], overridden["deployment"]) == (
+        "till",
+        "one",
+        "eu",
+    )
 
 
-def test_a_reader_of_metrics_needs_no_exporter() -> None:
+def test_metric_reader_needs_no_exporter() -> None:
     before = "from opentelemetry.sdk.metrics.export import InMemoryMetricReader"
-    told = look(before, ", readers=[InMemoryMetricReader()]")
-    assert is_sdk(told) == (False, True)
+    report = run_configure(before, ", readers=[InMemoryMetricReader()]")
+    assert is_sdk(report) == (False, True)
 
 
 @pytest.mark.parametrize("blocked", ["opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.grpc.trace_exporter"])
 @pytest.mark.long
-def test_a_missing_extra_is_one_line(blocked: str) -> None:
-    told = look(f"sys.modules[{blocked!r}] = None", **ENDPOINT)
-    assert not told["is_ours"]
-    [line] = told["log"]
-    assert "install actorjobs[otel]" in line
+def test_missing_extra_logs_one_line(blocked: str) -> None:
+    report = run_configure(f"sys.modules[{blocked!r}] = None", **ENDPOINT)
+    assert not report["is_configured"]
+    [line] = report["log"]
+    assert "Install actorjobs[otel]" in line
 
 
 @pytest.mark.parametrize(
-    ("variables", "words"),
+    ("variables", "message"),
     [
-        ({"OTEL_METRICS_EXPORTER": "prometheus"}, "use `actorjobs worker --metrics-port`"),
+        ({"OTEL_METRICS_EXPORTER": "prometheus"}, "Use `actorjobs worker --metrics-port`"),
         ({"OTEL_METRICS_EXPORTER": "bogus"}, "'bogus'"),
-        ({"OTEL_METRICS_EXPORTER": "otlp", "OTEL_EXPORTER_OTLP_PROTOCOL": "http/json"}, "grpc or http/protobuf"),
+        ({"OTEL_METRICS_EXPORTER": "otlp", "OTEL_EXPORTER_OTLP_PROTOCOL": "http/json"}, "'grpc' or 'http/protobuf'"),
     ],
 )
 @pytest.mark.long
-def test_an_exporter_that_cannot_be_had_takes_no_other_along(variables: dict[str, str], words: str) -> None:
+def test_invalid_exporter_does_not_disable_other_readers(variables: dict[str, str], message: str) -> None:
     reader = ", readers=[__import__('opentelemetry.sdk.metrics.export', fromlist=['x']).InMemoryMetricReader()]"
-    told = look(arguments=reader, **variables)
-    assert is_sdk(told) == (False, True)
-    [line] = told["log"]
-    assert words in line
+    report = run_configure(arguments=reader, **variables)
+    assert is_sdk(report) == (False, True)
+    [line] = report["log"]
+    assert message in line
 
 
-def test_a_propagator_that_there_is_not_is_one_line() -> None:
+def test_unknown_propagator_logs_one_line() -> None:
     before = (
         "from actorjobs.telemetry._tracing.propagation import propagator; print(propagator().fields, file=sys.stderr)"
     )
-    warned, fields = look(before, OTEL_PROPAGATORS="bogus")["log"]
-    assert "OTEL_PROPAGATORS" in warned
+    warning, fields = run_configure(before, OTEL_PROPAGATORS="bogus")["log"]
+    assert "OTEL_PROPAGATORS" in warning
     assert "traceparent" in fields
     assert "baggage" in fields
 
 
-def test_a_propagator_that_is_set_later_is_followed() -> None:
+def test_propagator_set_later_is_used() -> None:
     before = (
         "from opentelemetry import propagate; from opentelemetry.baggage import propagation; "
         "from actorjobs.telemetry._tracing.propagation import propagator; propagator(); "
         "propagate.set_global_textmap(propagation.W3CBaggagePropagator()); "
         "print(type(propagator()).__name__, file=sys.stderr)"
     )
-    assert look(before)["log"] == ["W3CBaggagePropagator"]
+    assert run_configure(before)["log"] == ["W3CBaggagePropagator"]
 
 
-def test_an_exporter_that_there_is_not_is_one_line() -> None:
-    told = look(OTEL_TRACES_EXPORTER="zipkin9")
-    [line] = told["log"]
-    assert line == "telemetry without the exporter 'zipkin9' of traces: ValueError: there is no exporter of that name"
-    assert is_sdk(told) == (False, False)
+def test_unknown_exporter_logs_one_line() -> None:
+    report = run_configure(OTEL_TRACES_EXPORTER="zipkin9")
+    [line] = report["log"]
+    assert (
+        line == "Failed to create exporter 'zipkin9' for traces: ValueError: No exporter with this name is installed."
+    )
+    assert is_sdk(report) == (False, False)

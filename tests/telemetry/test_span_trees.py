@@ -1,4 +1,4 @@
-"""What a trace looks like: the whole tree of spans of each kind of life that a run may have."""
+"""The complete span tree for each path through a run's lifecycle."""
 
 from __future__ import annotations
 
@@ -84,11 +84,11 @@ APP: list[trace.TracerProvider] = []
 
 
 @pytest.fixture(autouse=True)
-def _spans_of_the_app(traces: Traces) -> None:
+def _set_app_provider(traces: Traces) -> None:
     APP[:] = [traces.provider]
 
 
-async def test_success(traces: Traces, sqlite_url: str) -> None:
+async def test_successful_run(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         with traces.provider.get_tracer("app").start_as_current_span("POST /signup"):
             run = await mail.dispatch(Mail(), queue="default", tenant="acme")
@@ -102,16 +102,18 @@ async def test_success(traces: Traces, sqlite_url: str) -> None:
     ]
     [process] = process_spans(traces.spans)
     assert attempt.span_id == f"{process.context.span_id:016x}"
-    assert attempt.trace_id == f"{process.context.trace_id:032x}" == (await _run(traces, sqlite_url, run.id)).trace_id
+    assert (
+        attempt.trace_id == f"{process.context.trace_id:032x}" == (await _get_run(traces, sqlite_url, run.id)).trace_id
+    )
 
 
-async def test_what_the_spans_of_a_run_say(traces: Traces, sqlite_url: str) -> None:
+async def test_span_attributes_describe_the_run(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         run = await mail.dispatch(Mail(), tenant="acme", priority=7)
         await run.result(timeout=60)
         [attempt] = await runtime.runs.attempts(run.id)
     send, process = (next(span for span in traces.spans if span.name == name) for name in ("send mail", "process mail"))
-    alike = {
+    common = {
         "messaging.system": "actorjobs",
         "messaging.destination.name": "default",
         "messaging.message.id": run.id,
@@ -121,14 +123,14 @@ async def test_what_the_spans_of_a_run_say(traces: Traces, sqlite_url: str) -> N
         "actorjobs.priority": 7,
         "actorjobs.tenant.id": "acme",
     }
-    assert dict(send.attributes or {}) == alike | {
+    assert dict(send.attributes or {}) == common | {
         "messaging.operation.name": "send",
         "messaging.operation.type": "send",
     }
     waited = (process.attributes or {})["actorjobs.queue.wait_s"]
     assert isinstance(waited, float)
     assert 0 <= waited < 5
-    assert dict(process.attributes or {}) == alike | {
+    assert dict(process.attributes or {}) == common | {
         "messaging.operation.name": "process",
         "messaging.operation.type": "process",
         "code.function.name": f"{__name__}.mail",
@@ -158,11 +160,11 @@ async def test_two_retries(traces: Traces, sqlite_url: str) -> None:
         "  process flaky #3 succeeded/succeeded [creation: send flaky, previous_attempt: process flaky #2]",
     ]
     [event] = process_spans(traces.spans)[0].events
-    told = event.attributes or {}
+    attributes = event.attributes or {}
     assert event.name == "exception"
-    assert told["exception.message"] == "postgres://app:***@db/ is down"
-    assert "secret" not in str(told)
-    assert "in flaky" in str(told["exception.stacktrace"])
+    assert attributes["exception.message"] == "postgres://app:***@db/ is down"
+    assert "secret" not in str(attributes)
+    assert "in flaky" in str(attributes["exception.stacktrace"])
 
 
 async def test_steps(traces: Traces, sqlite_url: str) -> None:
@@ -194,7 +196,7 @@ async def test_dead_letter(traces: Traces, sqlite_url: str) -> None:
     ]
 
 
-async def test_cancel_is_no_error(traces: Traces, sqlite_url: str) -> None:
+async def test_cancellation_is_not_an_error(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, sleepy) as runtime:
         run = await sleepy.dispatch(Mail())
         await until(lambda: run.id in sleeping)
@@ -204,14 +206,14 @@ async def test_cancel_is_no_error(traces: Traces, sqlite_url: str) -> None:
     assert traces.tree == ["send sleepy", "  process sleepy #1 canceled/canceled [creation: send sleepy]"]
 
 
-async def test_a_shutdown_is_no_error(traces: Traces, sqlite_url: str) -> None:
+async def test_shutdown_is_not_an_error(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, sleepy, grace=0.01):
         run = await sleepy.dispatch(Mail())
         await until(lambda: run.id in sleeping)
     assert traces.tree == ["send sleepy", "  process sleepy #1 interrupted/queued [creation: send sleepy]"]
 
 
-async def test_time_out(traces: Traces, sqlite_url: str) -> None:
+async def test_timeout_is_an_error(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, sleepy):
         run = await sleepy.dispatch(Mail(), timeout=0.05)
         with pytest.raises(aj.RunFailed):
@@ -222,7 +224,7 @@ async def test_time_out(traces: Traces, sqlite_url: str) -> None:
     ]
 
 
-async def test_snooze_is_no_error(traces: Traces, sqlite_url: str) -> None:
+async def test_snooze_is_not_an_error(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, waiting):
         run = await waiting.dispatch(Mail())
         await run.result(timeout=60)
@@ -234,21 +236,21 @@ async def test_snooze_is_no_error(traces: Traces, sqlite_url: str) -> None:
     assert (process_spans(traces.spans)[0].attributes or {})["actorjobs.retry.delay_s"] == 0.01
 
 
-async def test_a_delayed_run_has_a_trace_of_its_own(traces: Traces, sqlite_url: str) -> None:
+async def test_delayed_run_starts_a_new_trace(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         run = await mail.dispatch(Mail(), delay=0.01)
         await run.result(timeout=60)
         [attempt] = await runtime.runs.attempts(run.id)
-        accepted = await run.run()
+        stored = await run.run()
     assert traces.tree == [
         "send mail",
         "process mail #1 succeeded/succeeded [creation: send mail]",
         "  smtp",
     ]
-    assert attempt.trace_id == f"{process_spans(traces.spans)[0].context.trace_id:032x}" != accepted.trace_id
+    assert attempt.trace_id == f"{process_spans(traces.spans)[0].context.trace_id:032x}" != stored.trace_id
 
 
-async def test_a_batch(traces: Traces, sqlite_url: str) -> None:
+async def test_dispatch_many(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         handles = await runtime.dispatch_many([mail.envelope(Mail()), mail.envelope(Mail())])
         for handle in handles:
@@ -267,15 +269,15 @@ async def test_a_batch(traces: Traces, sqlite_url: str) -> None:
     assert "actorjobs.run.id" not in (sending.attributes or {})
 
 
-async def test_a_batch_that_cannot_be_traced_leaves_no_span_open(
+async def test_tracing_error_in_dispatch_many_leaves_no_span_open(
     traces: Traces, sqlite_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    described = AttributeBuilder.dispatch
+    original = AttributeBuilder.dispatch
 
     def dispatch(self: AttributeBuilder, envelope: Envelope, operation: str) -> Attributes:
         if envelope.tenant == "odd":
-            raise ValueError("cannot be told")
-        return described(self, envelope, operation)
+            raise ValueError("cannot build attributes")
+        return original(self, envelope, operation)
 
     monkeypatch.setattr(AttributeBuilder, "dispatch", dispatch)
     async with traces.runtime(sqlite_url, mail).client() as runtime:
@@ -285,7 +287,7 @@ async def test_a_batch_that_cannot_be_traced_leaves_no_span_open(
     assert [span.name for span in traces.spans] == ["create mail"]
 
 
-async def test_of_a_crowd_each_has_a_trace_of_its_own(traces: Traces, sqlite_url: str) -> None:
+async def test_large_dispatch_many_starts_a_trace_per_run(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         with traces.provider.get_tracer("app").start_as_current_span("import"):
             handles = await runtime.dispatch_many([mail.envelope(Mail()) for _ in range(20)])
@@ -296,12 +298,13 @@ async def test_of_a_crowd_each_has_a_trace_of_its_own(traces: Traces, sqlite_url
     assert processed == ["process mail #1 succeeded/succeeded [creation: create mail]"] * 20
 
 
-async def test_transactional(traces: Traces, sqlite_url: str) -> None:
+async def test_transactional_dispatch(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail) as runtime:
         with traces.provider.get_tracer("app").start_as_current_span("POST /signup"):
             async with AsyncSession(runtime.store.engine) as session, session.begin():
                 run = await mail.dispatch(Mail(), tx=session)
-                assert [span.name for span in traces.spans] == ["send mail"]  # ended with the insert, before the commit
+                # The span ends with the insert, before the commit.
+                assert [span.name for span in traces.spans] == ["send mail"]
         await run.result(timeout=60)
     assert traces.tree == [
         "POST /signup",
@@ -316,8 +319,8 @@ async def test_replay(traces: Traces, sqlite_url: str) -> None:
         run = await mail.dispatch(Mail())
         await run.result(timeout=60)
         with traces.provider.get_tracer("ops").start_as_current_span("replay button"):
-            again = await runtime.runs.replay(run.id)
-        await again.result(timeout=60)
+            replay = await runtime.runs.replay(run.id)
+        await replay.result(timeout=60)
     assert traces.tree == [
         "send mail",
         "  process mail #1 succeeded/succeeded [creation: send mail]",
@@ -332,7 +335,7 @@ async def test_replay(traces: Traces, sqlite_url: str) -> None:
     assert [context.span_id == original.context.span_id for context in replayed] == [False, True]
 
 
-async def test_child(traces: Traces, sqlite_url: str) -> None:
+async def test_child_run(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, family, mail):
         run = await family.dispatch(Mail())
         await run.result(timeout=60)
@@ -345,7 +348,7 @@ async def test_child(traces: Traces, sqlite_url: str) -> None:
     ]
 
 
-async def test_a_failed_dispatch(traces: Traces, sqlite_url: str) -> None:
+async def test_failed_dispatch(traces: Traces, sqlite_url: str) -> None:
     async with traces.runtime(sqlite_url, mail, clock=VirtualClock()):
         await mail.dispatch(Mail(), idempotency_key="one", delay=timedelta(hours=1))
         with pytest.raises(aj.IdempotencyConflict):
@@ -353,18 +356,18 @@ async def test_a_failed_dispatch(traces: Traces, sqlite_url: str) -> None:
     assert traces.tree == ["send mail", "send mail ERROR(IdempotencyConflict)"]
 
 
-async def test_a_lost_worker(traces: Traces, sqlite_url: str, stores: Stores) -> None:
+async def test_worker_lost_on_the_first_attempt(traces: Traces, sqlite_url: str, stores: Stores) -> None:
     async with traces.runtime(sqlite_url, mail).client():
         run = await mail.dispatch(Mail())
     store = await stores.opened(sqlite_url)
     dead = WorkerInfo(id="w-dead", host="gone", boot_id="b", pid=1)
     await store.workers.register(dead)
-    [taken] = await store.attempts.claim_due([ClaimRequest(queue="default", jobs={"mail": 1}, limit=1)], dead.id)
-    [claim] = taken.claims
+    [result] = await store.attempts.claim_due([ClaimRequest(queue="default", jobs={"mail": 1}, limit=1)], dead.id)
+    [claim] = result.claims
     await store.workers.unregister(dead.id)
     async with traces.runtime(sqlite_url, mail) as runtime:
         await mail.handle(run.id).result(timeout=60)
-        lost, ended = await runtime.runs.attempts(run.id)
+        lost, succeeded = await runtime.runs.attempts(run.id)
     assert traces.tree == [
         "send mail",
         "  process mail #1 lost/retrying ERROR(WorkerLost) [creation: send mail]",
@@ -374,10 +377,10 @@ async def test_a_lost_worker(traces: Traces, sqlite_url: str, stores: Stores) ->
     first, second = process_spans(traces.spans)
     assert first.start_time == int(claim.claimed_at.timestamp() * 1e9)
     assert (first.attributes or {})["actorjobs.worker.id"] == "w-dead"
-    assert [lost.span_id, ended.span_id] == [f"{span.context.span_id:016x}" for span in (first, second)]
+    assert [lost.span_id, succeeded.span_id] == [f"{span.context.span_id:016x}" for span in (first, second)]
 
 
-async def test_a_worker_lost_later_on(traces: Traces, sqlite_url: str, stores: Stores) -> None:
+async def test_worker_lost_on_a_retry(traces: Traces, sqlite_url: str, stores: Stores) -> None:
     async with traces.runtime(sqlite_url, late) as runtime:
         run = await late.dispatch(Mail(), tenant="acme")
         while (await runtime.runs.get(run.id)).state is not aj.RunState.RETRYING:
@@ -387,9 +390,8 @@ async def test_a_worker_lost_later_on(traces: Traces, sqlite_url: str, stores: S
     store = await stores.opened(sqlite_url)
     dead = WorkerInfo(id="w-dead", host="gone", boot_id="b", pid=1)
     await store.workers.register(dead)
-    while not (await store.attempts.claim_due([ClaimRequest(queue="default", jobs={"late": 1}, limit=1)], dead.id))[
-        0
-    ].claims:
+    request = ClaimRequest(queue="default", jobs={"late": 1}, limit=1)
+    while not (await store.attempts.claim_due([request], dead.id))[0].claims:
         await asyncio.sleep(0.05)
     await store.workers.unregister(dead.id)
     async with traces.runtime(sqlite_url, late):
@@ -403,6 +405,6 @@ async def test_a_worker_lost_later_on(traces: Traces, sqlite_url: str, stores: S
     assert {(span.attributes or {}).get("actorjobs.tenant.id") for span in traces.spans} == {"acme"}
 
 
-async def _run(traces: Traces, url: str, run_id: str) -> aj.Run:
+async def _get_run(traces: Traces, url: str, run_id: str) -> aj.Run:
     async with traces.runtime(url, mail).client() as runtime:
         return await runtime.runs.get(run_id)

@@ -1,4 +1,4 @@
-"""Stand-ins for a runtime: one performs at once, one takes notes; application code sees no difference."""
+"""Tests for `InlineDispatcher` and `RecordingDispatcher`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _nothing_sent() -> None:
 
 @aj.job("mail:send", queue="emails", retry=aj.Retry(attempts=3), version=2)
 async def send(payload: Mail, ctx: aj.JobContext[Any]) -> str:
-    if payload.to == "nobody":
+    if payload.to == "unknown":
         raise LookupError("no such address")
     if payload.to == "later":
         raise aj.Snooze(60)
@@ -55,17 +55,17 @@ async def send_all(names: list[str], ctx_free: bool = True) -> int:
 
 
 class Dispatcher(Protocol):
-    """The port that an application might declare for itself."""
+    """An interface that an application might declare for dispatching."""
 
     def dispatch(self, job: Any, /, *args: Any, **options: Any) -> Awaitable[aj.RunHandle[Any]]: ...
 
 
 async def sign_up(jobs: Dispatcher, name: str) -> aj.RunHandle[Any]:
-    """Application code that is given a dispatcher, whichever."""
+    """Dispatch through any dispatcher, as application code would."""
     return await jobs.dispatch(send, Mail(to=name), tenant="acme")
 
 
-async def test_the_dispatcher_decides(tmp_path: Any) -> None:
+async def test_application_code_works_with_every_dispatcher(tmp_path: Any) -> None:
     with InlineDispatcher(app="the app") as inline:
         handle = await sign_up(inline, "ann")
         assert await handle.result() == "sent to ann"
@@ -75,7 +75,7 @@ async def test_the_dispatcher_decides(tmp_path: Any) -> None:
         with pytest.raises(aj.ResultTimeout, match="only recorded"):
             await handle.result(timeout=1)
         assert len(sent) == 1
-        assert [(one.job, one.payload, one.queue) for one in recording.dispatches] == [
+        assert [(envelope.job, envelope.payload, envelope.queue) for envelope in recording.dispatches] == [
             ("mail:send", {"to": "ben", "title": "hello"}, "emails")
         ]
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[send]) as runtime:
@@ -87,12 +87,12 @@ async def test_the_dispatcher_decides(tmp_path: Any) -> None:
 async def test_inline_errors_go_to_the_hook() -> None:
     failed: list[tuple[str, str]] = []
     with InlineDispatcher(on_error=lambda error, job: failed.append((job, str(error)))):
-        handle = await send.dispatch(Mail(to="nobody"))
+        handle = await send.dispatch(Mail(to="unknown"))
         run = await handle.run()
     assert failed == [("mail:send", "no such address")]
     assert (run.state, run.errors[0].name) == (aj.RunState.DEAD_LETTERED, "LookupError")
     with InlineDispatcher(), pytest.raises(LookupError, match="no such address"):
-        await send.dispatch(Mail(to="nobody"))
+        await send.dispatch(Mail(to="unknown"))
 
 
 async def test_inline_signals_and_children() -> None:
@@ -107,7 +107,7 @@ async def test_inline_signals_and_children() -> None:
 
 
 @pytest.mark.parametrize("make", [InlineDispatcher, RecordingDispatcher])
-async def test_keys_payloads_and_options_are_checked_as_by_a_runtime(make: Callable[[], Any]) -> None:
+async def test_dispatches_are_validated_like_in_a_runtime(make: Callable[[], Any]) -> None:
     with make() as dispatcher:
         first = await send.dispatch(Mail(to="ann"), idempotency_key="k")
         again = await send.dispatch(Mail(to="ann"), idempotency_key="k")
@@ -141,7 +141,7 @@ async def test_recorded_dispatches_can_be_asserted() -> None:
         ):
             with pytest.raises(AssertionError, match="mail"):
                 failing()
-        assert [one.payload["to"] for one in recorded.of(send)] == ["ann", "ben"]
+        assert [envelope.payload["to"] for envelope in recorded.of(send)] == ["ann", "ben"]
 
 
 async def test_a_recorded_run_can_be_canceled_and_replayed() -> None:
@@ -154,7 +154,7 @@ async def test_a_recorded_run_can_be_canceled_and_replayed() -> None:
         assert len(recorded.dispatches) == 2
 
 
-async def test_outside_of_it_nothing_is_dispatched_there() -> None:
+async def test_recording_stops_after_the_block_exits() -> None:
     with RecordingDispatcher() as recorded:
         pass
     with pytest.raises(aj.NoRuntime):
@@ -162,7 +162,7 @@ async def test_outside_of_it_nothing_is_dispatched_there() -> None:
     recorded.assert_nothing_dispatched()
 
 
-async def test_what_was_rolled_back_is_forgotten() -> None:
+async def test_uncommitted_dispatches_are_not_recorded() -> None:
     with RecordingDispatcher() as recorded:
         session = Session()
         await count.options(tx=session).dispatch("rolled back")
@@ -171,10 +171,10 @@ async def test_what_was_rolled_back_is_forgotten() -> None:
         session.commit()
         await count.options(tx=session).dispatch("never committed")
         session.close()
-    assert [one.payload["to"] for one in recorded.dispatches] == ["kept"]
+    assert [envelope.payload["to"] for envelope in recorded.dispatches] == ["kept"]
 
 
-async def test_a_miss_is_explained_by_the_difference() -> None:
+async def test_failed_assertion_shows_a_diff() -> None:
     with RecordingDispatcher() as recorded:
         await send.dispatch(Mail(to="ada", title="welcome"), delay=5)
         with pytest.raises(AssertionError) as caught:
@@ -183,7 +183,7 @@ async def test_a_miss_is_explained_by_the_difference() -> None:
     assert {'- "title": "hello"', '+ "title": "welcome"', '"to": "ada",'} <= set(lines)
 
 
-async def test_a_run_that_is_to_be_retried_later_waits() -> None:
+async def test_inline_retry_later_leaves_the_run_retrying() -> None:
     with InlineDispatcher():
         run = await (await send.dispatch(Mail(to="busy"))).run()
     assert (run.state, run.failures, run.finished_at) == (aj.RunState.RETRYING, 1, None)

@@ -1,4 +1,4 @@
-"""A handler that a test calls directly sees the tenant of its fake context."""
+"""Tests that a directly called handler sees the tenant of its fake context."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The fixtures that pytest has wherever actorjobs is installed."""
+"""Tests for the pytest plugin's fixtures."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ def harness(job_harness: Callable[..., JobHarness]) -> JobHarness:
     return job_harness(mail)
 
 
-async def test_what_is_dispatched_is_noted(recorded_jobs: RecordingDispatcher) -> None:
+async def test_recorded_jobs_records_dispatches(recorded_jobs: RecordingDispatcher) -> None:
     await mail.dispatch(Mail(to="ada"))
     recorded_jobs.assert_dispatched(mail, Mail(to="ada"), times=1)
 
 
-def test_without_a_loop_too(recorded_jobs: RecordingDispatcher) -> None:
+def test_recorded_jobs_works_without_an_event_loop(recorded_jobs: RecordingDispatcher) -> None:
     mail.dispatch_sync(Mail(to="ada"))
-    assert [one.payload for one in recorded_jobs.dispatches] == [{"to": "ada"}]
+    assert [envelope.payload for envelope in recorded_jobs.dispatches] == [{"to": "ada"}]
 
 
-async def test_noted_beside_a_runtime_too(recorded_jobs: RecordingDispatcher, harness: JobHarness) -> None:
+async def test_recorded_jobs_works_alongside_a_runtime(recorded_jobs: RecordingDispatcher, harness: JobHarness) -> None:
     async with harness as jobs:
         await mail.dispatch(Mail(to="ada"))
         run = await jobs.runtime.dispatch(mail, Mail(to="eve"))
@@ -55,12 +55,12 @@ async def test_noted_beside_a_runtime_too(recorded_jobs: RecordingDispatcher, ha
     assert SENT == ["eve"]
 
 
-async def test_nothing_is_noted_any_more_afterwards() -> None:
+async def test_recording_does_not_leak_into_later_tests() -> None:
     with pytest.raises(aj.NoRuntime):
         await mail.dispatch(Mail(to="ada"))
 
 
-async def test_a_whole_runtime_in_virtual_time(harness: JobHarness) -> None:
+async def test_harness_runs_jobs_in_virtual_time(harness: JobHarness) -> None:
     async with harness as jobs:
         run = await mail.dispatch(Mail(to="ada"))
         await jobs.drain()
@@ -71,7 +71,7 @@ async def test_a_whole_runtime_in_virtual_time(harness: JobHarness) -> None:
 
 
 @pytest.mark.long
-def test_a_project_of_its_own_has_them(pytester: pytest.Pytester) -> None:
+def test_fixtures_are_available_in_another_project(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
         import asyncio
@@ -81,7 +81,7 @@ def test_a_project_of_its_own_has_them(pytester: pytest.Pytester) -> None:
         async def hello(name: str) -> str:
             return f"hello {name}"
 
-        def test_noted(recorded_jobs):
+        def test_recorded(recorded_jobs):
             hello.dispatch_sync("ada")
             recorded_jobs.assert_dispatched(hello, times=1)
 
@@ -94,17 +94,17 @@ def test_a_project_of_its_own_has_them(pytester: pytest.Pytester) -> None:
             asyncio.run(main())
         """
     )
-    done = pytester.runpytest_subprocess("-p", "no:cacheprovider")
-    done.assert_outcomes(passed=2)
+    result = pytester.runpytest_subprocess("-p", "no:cacheprovider")
+    result.assert_outcomes(passed=2)
 
 
-async def test_a_broker_in_the_environment_is_left_alone(
+async def test_harness_ignores_the_broker_in_the_environment(
     job_harness: Callable[..., JobHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("ACTORJOBS_BROKER_URL", "amqp://nobody@127.0.0.1:1/")
+    monkeypatch.setenv("ACTORJOBS_BROKER_URL", "amqp://unknown@127.0.0.1:1/")
     async with job_harness(mail) as jobs:
         assert jobs.runtime.health == {}
 
 
-def test_every_test_has_a_store_of_its_own(job_harness: Callable[..., JobHarness], tmp_path: Path) -> None:
+def test_every_test_has_its_own_store(job_harness: Callable[..., JobHarness], tmp_path: Path) -> None:
     assert str(tmp_path) in job_harness(mail).runtime.settings.store_url

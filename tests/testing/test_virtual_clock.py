@@ -1,4 +1,4 @@
-"""Hours of retries in milliseconds: the whole embedded runtime under a clock that only moves when told to."""
+"""Tests for the embedded runtime under a virtual clock."""
 
 from __future__ import annotations
 
@@ -20,9 +20,7 @@ class Work(BaseModel):
     n: int = 0
 
 
-async def test_time_without_anything_due_is_one_step(
-    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_idle_time_advances_in_one_step(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[bool] = []
     wait = IdleCheck.wait
 
@@ -37,7 +35,7 @@ async def test_time_without_anything_due_is_one_step(
     assert steps == [True, True]
 
 
-async def test_a_result_that_only_time_would_bring_is_not_awaited_for_ever(make_runtime: MakeRuntime) -> None:
+async def test_result_timeout_suggests_advancing_the_clock(make_runtime: MakeRuntime) -> None:
     @aj.job("test:later")
     async def later(payload: Work) -> None: ...
 
@@ -47,32 +45,32 @@ async def test_a_result_that_only_time_would_bring_is_not_awaited_for_ever(make_
             await handle.result(timeout=0.2)
 
 
-async def test_long_waits_for_retries_pass_at_once_and_exactly(make_runtime: MakeRuntime) -> None:
+async def test_long_retry_delays_elapse_instantly_and_exactly(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
-    at: list[float] = []
+    started_at: list[float] = []
 
     @aj.job("test:fail", retry=aj.Retry(attempts=4, backoff=aj.Custom(10, 600, 3600)))
     async def fail(payload: Work) -> None:
-        at.append(clock.monotonic())
+        started_at.append(clock.monotonic())
         raise ValueError
 
     async with make_runtime(fail, clock=clock) as runtime:
         handle = await fail.dispatch(Work(), delay=timedelta(minutes=5))
         await clock.advance(minutes=4, seconds=59)
-        assert at == []
+        assert started_at == []
         await clock.advance(seconds=1.1)
-        assert len(at) == 1
+        assert len(started_at) == 1
         await clock.advance(hours=2)
         run = await runtime.runs.get(handle.id)
     assert run.state is aj.RunState.DEAD_LETTERED
-    waits = [later - earlier for earlier, later in pairwise(at)]
-    assert waits == pytest.approx([10, 600, 3600], abs=0.05)
-    assert all(wait >= exact for wait, exact in zip(waits, (10, 600, 3600), strict=True))
+    delays = [later - earlier for earlier, later in pairwise(started_at)]
+    assert delays == pytest.approx([10, 600, 3600], abs=0.05)
+    assert all(delay >= exact for delay, exact in zip(delays, (10, 600, 3600), strict=True))
     assert run.failed_at is not None
     assert (run.failed_at - run.inserted_at).total_seconds() == pytest.approx(300 + 610 + 3600, abs=0.2)
 
 
-async def test_time_outs_and_expiry_go_by_the_virtual_clock(make_runtime: MakeRuntime) -> None:
+async def test_timeouts_and_expiry_follow_the_virtual_clock(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
 
     @aj.job("test:hang", timeout=30, retry=aj.Retry(attempts=1))
@@ -85,7 +83,8 @@ async def test_time_outs_and_expiry_go_by_the_virtual_clock(make_runtime: MakeRu
     async with make_runtime(hang, never, clock=clock) as runtime:
         await runtime.queues.pause("paused")
         await clock.advance(seconds=1)
-        hung, stale = await hang.dispatch(Work()), await never.dispatch(Work(), expires_in=20)
+        hung = await hang.dispatch(Work())
+        stale = await never.dispatch(Work(), expires_in=20)
         await clock.advance(seconds=15)
         assert (await hung.run()).state is aj.RunState.RUNNING
         await clock.advance(seconds=20)
@@ -93,7 +92,7 @@ async def test_time_outs_and_expiry_go_by_the_virtual_clock(make_runtime: MakeRu
         assert (await stale.run()).state is aj.RunState.EXPIRED
 
 
-async def test_work_that_is_due_is_done_before_time_moves(make_runtime: MakeRuntime) -> None:
+async def test_due_runs_finish_before_time_advances(make_runtime: MakeRuntime) -> None:
     clock = aj.VirtualClock()
 
     @aj.job("test:chain")
@@ -112,19 +111,20 @@ async def test_work_that_is_due_is_done_before_time_moves(make_runtime: MakeRunt
 
 
 async def test_time_does_not_move_because_the_machine_is_busy(make_runtime: MakeRuntime) -> None:
-    clock, at = aj.VirtualClock(), list[float]()
+    clock = aj.VirtualClock()
+    started_at: list[float] = []
 
     @aj.job("test:held-up")
-    async def held_up(payload: Work) -> None:
+    async def slow(payload: Work) -> None:
         for _ in range(20):
-            time.sleep(0.06)  # as if other processes had the processor
+            time.sleep(0.06)  # Simulate CPU contention.
             await asyncio.sleep(0)
-        at.append(clock.monotonic())
+        started_at.append(clock.monotonic())
 
-    async with make_runtime(held_up, clock=clock):
-        await held_up.dispatch(Work(), delay=10)
+    async with make_runtime(slow, clock=clock):
+        await slow.dispatch(Work(), delay=10)
         await clock.advance(days=1)
-    assert at == pytest.approx([10], abs=0.05)
+    assert started_at == pytest.approx([10], abs=0.05)
 
 
 async def test_a_run_that_was_locked_when_it_became_due_is_performed(any_url: str, make_runtime: MakeRuntime) -> None:
@@ -134,7 +134,8 @@ async def test_a_run_that_was_locked_when_it_became_due_is_performed(any_url: st
     clock = aj.VirtualClock()
     async with make_runtime(locked, clock=clock, store=any_url) as runtime:
         run = await locked.dispatch(Work(), delay=60)
-        async with runtime.store.engine.begin() as connection:  # as the store does when somebody sends a message
+        # The store takes the same lock when a message is sent to the run.
+        async with runtime.store.engine.begin() as connection:
             await connection.execute(text("SELECT id FROM actorjobs_runs FOR UPDATE"))
             await clock.advance(90)
         await clock.settle()

@@ -1,4 +1,4 @@
-"""Calls of a runtime that both checkers must refuse: one on every line that ends in `# E`, and nowhere else."""
+"""`Runtime` calls that both type checkers must reject, on the lines that end in `# E`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What users write, and the types both checkers must infer for it. Checked, never executed."""
+"""Valid usage and the types that both checkers must infer. Never executed."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def send_in_thread(payload: Welcome, ctx: JobContext[Services]) -> str:
 
 
 @job("numbers:sum", retry=Retry(backoff=Custom(10, 30, timedelta(minutes=2))))
-def upsert_counters(payload: Numbers) -> int:
+def add_up(payload: Numbers) -> int:
     return sum(payload.root)
 
 
@@ -211,7 +211,7 @@ async def calling() -> None:
     assert_type(await send_bare(WELCOME, fake_context()), int)
     assert_type(await send_bare(WELCOME, fake_context(attempt=2, state={"a": 1})), int)
     assert_type(send_in_thread(WELCOME, fake_context(app=Services(), attempt=2)), str)
-    assert_type(upsert_counters(Numbers([1])), int)
+    assert_type(add_up(Numbers([1])), int)
     assert_type(export(fake_context(app=Services()), 7, fmt="x"), str)
     assert_type(await plain(7, fmt="x"), str)
     assert_type(fake_context(), FakeContext[None])
@@ -237,7 +237,7 @@ async def dispatching() -> None:
     assert_type(await send_bare.dispatch(WELCOME), RunHandle[int])
     assert_type(await send_quietly.dispatch(WELCOME), RunHandle[None])
     assert_type(await send_in_thread.dispatch(WELCOME), RunHandle[str])
-    assert_type(await upsert_counters.dispatch(Numbers([1])), RunHandle[int])
+    assert_type(await add_up.dispatch(Numbers([1])), RunHandle[int])
     assert_type(await export.dispatch(7), RunHandle[str])
     assert_type(await export.options(delay=5).dispatch(7, fmt="csv"), RunHandle[str])
     assert_type(await export.dispatch_to("bulk", 7, fmt="csv"), RunHandle[str])
@@ -275,10 +275,10 @@ async def handles() -> None:
     assert_type(await handle.replay(delay=5), RunHandle[Receipt])
     assert_type(handle.events(), AsyncIterator[HistoryEntry])
     assert_type((handle.id, handle.existing), tuple[str, bool])
-    takes_a_wider_one(handle)
+    takes_wider_handle(handle)
 
 
-def takes_a_wider_one(handle: RunHandle[BaseModel]) -> None: ...
+def takes_wider_handle(handle: RunHandle[BaseModel]) -> None: ...
 
 
 async def within_a_handler(ctx: JobContext[Services]) -> None:
@@ -297,7 +297,7 @@ async def within_a_handler(ctx: JobContext[Services]) -> None:
     assert_type(ctx.dispatch_sync(export, 7), RunHandle[str])
 
 
-def takes_any(one: Dispatchable[Welcome, Receipt], other: ArgsDispatchable[[int, str], str]) -> None: ...
+def takes_any(payload_job: Dispatchable[Welcome, Receipt], args_job: ArgsDispatchable[[int, str], str]) -> None: ...
 
 
 takes_any(send_welcome, ArgsDispatchable[[int, str], str](export.definition))

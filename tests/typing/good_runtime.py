@@ -1,4 +1,4 @@
-"""The same for what is asked of a runtime explicitly."""
+"""Valid `Runtime` usage and the types that both checkers must infer. Never executed."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ from .good import (
     Numbers,
     Receipt,
     Session,
+    add_up,
     export,
     plain,
     reference,
@@ -35,7 +36,6 @@ from .good import (
     send_quietly,
     send_welcome,
     tick,
-    upsert_counters,
 )
 
 
@@ -43,7 +43,7 @@ async def dispatching(runtime: Runtime) -> None:
     assert_type(await runtime.dispatch(send_welcome, WELCOME, delay=1), RunHandle[Receipt])
     assert_type(await runtime.dispatch(send_welcome.options(delay=1), WELCOME), RunHandle[Receipt])
     assert_type(await runtime.dispatch(send_quietly, WELCOME, tx=Session()), RunHandle[None])
-    assert_type(await runtime.dispatch(upsert_counters, Numbers([1])), RunHandle[int])
+    assert_type(await runtime.dispatch(add_up, Numbers([1])), RunHandle[int])
     assert_type(await runtime.dispatch(BuildReport, WELCOME, idempotency_key="x"), RunHandle[Receipt])
     assert_type(await runtime.dispatch(BuildReport.build(locale="de"), WELCOME), RunHandle[Receipt])
     assert_type(await runtime.dispatch(Inherited.build(city="Ulm"), WELCOME), RunHandle[int])
@@ -66,7 +66,7 @@ schedules = [
 ]
 
 
-async def together(runtime: Runtime) -> None:
+async def batches_and_chains(runtime: Runtime) -> None:
     run = await runtime.dispatch(send_welcome, WELCOME, after=await runtime.dispatch(tick))
     async with runtime.batch("import", then=tick, catch=send_welcome.envelope(WELCOME)) as batch:
         assert_type(await batch.dispatch(send_welcome, WELCOME, after=[run, batch.id]), RunHandle[Receipt])
@@ -74,8 +74,8 @@ async def together(runtime: Runtime) -> None:
         assert_type(await batch.dispatch(export, 7, fmt="csv"), RunHandle[str])
         assert_type(await batch.dispatch(chain(tick.step(), export.step(7))), RunHandle[str])
     assert_type(await batch.progress(), BatchInfo)
-    steps = chain(export.options(priority=9).step(7), BuildReport.step(email="x"), send_welcome.step(WELCOME))
-    assert_type(await steps.dispatch(tx=Session()), RunHandle[Receipt])
+    pipeline = chain(export.options(priority=9).step(7), BuildReport.step(email="x"), send_welcome.step(WELCOME))
+    assert_type(await pipeline.dispatch(tx=Session()), RunHandle[Receipt])
 
 
 runtime = Runtime(jobs=[send_welcome, export, BuildReport, "myapp.jobs"], queues={"emails": 20}, schedules=schedules)
@@ -87,7 +87,7 @@ class OwnTenantOnly:
         return access.caller == access.tenant
 
 
-class Everybody:
+class AllowAll:
     def allows(self, access: Access) -> bool:
         return True
 
@@ -100,12 +100,12 @@ async def stamped(envelope: Envelope, call_next: DispatchNext) -> Accepted:
     return await call_next(envelope)
 
 
-async def told(observation: Observation) -> None:
+async def observe(observation: Observation) -> None:
     assert_type(observation.state, RunState | None)
 
 
-guarded = Runtime(policy=OwnTenantOnly(), middleware=[timed], dispatch_middleware=[stamped], observers=[told, print])
-open_to_all = Runtime(policy=Everybody())
+guarded = Runtime(policy=OwnTenantOnly(), middleware=[timed], dispatch_middleware=[stamped], observers=[observe, print])
+open_to_all = Runtime(policy=AllowAll())
 
 
 async def managing(runtime: Runtime) -> None:

@@ -1,4 +1,4 @@
-"""Addresses with passwords, from files."""
+"""Tests for reading secret settings from files."""
 
 from __future__ import annotations
 
@@ -10,32 +10,39 @@ import pytest
 from actorjobs.config import load_settings
 from actorjobs.errors import InvalidOption
 
-ADDRESS = "postgresql://shop:only-in-the-file@db/shop"
+URL = "postgresql://shop:only-in-the-file@db/shop"
 
 
 @pytest.mark.parametrize("name", ["store_url", "broker_url"])
-def test_an_address_comes_from_a_file(
+def test_url_is_read_from_a_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, name: str
 ) -> None:
-    (tmp_path / "address").write_text(f"{ADDRESS}\n")
+    (tmp_path / "url").write_text(f"{URL}\n")
     monkeypatch.setenv(f"ACTORJOBS_{name.upper()}", "the default of an image")
-    monkeypatch.setenv(f"ACTORJOBS_{name.upper()}_FILE", str(tmp_path / "address"))
-    assert getattr(load_settings(), name) == ADDRESS
+    monkeypatch.setenv(f"ACTORJOBS_{name.upper()}_FILE", str(tmp_path / "url"))
+    assert getattr(load_settings(), name) == URL
     assert getattr(load_settings(**{name: "from code"}), name) == "from code"
-    assert ADDRESS not in os.environ.values()  # which child processes inherit
-    assert "did you mean" not in caplog.text
+    assert URL not in os.environ.values()  # Child processes inherit the environment.
+    assert "Did you mean" not in caplog.text
 
 
-def test_an_empty_name_of_a_file_does_not_turn_encryption_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_file_path_does_not_disable_encryption(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ACTORJOBS_ENCRYPTION_KEYS_FILE", "")
-    with pytest.raises(InvalidOption, match="ACTORJOBS_ENCRYPTION_KEYS_FILE must name a file"):
+    with pytest.raises(InvalidOption, match="ACTORJOBS_ENCRYPTION_KEYS_FILE to be a file path, got an empty string"):
         load_settings()
 
 
-@pytest.mark.parametrize("content", [None, b"", b"\xff", f"{ADDRESS}\n{ADDRESS}".encode()])
-def test_a_wrong_file_is_not_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes | None) -> None:
-    (tmp_path / "address").write_bytes(content or b"")
-    monkeypatch.setenv("ACTORJOBS_STORE_URL_FILE", ADDRESS if content is None else str(tmp_path / "address"))
-    with pytest.raises(InvalidOption, match="ACTORJOBS_STORE_URL_FILE must name a file") as raised:
+@pytest.mark.parametrize("content", [None, b"", b"\xff", f"{URL}\n{URL}".encode()])
+def test_invalid_file_error_hides_path_and_content(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes | None
+) -> None:
+    (tmp_path / "url").write_bytes(content or b"")
+    monkeypatch.setenv("ACTORJOBS_STORE_URL_FILE", URL if content is None else str(tmp_path / "url"))
+    expected = (
+        "ACTORJOBS_STORE_URL_FILE points to:"
+        if content in (None, b"\xff")
+        else "ACTORJOBS_STORE_URL_FILE to point to a file"
+    )
+    with pytest.raises(InvalidOption, match=expected) as raised:
         load_settings()
     assert "only-in-the-file" not in str(raised.value)

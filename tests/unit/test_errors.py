@@ -1,4 +1,4 @@
-"""Errors, jobs and handles cross process pools: they can be pickled and copied."""
+"""Tests that errors, jobs and handles can be pickled and copied."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ import pytest
 import actorjobs as aj
 from actorjobs import errors
 
-MADE = {
+FACTORIES = {
     "IdempotencyConflict": lambda: aj.IdempotencyConflict("taken", run_id="a"),
     "DuplicateRun": lambda: aj.DuplicateRun("twice", run_id="a"),
     "RunFailed": lambda: aj.RunFailed("failed", run_id="a", state="canceled"),
     "Snooze": lambda: aj.Snooze(3),
     "RetryLater": lambda: aj.RetryLater(3, "busy"),
 }
-KINDS = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, BaseException)]
+ERROR_CLASSES = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, BaseException)]
 
 
-@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", ERROR_CLASSES, ids=lambda kind: kind.__name__)
 def test_an_error_survives_pickle_and_copy(kind: type[BaseException]) -> None:
-    error = MADE.get(kind.__name__, lambda: kind("why"))()
+    error = FACTORIES.get(kind.__name__, lambda: kind("why"))()
     error.add_note("a note")
-    for same in (pickle.loads(pickle.dumps(error)), copy.copy(error), copy.deepcopy(error)):
-        assert type(same) is kind
-        assert (str(same), vars(same)) == (str(error), vars(error))
+    for clone in (pickle.loads(pickle.dumps(error)), copy.copy(error), copy.deepcopy(error)):
+        assert type(clone) is kind
+        assert (str(clone), vars(clone)) == (str(error), vars(error))
 
 
 @aj.job("test:pickled")
@@ -44,5 +44,5 @@ class Pickled(aj.Job[aj.Envelope, int]):
 def test_jobs_and_handles_survive_pickle_and_copy() -> None:
     for job in (pickled, Pickled):
         assert pickle.loads(pickle.dumps(job)) is copy.deepcopy(job) is job
-        for same in (pickle.loads(pickle.dumps(job.handle("a"))), copy.deepcopy(job.handle("a"))):
-            assert repr(same) == repr(job.handle("a"))
+        for clone in (pickle.loads(pickle.dumps(job.handle("a"))), copy.deepcopy(job.handle("a"))):
+            assert repr(clone) == repr(job.handle("a"))

@@ -1,4 +1,4 @@
-"""The table of transitions and the decision: pure, so every case is tried."""
+"""Exhaustive tests for the transition table and the settlement decision."""
 
 from __future__ import annotations
 
@@ -31,15 +31,21 @@ def test_the_diagram_is_not_stale() -> None:
 
 
 @pytest.mark.parametrize(("state", "transition"), list(product(RunState, Transition)))
-def test_a_missing_entry_is_the_error(state: RunState, transition: Transition) -> None:
+def test_transition_missing_from_the_table_raises(state: RunState, transition: Transition) -> None:
     if (state, transition) in TABLE:
         assert advance(state, transition) is TABLE[state, transition]
     else:
-        with pytest.raises(RunStateConflict, match=f"the run is {state}; this is only possible when it is "):
+        phrase = {
+            RunState.SUCCEEDED: "has succeeded",
+            RunState.DEAD_LETTERED: "was dead-lettered",
+            RunState.CANCELED: "was canceled",
+            RunState.EXPIRED: "has expired",
+        }.get(state, f"is {state}")
+        with pytest.raises(RunStateConflict, match=rf"Expected the run to be .+, but it {phrase}\."):
             advance(state, transition)
 
 
-def test_the_law() -> None:
+def test_transition_table_invariants() -> None:
     assert WAITING | TERMINAL | {RunState.RUNNING} == set(RunState)
     assert {state for state, transition in TABLE if transition is Transition.CLAIM} == WAITING
     out_of_terminal = {(state, transition) for state, transition in TABLE if state in TERMINAL}
@@ -61,7 +67,7 @@ def test_the_law() -> None:
         (Outcome.LOST, RunState.RETRYING, 1, 4),
     ],
 )
-def test_only_failures_use_up_the_budget_and_any_outcome_ends_a_row_of_losses(
+def test_only_failures_use_attempts_and_other_outcomes_reset_lost_attempts(
     outcome: Outcome, state: RunState, failures: int, lost_attempts: int
 ) -> None:
     decision = decide(
@@ -69,19 +75,22 @@ def test_only_failures_use_up_the_budget_and_any_outcome_ends_a_row_of_losses(
     )
     assert (decision.state, decision.failures, decision.lost_attempts) == (state, failures, lost_attempts)
     waits = outcome in (Outcome.FAILED, Outcome.TIMED_OUT, Outcome.SNOOZED, Outcome.SUSPENDED)
-    assert decision.delay == (7 if waits else 8 if outcome is Outcome.LOST else 0)
+    if waits:
+        assert decision.delay == 7
+    else:
+        assert decision.delay == (8 if outcome is Outcome.LOST else 0)
 
 
 @pytest.mark.parametrize(
     ("failures", "permanent", "reason"), [(2, False, "exhausted"), (0, True, "permanent"), (7, False, "exhausted")]
 )
-def test_a_failure_that_ends_the_run_says_why(failures: int, permanent: bool, reason: str) -> None:
-    ending = AttemptResult(outcome=Outcome.FAILED, delay=9, permanent=permanent)
-    decision = decide(AttemptCounters(failures=failures, max_attempts=3), ending)
+def test_final_failure_records_its_reason(failures: int, permanent: bool, reason: str) -> None:
+    result = AttemptResult(outcome=Outcome.FAILED, delay=9, permanent=permanent)
+    decision = decide(AttemptCounters(failures=failures, max_attempts=3), result)
     assert (decision.state, decision.reason, decision.delay) == (RunState.DEAD_LETTERED, reason, 0)
 
 
-def test_losses_back_off_and_end_as_poison() -> None:
+def test_lost_attempts_back_off_then_dead_letter_as_poison() -> None:
     decisions = [
         decide(AttemptCounters(lost_attempts=before), AttemptResult(outcome=Outcome.LOST))
         for before in range(POISON_THRESHOLD)
@@ -91,7 +100,7 @@ def test_losses_back_off_and_end_as_poison() -> None:
     assert (decisions[-1].state, decisions[-1].reason) == (RunState.DEAD_LETTERED, "poison")
 
 
-def test_a_loss_that_was_a_neighbours_fault_does_not_count() -> None:
+def test_lost_attempt_caused_by_another_run_does_not_count() -> None:
     for lost_attempts in range(POISON_THRESHOLD + 1):
         decision = decide(
             AttemptCounters(lost_attempts=lost_attempts), AttemptResult(outcome=Outcome.LOST, counts=False)
@@ -99,6 +108,6 @@ def test_a_loss_that_was_a_neighbours_fault_does_not_count() -> None:
         assert (decision.state, decision.lost_attempts, decision.delay) == (RunState.RETRYING, lost_attempts, 0)
 
 
-def test_a_running_attempt_cannot_be_decided_on() -> None:
+def test_running_attempt_cannot_be_settled() -> None:
     with pytest.raises(RunStateConflict):
         decide(AttemptCounters(), AttemptResult(outcome=Outcome.RUNNING))

@@ -1,4 +1,4 @@
-"""Retry policies: the delays they give, what they retry, how they are stored, and every value they refuse."""
+"""Tests for retry policies: delays, exception filters, storage and validation."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from actorjobs._support.clock import MAX_DURATION, seconds
 from actorjobs.errors import InvalidOption
 
 
-def least() -> float:
+def min_random() -> float:
     return 0.0
 
 
-def most() -> float:
+def max_random() -> float:
     return 1 - 2**-53
 
 
-def delays(retry: Retry, count: int, random: Callable[[], float] = least) -> list[float]:
+def delays(retry: Retry, count: int, random: Callable[[], float] = min_random) -> list[float]:
     return [retry.delay(failures, ValueError(), random) for failures in range(1, count + 1)]
 
 
@@ -49,27 +49,27 @@ def test_exponential_stays_at_its_cap() -> None:
 
 
 def test_exponential_survives_any_number_of_failures() -> None:
-    assert Exponential(cap=60, base=1, factor=1000, jitter=0).after(10_000, least) == 60
+    assert Exponential(cap=60, base=1, factor=1000, jitter=0).after(10_000, min_random) == 60
 
 
 def test_jitter_lengthens_even_beyond_the_cap() -> None:
     backoff = Exponential(base=100, factor=2, cap=100, jitter=0.5)
-    assert backoff.after(1, least) == 100
-    assert 149.9 < backoff.after(1, most) <= 150
+    assert backoff.after(1, min_random) == 100
+    assert 149.9 < backoff.after(1, max_random) <= 150
 
 
 @given(st.integers(1, 10_000), st.floats(0, 1, exclude_max=True), st.floats(0, 1))
-def test_jitter_never_shortens(failures: int, dice: float, jitter: float) -> None:
-    plain = Exponential(jitter=0).after(failures, least)
-    assert plain <= Exponential(jitter=jitter).after(failures, lambda: dice) <= plain * (1 + jitter)
+def test_jitter_never_shortens(failures: int, sample: float, jitter: float) -> None:
+    plain = Exponential(jitter=0).after(failures, min_random)
+    assert plain <= Exponential(jitter=jitter).after(failures, lambda: sample) <= plain * (1 + jitter)
 
 
-def test_fixed_is_always_the_same() -> None:
-    assert delays(Retry(backoff=Fixed(5)), 3, most) == [5, 5, 5]
+def test_fixed_delay_is_constant() -> None:
+    assert delays(Retry(backoff=Fixed(5)), 3, max_random) == [5, 5, 5]
 
 
 def test_the_last_custom_delay_repeats() -> None:
-    assert delays(Retry(8, Custom(10, 30, 120, 300, 900)), 7, most) == [10, 30, 120, 300, 900, 900, 900]
+    assert delays(Retry(8, Custom(10, 30, 120, 300, 900)), 7, max_random) == [10, 30, 120, 300, 900, 900, 900]
 
 
 def test_durations_may_be_timedeltas() -> None:
@@ -88,41 +88,43 @@ class Busy(Exception):
         self.retry_after = retry_after
 
 
-class Treacherous(Exception):
+class BrokenRetryAfter(Exception):
     @property
     def retry_after(self) -> float:
         raise RuntimeError("no")
 
 
 @pytest.mark.parametrize(
-    ("asked", "expected"),
+    ("retry_after", "expected"),
     [(120, 120), (120.5, 120.5), (timedelta(minutes=3), 180), (5, 10), (10**30, MAX_DURATION)],
 )
-def test_an_exception_may_lengthen_the_delay(asked: Any, expected: float) -> None:
-    assert Retry(backoff=Fixed(10)).delay(1, Busy(asked), least) == expected
+def test_an_exception_may_lengthen_the_delay(retry_after: Any, expected: float) -> None:
+    assert Retry(backoff=Fixed(10)).delay(1, Busy(retry_after), min_random) == expected
 
 
-@pytest.mark.parametrize("asked", [None, "120", -5, math.nan, math.inf, -math.inf, True, b"", object(), 10**400 * -1])
-def test_garbage_in_retry_after_is_ignored(asked: Any) -> None:
-    assert Retry(backoff=Fixed(10)).delay(1, Busy(asked), least) == 10
-    assert Retry(backoff=Fixed(0)).delay(1, Busy(asked), least) == 0
+@pytest.mark.parametrize(
+    "retry_after", [None, "120", -5, math.nan, math.inf, -math.inf, True, b"", object(), 10**400 * -1]
+)
+def test_garbage_in_retry_after_is_ignored(retry_after: Any) -> None:
+    assert Retry(backoff=Fixed(10)).delay(1, Busy(retry_after), min_random) == 10
+    assert Retry(backoff=Fixed(0)).delay(1, Busy(retry_after), min_random) == 0
 
 
-def test_a_short_retry_after_counts_too() -> None:
-    assert Retry(backoff=Fixed(0)).delay(1, Busy(0.5), least) == 0.5
+def test_subsecond_retry_after_is_honored() -> None:
+    assert Retry(backoff=Fixed(0)).delay(1, Busy(0.5), min_random) == 0.5
 
 
 def test_a_retry_after_that_raises_is_ignored() -> None:
-    assert Retry(backoff=Fixed(0)).delay(1, Treacherous(), least) == 0
-    assert Retry(backoff=Fixed(10)).delay(1, Treacherous(), least) == 10
+    assert Retry(backoff=Fixed(0)).delay(1, BrokenRetryAfter(), min_random) == 0
+    assert Retry(backoff=Fixed(10)).delay(1, BrokenRetryAfter(), min_random) == 10
 
 
-def test_retry_after_counts_inside_a_group_of_one() -> None:
+def test_retry_after_is_honored_in_a_single_exception_group() -> None:
     group = ExceptionGroup("g", [ExceptionGroup("h", [Busy(60)])])
-    assert Retry(backoff=Fixed(1)).delay(1, group, least) == 60
+    assert Retry(backoff=Fixed(1)).delay(1, group, min_random) == 60
 
 
-# --- what is retried -------------------------------------------------------------------------------------------------
+# --- exception filters -----------------------------------------------------------------------------------------------
 
 
 def test_everything_is_retried_by_default() -> None:
@@ -130,7 +132,7 @@ def test_everything_is_retried_by_default() -> None:
     assert Retry().allows(KeyboardInterrupt())
 
 
-def test_on_limits_and_never_wins() -> None:
+def test_on_restricts_retries_and_never_takes_precedence() -> None:
     retry = Retry(on=OSError, never=(ConnectionError, KeyError))
     assert retry.allows(FileNotFoundError())
     assert not retry.allows(ConnectionResetError())
@@ -138,7 +140,7 @@ def test_on_limits_and_never_wins() -> None:
     assert not Retry(never=KeyError).allows(KeyError())
 
 
-def test_a_group_of_one_counts_as_the_one() -> None:
+def test_single_exception_group_is_unwrapped() -> None:
     retry = Retry(on=OSError)
     assert retry.allows(ExceptionGroup("g", [OSError()]))
     assert not retry.allows(ExceptionGroup("g", [OSError(), OSError()]))
@@ -159,7 +161,7 @@ def test_max_elapsed_bounds_the_start_of_the_next_attempt() -> None:
     assert not Retry().exceeds_max_elapsed(elapsed=1e9, delay=1e9)
 
 
-# --- storing ---------------------------------------------------------------------------------------------------------
+# --- storage ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -171,7 +173,7 @@ def test_max_elapsed_bounds_the_start_of_the_next_attempt() -> None:
         Retry(3, Exponential(base=1, factor=1.5, cap=2, jitter=1)),
     ],
 )
-def test_a_stored_policy_comes_back_equal(retry: Retry) -> None:
+def test_stored_policy_round_trips(retry: Retry) -> None:
     assert Retry.from_json(retry.to_json()) == retry
 
 
@@ -209,12 +211,12 @@ def test_a_stored_policy_keeps_the_jobs_own_exception_classes() -> None:
         {"attempts": 0, "backoff": {"kind": "fixed", "delay": 1}, "max_elapsed": None},
     ],
 )
-def test_a_damaged_stored_policy_is_refused(data: Any) -> None:
+def test_rejects_corrupt_stored_policy(data: Any) -> None:
     with pytest.raises(InvalidOption):
         Retry.from_json(data)
 
 
-# --- what cannot work ------------------------------------------------------------------------------------------------
+# --- validation ------------------------------------------------------------------------------------------------------
 
 BAD_DURATIONS: list[Any] = [
     -1,
@@ -238,93 +240,93 @@ BAD_DURATIONS: list[Any] = [
 
 @pytest.mark.parametrize("value", BAD_DURATIONS)
 @pytest.mark.parametrize("make", [Fixed, Custom, lambda value: Custom(1, value)])
-def test_a_backoff_refuses_what_is_no_duration(make: Callable[[Any], Any], value: Any) -> None:
-    with pytest.raises(InvalidOption, match="seconds or a timedelta"):
+def test_backoff_rejects_invalid_duration(make: Callable[[Any], Any], value: Any) -> None:
+    with pytest.raises(InvalidOption, match=r"to be a number of seconds .* \(or a timedelta\)"):
         make(value)
 
 
 @pytest.mark.parametrize("value", [*BAD_DURATIONS[:-1], 0, 0.0])
 @pytest.mark.parametrize("make", [lambda v: Exponential(base=v), lambda v: Exponential(cap=v)])
-def test_exponential_refuses_what_is_no_positive_duration(make: Callable[[Any], Any], value: Any) -> None:
-    with pytest.raises(InvalidOption, match="of Exponential must be a number of seconds or a timedelta above 0"):
+def test_exponential_rejects_nonpositive_duration(make: Callable[[Any], Any], value: Any) -> None:
+    with pytest.raises(InvalidOption, match="of Exponential to be a number of seconds greater than 0"):
         make(value)
 
 
 @pytest.mark.parametrize("factor", [0, 0.9, -2, math.nan, math.inf, 1e300, True, "2", None])
-def test_exponential_refuses_a_bad_factor(factor: Any) -> None:
-    with pytest.raises(InvalidOption, match="factor of Exponential must be a number from 1 to 1,000"):
+def test_exponential_rejects_invalid_factor(factor: Any) -> None:
+    with pytest.raises(InvalidOption, match="factor of Exponential to be a number from 1 to 1,000"):
         Exponential(factor=factor)
 
 
 @pytest.mark.parametrize("jitter", [-0.1, 1.1, math.nan, math.inf, True, "0.1", None])
-def test_exponential_refuses_a_bad_jitter(jitter: Any) -> None:
-    with pytest.raises(InvalidOption, match="jitter of Exponential must be a number from 0 to 1"):
+def test_exponential_rejects_invalid_jitter(jitter: Any) -> None:
+    with pytest.raises(InvalidOption, match="jitter of Exponential to be a number from 0 to 1"):
         Exponential(jitter=jitter)
 
 
-def test_exponential_refuses_a_cap_below_its_base() -> None:
-    with pytest.raises(InvalidOption, match=r"cap .* is below its base .*: raise the cap"):
+def test_exponential_rejects_cap_below_base() -> None:
+    with pytest.raises(InvalidOption, match=r"cap of Exponential to be at least its base \(20 s\), got 10 s"):
         Exponential(base=20, cap=10)
 
 
 @pytest.mark.parametrize("count", [0, 1_001, 10**6])
-def test_custom_refuses_no_delays_and_too_many(count: int) -> None:
-    with pytest.raises(InvalidOption, match=f"1 to 1000 delays, not {count}"):
+def test_custom_rejects_empty_or_too_many_delays(count: int) -> None:
+    with pytest.raises(InvalidOption, match=f"1 to 1,000 delays for Custom, got {count}"):
         Custom(*([1] * count))
 
 
-def test_bounds_are_inside() -> None:
+def test_bounds_are_inclusive() -> None:
     assert len(Custom(*([1] * 1_000)).delays) == 1_000
     assert (Retry(1).attempts, Retry(10_000).attempts) == (1, 10_000)
     assert Exponential(factor=1, jitter=1, base=MAX_DURATION, cap=MAX_DURATION).cap == MAX_DURATION
 
 
 @pytest.mark.parametrize("attempts", [0, -1, 10_001, 10**9, True, "3", 2.5, 3.0, math.nan, None])
-def test_attempts_must_be_a_sensible_whole_number(attempts: Any) -> None:
-    with pytest.raises(InvalidOption, match="attempts must be a whole number from 1"):
+def test_attempts_must_be_an_integer_in_range(attempts: Any) -> None:
+    with pytest.raises(InvalidOption, match="Expected attempts to be an integer from 1"):
         Retry(attempts)
 
 
 @pytest.mark.parametrize("value", [*BAD_DURATIONS[:10], 0])
 def test_max_elapsed_must_be_a_positive_duration(value: Any) -> None:
-    with pytest.raises(InvalidOption, match="max_elapsed must be"):
+    with pytest.raises(InvalidOption, match="Expected max_elapsed to be"):
         Retry(max_elapsed=value)
 
 
 @pytest.mark.parametrize("backoff", [None, 5, "fixed", Fixed, [1, 2], object()])
-def test_backoff_must_be_one_of_the_three(backoff: Any) -> None:
+def test_rejects_unknown_backoff_type(backoff: Any) -> None:
     with pytest.raises(InvalidOption, match="Fixed"):
         Retry(backoff=backoff)
 
 
 @pytest.mark.parametrize("classes", ["OSError", OSError(), [OSError], int, (OSError, 5), object()])
-@pytest.mark.parametrize("word", ["on", "never"])
-def test_on_and_never_take_exception_classes(word: str, classes: Any) -> None:
-    with pytest.raises(InvalidOption, match=f"{word} must be an exception class or a tuple"):
-        Retry(**{word: classes})
+@pytest.mark.parametrize("option", ["on", "never"])
+def test_on_and_never_take_exception_classes(option: str, classes: Any) -> None:
+    with pytest.raises(InvalidOption, match=f"{option}= to be an exception class or a non-empty tuple"):
+        Retry(**{option: classes})
 
 
-def test_on_nothing_is_refused() -> None:
+def test_rejects_empty_on_tuple() -> None:
     with pytest.raises(InvalidOption, match="use attempts=1"):
         Retry(on=())
 
 
-def test_a_message_never_holds_a_string_it_was_given() -> None:
-    with pytest.raises(InvalidOption) as refusal:
+def test_error_message_never_includes_a_string_argument() -> None:
+    with pytest.raises(InvalidOption) as raised:
         seconds("s3cr3t-value", "delay")
-    assert "s3cr3t" not in str(refusal.value)
-    assert str(refusal.value) == (
-        "delay must be a number of seconds or a timedelta from 0 to 31,536,000 s, not a value of type str"
+    assert "s3cr3t" not in str(raised.value)
+    assert str(raised.value) == (
+        "Expected delay to be a number of seconds from 0 to 31,536,000 (or a timedelta), got a value of type str."
     )
 
 
-def test_policies_are_values() -> None:
+def test_policies_are_hashable_and_immutable() -> None:
     assert Retry(3, Fixed(1)) == Retry(3, Fixed(1))
     assert hash(Retry(3, Custom(1, 2))) == hash(Retry(3, Custom(1, 2)))
     with pytest.raises(AttributeError):
         Retry().attempts = 9  # type: ignore[misc]
 
 
-def test_a_run_and_a_child_process_get_every_option_but_the_exception_classes() -> None:
-    """Also one that is added one day."""
+def test_stored_policy_has_every_option_except_exception_classes() -> None:
+    """Fail if a new option is not passed to runs and child processes."""
     assert Retry().to_json().keys() == {field.name for field in fields(Retry)} - {"on", "never"}

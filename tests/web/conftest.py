@@ -25,7 +25,7 @@ PAYLOAD = {
     "email": f"amqp://ann:{SECRET}@host/",
     "pin": SECRET,
 }
-"""With secrets in a field that is marked, in one with a telling name, and in an address."""
+"""A payload with secrets in a marked field, in a field with a sensitive name, and in a URL."""
 TOKENS = {
     "token-of-ann-0123": User(name="ann"),
     "token-of-bob-0123": User(name="bob", permissions=frozenset({"view"})),
@@ -70,33 +70,33 @@ async def approve(ctx: aj.JobContext) -> None:
     await ctx.wait_for("approval", bool)
 
 
-def browser_on(app: ASGIApp, address: str = "127.0.0.1") -> httpx.AsyncClient:
-    """A browser without cookies. It has no connections, so it need not be closed."""
-    return httpx.AsyncClient(transport=httpx.ASGITransport(app, client=(address, 1)), base_url="http://test")
+def make_browser(app: ASGIApp, client_ip: str = "127.0.0.1") -> httpx.AsyncClient:
+    """Return a client without cookies. It opens no connections, so it need not be closed."""
+    return httpx.AsyncClient(transport=httpx.ASGITransport(app, client=(client_ip, 1)), base_url="http://test")
 
 
 @dataclass(frozen=True)
 class Shop:
-    """A runtime that performs orders, and a browser on its dashboard at /ops/jobs."""
+    """A runtime that executes orders, and a client for its dashboard at /ops/jobs."""
 
     runtime: aj.Runtime
     browser: httpx.AsyncClient
 
-    async def over(self, order_id: int, **options: object) -> aj.Run:
-        """A run that has ended."""
-        given = Order(id=order_id, email=f"{MARKUP}@example.org", pin=SECRET)
-        handle = await self.runtime.dispatch(order, given, **options)  # type: ignore[call-overload]
+    async def finished_run(self, order_id: int, **options: object) -> aj.Run:
+        """Dispatch an order and return its run once it has finished."""
+        payload = Order(id=order_id, email=f"{MARKUP}@example.org", pin=SECRET)
+        handle = await self.runtime.dispatch(order, payload, **options)  # type: ignore[call-overload]
         return await self.runtime.runs.wait(handle.id, 60)
 
     async def text(self, path: str, status: int = 200, **query: str) -> str:
-        answer = await self.browser.get(f"/ops/jobs{path}", params=query)
-        assert answer.status_code == status, answer.text
-        return answer.text
+        response = await self.browser.get(f"/ops/jobs{path}", params=query)
+        assert response.status_code == status, response.text
+        return response.text
 
     async def post(self, path: str, status: int = 303, **form: object) -> httpx.Response:
-        answer = await self.browser.post(f"/ops/jobs{path}", data=form)
-        assert answer.status_code == status, answer.text
-        return answer
+        response = await self.browser.post(f"/ops/jobs{path}", data=form)
+        assert response.status_code == status, response.text
+        return response
 
     def as_user(self, name: str) -> None:
         """Make all further requests as this user of `TOKENS`."""
@@ -125,6 +125,6 @@ async def shop(runs_url: str) -> AsyncGenerator[Shop]:
     app = Starlette()
     app.mount("/ops/jobs", Dashboard(runtime, authorize=Tokens(TOKENS), trace_url="https://traces.test/{trace_id}"))
     async with runtime, httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://test") as browser:
-        found = Shop(runtime, browser)
-        found.as_user("ann")
-        yield found
+        shop = Shop(runtime, browser)
+        shop.as_user("ann")
+        yield shop

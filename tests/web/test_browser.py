@@ -1,5 +1,7 @@
-"""A real browser on a real worker: what people do, with the mouse and by keyboard alone. Nothing may be fetched from
-elsewhere, and no error may reach the console."""
+"""Browser tests with a real worker, driven by mouse, touch and keyboard.
+
+The `page` fixture fails on any external request or console error.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ def expect(actual: Any) -> Any:
 
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncGenerator[tuple[Shop, str]]:
-    """A runtime with its dashboard, and the address of that."""
+    """Yield a runtime and the URL of its dashboard."""
     runtime = aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[order, slow], grace=0)
     dashboard = Dashboard(runtime, authorize=local_user)
     config = uvicorn.Config(dashboard, port=0, log_level="error", lifespan="off", timeout_graceful_shutdown=1)
@@ -50,48 +52,51 @@ async def site(tmp_path: Path) -> AsyncGenerator[tuple[Shop, str]]:
 async def page(browser: Browser, site: tuple[Shop, str]) -> AsyncGenerator[Page]:
     context = await browser.new_context()
     page = await context.new_page()
-    wrong: list[str] = []
-    page.on("console", lambda message: wrong.append(message.text) if message.type in ("error", "warning") else None)
-    page.on("pageerror", lambda error: wrong.append(str(error)))
-    page.on("request", lambda one: None if one.url.startswith((site[1], "data:")) else wrong.append(one.url))
+    errors: list[str] = []
+    page.on("console", lambda message: errors.append(message.text) if message.type in ("error", "warning") else None)
+    page.on("pageerror", lambda error: errors.append(str(error)))
+    page.on(
+        "request", lambda request: None if request.url.startswith((site[1], "data:")) else errors.append(request.url)
+    )
     await page.goto(site[1])
     yield page
-    assert wrong == []
+    assert errors == []
     await context.close()
 
 
-async def test_a_dead_letter_is_found_corrected_and_replayed(page: Page, site: tuple[Shop, str]) -> None:
-    failed = await site[0].over(-5)
+async def test_dead_letter_is_found_edited_and_replayed(page: Page, site: tuple[Shop, str]) -> None:
+    failed = await site[0].finished_run(-5)
     await page.get_by_role("searchbox").fill("state:dead_lettered payload.id:-5")
     await page.keyboard.press("Enter")
     await page.locator(f"#row-{failed.id} .open").click()
     await expect(page.get_by_role("heading", name="ValueError")).to_be_visible()
-    await page.get_by_role("link", name="Replay with changes").click()
+    await page.get_by_role("link", name="Edit and replay").click()
     await page.get_by_label(re.compile("^id")).fill("5")
-    await page.get_by_label("Why?").fill("a wrong number")
+    await page.get_by_label("Reason").fill("a wrong number")
     await page.get_by_role("button", name="Replay").click()
     heading = page.get_by_role("heading", level=1)
-    await expect(heading).to_contain_text("succeeded", timeout=60_000)  # the page follows the run
+    await expect(heading).to_contain_text("succeeded", timeout=60_000)  # The page updates live.
     await expect(page.get_by_text("Replay of")).to_be_visible()
-    icons = await page.locator(".links .icon").evaluate_all("all => all.map(one => one.getBoundingClientRect().left)")
-    assert (len(icons), len(set(icons))) == (2, 1)  # one below the other
+    icons = await page.locator(".links .icon").evaluate_all(
+        "icons => icons.map(icon => icon.getBoundingClientRect().left)"
+    )
+    assert (len(icons), len(set(icons))) == (2, 1)  # They are stacked vertically.
 
 
 @pytest.mark.long
-async def test_a_colleague_finds_the_mail_of_an_order_by_three_keys(page: Page, site: tuple[Shop, str]) -> None:
-    """From the first page: the key of the search, what she knows, and Enter."""
-    runs = [await site[0].over(number) for number in (1042, 1043)]
+async def test_search_shortcut_finds_a_run_from_the_overview(page: Page, site: tuple[Shop, str]) -> None:
+    runs = [await site[0].finished_run(number) for number in (1042, 1043)]
     await page.keyboard.press("/")
     await page.keyboard.type("order 1042")
     await page.keyboard.press("Enter")
-    await expect(page.get_by_role("heading", level=1)).to_have_text("1 run with order and 1042")
+    await expect(page.get_by_role("heading", level=1)).to_have_text("1 run matching order and 1042")
     await expect(page.locator(f"#row-{runs[0].id}")).to_contain_text("succeeded")
 
 
 @pytest.mark.long
 async def test_failed_runs_are_replayed_on_a_phone(browser: Browser, site: tuple[Shop, str]) -> None:
     for number in (-1, -2, -3):
-        await site[0].over(number, tenant="acme")
+        await site[0].finished_run(number, tenant="acme")
     context = await browser.new_context(viewport={"width": 390, "height": 844}, is_mobile=True, has_touch=True)
     page = await context.new_page()
     await page.goto(site[1])
@@ -102,20 +107,20 @@ async def test_failed_runs_are_replayed_on_a_phone(browser: Browser, site: tuple
 
 
 @pytest.mark.long
-async def test_a_queue_is_paused_and_resumed(page: Page, site: tuple[Shop, str]) -> None:
+async def test_queue_is_paused_and_resumed(page: Page, site: tuple[Shop, str]) -> None:
     await page.get_by_role("button", name="Pause orders").click()
     dialog = page.get_by_role("dialog", name="Pause orders?")
-    await dialog.get_by_label("Why?").fill("the bank is closed")
+    await dialog.get_by_label("Reason").fill("the bank is closed")
     await dialog.get_by_role("button", name="Pause orders").click()
     await expect(page.locator("#queue-orders")).to_contain_text("paused")
-    await expect(page.get_by_label("What needs you")).to_contain_text("the bank is closed")
+    await expect(page.get_by_label("Issues that need attention")).to_contain_text("the bank is closed")
     await page.get_by_role("button", name="Resume orders").first.click()
     await page.get_by_role("dialog").get_by_role("button", name="Resume orders").click()
     await expect(page.locator("#queue-orders")).not_to_contain_text("paused")
 
 
 @pytest.mark.long
-async def test_pages_follow_what_happens_until_they_are_told_not_to(page: Page, site: tuple[Shop, str]) -> None:
+async def test_pages_update_live_until_live_updates_are_disabled(page: Page, site: tuple[Shop, str]) -> None:
     await page.goto(f"{site[1]}/runs")
     run = await order.dispatch(Order(id=1))
     row = page.locator(f"#row-{run.id}")
@@ -123,7 +128,7 @@ async def test_pages_follow_what_happens_until_they_are_told_not_to(page: Page, 
     await row.get_by_role("checkbox").check()
     await order.dispatch(Order(id=2))
     await asyncio.sleep(4)
-    await expect(page.locator("tbody tr")).to_have_count(1)  # nothing moves while something is selected
+    await expect(page.locator("tbody tr")).to_have_count(1)  # Updates pause while a row is selected.
     await row.get_by_role("checkbox").uncheck()
     await expect(page.locator("tbody tr")).to_have_count(2, timeout=60_000)
     await page.get_by_role("button", name="Live").click()
@@ -135,42 +140,42 @@ async def test_pages_follow_what_happens_until_they_are_told_not_to(page: Page, 
 
 
 @pytest.mark.parametrize(
-    ("answer", "says"),
+    ("response", "expected"),
     [
-        (None, r"Not connected since \d\d:\d\d$"),
-        ((502, "Bad gateway"), r"Not connected since \d\d:\d\d$"),
-        ((401, "<main id=main>Your token</main>"), "Sign in again"),
+        (None, r"Disconnected since \d\d:\d\d$"),
+        ((502, "Bad gateway"), r"Disconnected since \d\d:\d\d$"),
+        ((401, "<main id=main>Sign in</main>"), "Sign in again"),
         ((200, "<p>The sign-in page of a proxy</p>"), "Sign in again"),
     ],
 )
 @pytest.mark.long
-async def test_a_page_that_gets_no_news_says_so(
-    browser: Browser, site: tuple[Shop, str], answer: tuple[int, str] | None, says: str
+async def test_page_reports_a_failed_refresh(
+    browser: Browser, site: tuple[Shop, str], response: tuple[int, str] | None, expected: str
 ) -> None:
-    """It keeps what it shows, and follows again when it can."""
+    """The page keeps its content and resumes updating once requests succeed."""
     context = await browser.new_context()
     page = await context.new_page()
     await page.goto(site[1])
 
-    async def refuse(route: Route) -> None:
-        if answer is None:
+    async def fail_request(route: Route) -> None:
+        if response is None:
             await route.abort()
         else:
-            await route.fulfill(status=answer[0], body=answer[1], content_type="text/html")
+            await route.fulfill(status=response[0], body=response[1], content_type="text/html")
 
     is_refresh = re.compile(f"^{re.escape(site[1])}/$")
-    await page.route(is_refresh, refuse)
+    await page.route(is_refresh, fail_request)
     await order.dispatch(Order(id=1))
-    await expect(page.locator("#lost")).to_contain_text(re.compile(says), timeout=60_000)
-    await expect(page.locator("h1")).to_contain_text("All is well")
+    await expect(page.locator("#connection-status")).to_contain_text(re.compile(expected), timeout=60_000)
+    await expect(page.locator("h1")).to_contain_text("No issues")
     await page.unroute(is_refresh)
     await order.dispatch(Order(id=2))
-    await expect(page.locator("#lost")).to_be_empty(timeout=60_000)
+    await expect(page.locator("#connection-status")).to_be_empty(timeout=60_000)
     await context.close()
 
 
 @pytest.mark.long
-async def test_everything_can_be_done_by_keyboard(page: Page, site: tuple[Shop, str]) -> None:
+async def test_bulk_cancel_works_with_the_keyboard_alone(page: Page, site: tuple[Shop, str]) -> None:
     waiting = [await order.dispatch(Order(id=number), delay=3600) for number in (1, 2)]
     await page.goto(f"{site[1]}/runs")
     await page.keyboard.press("/")
@@ -179,9 +184,9 @@ async def test_everything_can_be_done_by_keyboard(page: Page, site: tuple[Shop, 
     await page.wait_for_url("**/runs?q=state*")
     for key in ("j", "x", "j", "x"):
         await page.keyboard.press(key)
-    said = page.locator(".picked p")
-    await expect(said).to_have_text("2 selected or all 2 that match")
-    assert await said.evaluate("one => one.getClientRects()[0].height") < 32  # in one line
+    summary = page.locator(".picked p")
+    await expect(summary).to_have_text("2 selected or all 2 matching")
+    assert await summary.evaluate("element => element.getClientRects()[0].height") < 32  # It fits on one line.
     await page.keyboard.press("c")
     await page.get_by_role("button", name="Cancel 2 runs").press("Enter")
     await expect(page.get_by_role("status")).to_contain_text("Done: 2 of 2 runs", timeout=60_000)
@@ -192,18 +197,18 @@ async def test_everything_can_be_done_by_keyboard(page: Page, site: tuple[Shop, 
 
 
 @pytest.mark.long
-async def test_an_id_is_copied_without_https(page: Page, site: tuple[Shop, str]) -> None:
-    run = await site[0].over(1)
+async def test_id_can_be_copied_without_https(page: Page, site: tuple[Shop, str]) -> None:
+    run = await site[0].finished_run(1)
     await page.add_init_script("Object.defineProperty(Navigator.prototype, 'clipboard', { value: undefined })")
     await page.goto(f"{site[1]}/runs/{run.id}")
-    await page.get_by_role("button", name="Copy the id").click()
+    await page.get_by_role("button", name="Copy ID").click()
     await page.get_by_role("searchbox").focus()
     await page.keyboard.press("Control+V")
     await expect(page.get_by_role("searchbox")).to_have_value(run.id)
 
 
 @pytest.mark.long
-async def test_long_names_and_messages_widen_no_page(browser: Browser, site: tuple[Shop, str]) -> None:
+async def test_long_names_and_messages_do_not_widen_pages(browser: Browser, site: tuple[Shop, str]) -> None:
     @aj.job("j" * 128, queue="orders", retry=aj.Retry(attempts=1))
     async def long() -> None:
         raise ValueError("x" * 2000)
@@ -222,29 +227,28 @@ async def test_long_names_and_messages_widen_no_page(browser: Browser, site: tup
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.long
-async def test_everybody_can_use_the_pages(browser: Browser, site: tuple[Shop, str], scheme: Any) -> None:
-    """axe finds nothing in either theme, on a computer and at 320 pixels, which is 1280 at 400 %. There nothing scrolls
-    sideways."""
+async def test_pages_pass_accessibility_checks(browser: Browser, site: tuple[Shop, str], scheme: Any) -> None:
+    """Check both themes at 1280 and 320 pixels (400% zoom), with no horizontal scrolling."""
     from axe_playwright_python.async_playwright import Axe
 
-    failed = await site[0].over(-1)
+    failed = await site[0].finished_run(-1)
     async with site[0].runtime.batch("letters") as batch:
         await batch.dispatch(order, Order(id=-2))
     await site[0].runtime.queues.pause("slow", reason="a test")
     await slow.dispatch()
     await order.dispatch(Order(id=3), delay=3600)
     await site[0].runtime.schedules.put(aj.Schedule("orders:daily", job=order, payload=Order(id=8), cron="0 7 * * *"))
-    [cause, *_] = await site[0].runtime.errors.list()
+    [group, *_] = await site[0].runtime.errors.list()
     run = f"/runs/{failed.id}"
-    paths = ["/", "/runs", "/runs?q=order", run, f"{run}/edit", "/errors", f"/errors/{cause.id}", "/queues", "/workers"]
+    paths = ["/", "/runs", "/runs?q=order", run, f"{run}/edit", "/errors", f"/errors/{group.id}", "/queues", "/workers"]
     paths += ["/limits", "/jobs", "/jobs/shop:order", "/schedules", "/batches", f"/batches/{batch.id}", "/audit"]
-    paths += [f"/runs/bulk?verb=retry&id={failed.id}", "/runs?q=since:never"]
+    paths += [f"/runs/bulk?action=retry&id={failed.id}", "/runs?q=since:never"]
     for width in (1280, 320):
         context = await browser.new_context(color_scheme=scheme, viewport={"width": width, "height": 700})
         page = await context.new_page()
         for path in paths:
             await page.goto(site[1] + path)
-            found = await Axe().run(page)
-            assert found.violations_count == 0, f"{path} at {width}: {found.generate_report()}"
+            results = await Axe().run(page)
+            assert results.violations_count == 0, f"{path} at {width}: {results.generate_report()}"
             assert await page.evaluate("document.documentElement.scrollWidth") <= width, path
         await context.close()

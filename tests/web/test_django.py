@@ -1,4 +1,4 @@
-"""Django's staff login. Settings are those of a whole process, so the test starts one."""
+"""Tests for Django's staff login, run in a subprocess because Django's settings are global."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-PROGRAM = """
+SCRIPT = """
 import asyncio, django, httpx
 from django.conf import settings
 settings.configure(
@@ -47,27 +47,27 @@ tokens = pathlib.Path("tokens.toml")
 tokens.write_text('[program]\\ntoken = "0123456789abcdef"')
 
 async def main():
-    async with aj.Runtime(store="sqlite:///runs.db", queues={"mails": 1}).client() as runtime:
+    async with aj.Runtime(store="sqlite:///runs.db", queues={"emails": 1}).client() as runtime:
         site = httpx.ASGITransport(create_dashboard(runtime, tokens=tokens, authorize="actorjobs.web.django:staff"))
         for name, headers in people:
             async with httpx.AsyncClient(transport=site, base_url="http://test", headers=headers) as browser:
-                answers = [await browser.get(path) for path in ("/runs", "/runs/bulk?verb=replay&scope=all")]
-                answers.append(await browser.post("/queues/mails/pause"))
-                print(name, *(answer.status_code for answer in answers))
+                responses = [await browser.get(path) for path in ("/runs", "/runs/bulk?action=replay&scope=all")]
+                responses.append(await browser.post("/queues/emails/pause"))
+                print(name, *(response.status_code for response in responses))
         print(*[entry.principal async for entry in runtime.audit.export()])
 
 asyncio.run(main())
 """
 
 
-def test_staff_gets_in_beside_tokens(tmp_path: Path) -> None:
-    command = [sys.executable, "-c", PROGRAM]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
-    assert done.stdout.splitlines() == [
+def test_staff_login_works_alongside_tokens(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", SCRIPT]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
+    assert result.stdout.splitlines() == [
         "root 200 200 303",
         "support 200 200 403",
         "staff 200 403 403",
         *(f"{name} 401 401 401" for name in ("customer", "left", "inactive", "new-password", "forged")),
         "program 200 200 303",
         "root program",
-    ], done.stderr
+    ], result.stderr

@@ -1,10 +1,11 @@
-"""The pages of the dashboard, as a browser without JavaScript gets them."""
+"""Tests for the dashboard's pages, as served to a browser without JavaScript."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import re
+from collections.abc import AsyncGenerator
 from datetime import UTC, datetime, timedelta
 from html import unescape
 from pathlib import Path
@@ -19,10 +20,10 @@ import actorjobs as aj
 from actorjobs._store.records import WorkerMetadata
 from actorjobs._worker.lease import new_worker
 from actorjobs.web import Dashboard, Tokens
-from actorjobs.web import _cache as shared
+from actorjobs.web import _cache as cache_module
 from actorjobs.web._auth.permissions import local_user
 from actorjobs.web._live_updates import ChangeFeed
-from actorjobs.web._pages.fleet import success
+from actorjobs.web._pages.jobs import success_rate
 from tests.store.conformance.support import envelope
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 from tests.web.conftest import MARKUP, PAYLOAD, SECRET, TOKENS, Account, Order, Shop, approve, order, slow
@@ -42,53 +43,54 @@ PAGES = (
 )
 
 
-async def test_what_takes_long_to_answer_is_asked_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    now, asked = [0.0], 0
+async def test_slow_queries_are_refreshed_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [0.0]
+    calls = 0
 
     async def count() -> int:
-        nonlocal asked
+        nonlocal calls
         now[0] += 3
-        asked += 1
-        return asked
+        calls += 1
+        return calls
 
-    monkeypatch.setattr(shared, "time", SimpleNamespace(monotonic=lambda: now[0]))
-    answers_by_name = shared.QueryCache()
-    answers: list[int] = []
+    monkeypatch.setattr(cache_module, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    cache = cache_module.QueryCache()
+    results: list[int] = []
     for moment in (0, 3, 29, 33, 40):
         now[0] = float(moment)
-        answers.append(await answers_by_name.fresh("count", count))
-        await asyncio.sleep(0)  # the next answer comes while this one is shown
-    assert answers == [1, 1, 1, 1, 2]  # nobody waits for the second one
+        results.append(await cache.fresh("count", count))
+        await asyncio.sleep(0)  # Let the background refresh run.
+    assert results == [1, 1, 1, 1, 2]  # A refresh never blocks the caller.
 
 
-async def done(shop: Shop, answer: str) -> str:
-    """The page of an operation once it is over."""
+async def wait_for_operation(shop: Shop, location: str) -> str:
+    """Wait for an operation to finish, and return its page."""
     async with asyncio.timeout(TIMEOUT_SECONDS):
         while True:
-            text = await shop.text(answer.removeprefix("/ops/jobs"))
-            if "Done:" in text or "has ended early" in text:
+            text = await shop.text(location.removeprefix("/ops/jobs"))
+            if "Done:" in text or "did not complete" in text:
                 return text
             await asyncio.sleep(0.05)
 
 
 @pytest.mark.parametrize("path", PAGES)
-async def test_every_page_is_there_with_and_without_runs(shop: Shop, path: str) -> None:
+async def test_every_page_renders_with_and_without_runs(shop: Shop, path: str) -> None:
     await shop.text(path)
-    await shop.over(1)
-    await shop.over(-1)
+    await shop.finished_run(1)
+    await shop.finished_run(-1)
     text = await shop.text(path)
     assert MARKUP not in text
     assert SECRET not in text
-    # Every address is below the place where the dashboard is mounted.
+    # Every link must include the mount path.
     links = re.findall(r'(?:href|src|action|hx-get)="(/[^"]*)"', text)
     assert [link for link in links if not link.startswith("/ops/jobs/")] == []
 
 
-def test_a_job_that_has_failed_does_not_always_succeed() -> None:
-    assert [success(*one) for one in ((9999, 1), (3, 1), (5, 0), (0, 0))] == [0.999, 0.75, 1, None]
+def test_success_rate_never_rounds_up_to_one() -> None:
+    assert [success_rate(*counts) for counts in ((9999, 1), (3, 1), (5, 0), (0, 0))] == [0.999, 0.75, 1, None]
 
 
-async def test_a_run_with_many_attempts_begins_with_the_last_ones(shop: Shop) -> None:
+async def test_run_page_collapses_older_errors_and_events(shop: Shop) -> None:
     @aj.job("shop:stubborn", queue="orders", retry=aj.Retry(attempts=15, backoff=aj.Fixed(0)))
     async def stubborn(ctx: aj.JobContext) -> None:
         raise ValueError(f"attempt {ctx.attempt}")
@@ -101,13 +103,13 @@ async def test_a_run_with_many_attempts_begins_with_the_last_ones(shop: Shop) ->
     assert all(f'id="attempt-{number}"' in text for number in range(1, 15))
 
 
-async def test_a_small_batch_is_drawn_small(shop: Shop) -> None:
+async def test_small_batch_gets_a_small_chart(shop: Shop) -> None:
     async with shop.runtime.batch("letters") as batch:
         await batch.dispatch(order, Order(id=1))
     assert 'viewBox="0 0 357 9"' in await shop.text(f"/batches/{batch.id}")
 
 
-async def test_batches_in_a_batch_are_shown_and_lead_to_each_other(shop: Shop) -> None:
+async def test_nested_batches_link_to_each_other(shop: Shop) -> None:
     async with shop.runtime.batch("letters") as outer:
         await outer.dispatch(order, Order(id=1))
         async with outer.batch("parcels") as inner:
@@ -119,25 +121,25 @@ async def test_batches_in_a_batch_are_shown_and_lead_to_each_other(shop: Shop) -
     assert f'href="/ops/jobs/batches/{outer.id}">letters</a>' in await shop.text(f"/batches/{inner.id}")
 
 
-async def test_a_run_shows_what_it_waits_for(shop: Shop) -> None:
+async def test_message_can_be_sent_from_the_run_page(shop: Shop) -> None:
     run = await approve.dispatch()
-    await becomes(lambda: is_asleep(run))
+    await becomes(lambda: is_suspended(run))
     page = await shop.text(f"/runs/{run.id}")
-    assert "Waits for approval" in page
-    assert "Its handler waits for the message" in page
-    assert "Send approval" in page
+    assert 'Waiting for "approval"' in unescape(page)
+    assert "It has been waiting for the message" in page
+    assert 'Send "approval"' in page
     await shop.post(f"/runs/{run.id}/messages", name="approval", value="true")
     await run.result(timeout=60)
-    assert "Send approval" not in await shop.text(f"/runs/{run.id}")
+    assert 'Send "approval"' not in await shop.text(f"/runs/{run.id}")
     assert "message approval to run" in await shop.text("/audit")
 
 
-async def is_asleep(run: aj.RunHandle[None]) -> bool:
+async def is_suspended(run: aj.RunHandle[Any]) -> bool:
     return (await run.run()).state == "scheduled"
 
 
-async def test_a_run_shows_what_happened_and_no_secret(shop: Shop) -> None:
-    run = await shop.over(-7, tags=["two words", MARKUP], tenant="acme")
+async def test_run_page_shows_the_error_but_no_secrets(shop: Shop) -> None:
+    run = await shop.finished_run(-7, tags=["two words", MARKUP], tenant="acme")
     text = await shop.text(f"/runs/{run.id}")
     assert "q=tag%3A%22two+words%22" in text
     assert "ValueError" in text
@@ -146,32 +148,37 @@ async def test_a_run_shows_what_happened_and_no_secret(shop: Shop) -> None:
     assert (MARKUP in text, SECRET in text) == (False, False)
 
 
-async def test_lists_say_why_runs_do_not_start(shop: Shop) -> None:
+async def test_run_lists_show_why_runs_are_waiting(shop: Shop) -> None:
     await shop.runtime.queues.pause("slow")
     run = await slow.dispatch()
-    assert '<span class="why queued">paused</span>' in await shop.text("/runs")
+    assert '<span class="run-note queued">paused</span>' in await shop.text("/runs")
     assert json.loads(await shop.text("/api/v1/runs"))["statuses"] == {run.id: "paused"}
 
 
 async def test_no_secret_leaves_the_server(shop: Shop) -> None:
     runs = [await shop.runtime.dispatch(shop.runtime.envelope("shop:order", PAYLOAD | {"id": n})) for n in (1, -1)]
-    ended = [await shop.runtime.runs.wait(run.id, 60) for run in runs]
-    assert SECRET in str(ended[0].result)
-    assert "with pin" in ended[1].errors[0].message
+    finished = [await shop.runtime.runs.wait(run.id, 60) for run in runs]
+    assert SECRET in str(finished[0].result)
+    assert "with pin" in finished[1].errors[0].message
     [group] = await shop.runtime.errors.list()
-    paths = [f"/runs/{run.id}{more}" for run in runs for more in ("", "/edit")]
+    paths = [f"/runs/{run.id}{suffix}" for run in runs for suffix in ("", "/edit")]
     paths += ["/runs", "/errors", f"/errors/{group.id}", "/", "/api/v1/runs", "/api/v1/errors"]
-    paths += [f"/api/v1/runs/{run.id}{more}" for run in runs for more in ("", "/history", "/explain")]
+    paths += [f"/api/v1/runs/{run.id}{suffix}" for run in runs for suffix in ("", "/history", "/explain")]
     for path in paths:
         assert SECRET not in await shop.text(path), path
-    assert runs[0].id not in await shop.text("/runs", q=SECRET[:7])  # nobody can guess it letter by letter
-    for search, says in ((SECRET[:7], "words alone"), ('payload.accounts:"[1]"', "single values")):
-        assert says in await shop.text("/runs/bulk", 422, verb="replay", scope="all", q=search)
+    assert runs[0].id not in await shop.text(
+        "/runs", q=SECRET[:7]
+    )  # Otherwise it could be guessed one character at a time.
+    for search, expected in (
+        (SECRET[:7], "cannot use a free-text search."),
+        ('payload.accounts:"[1]"', "Match a single value"),
+    ):
+        assert expected in await shop.text("/runs/bulk", 422, action="replay", scope="all", q=search)
 
 
-async def test_no_search_tells_whether_a_secret_matches(shop: Shop) -> None:
-    """Neither by what it finds nor by its cursor. Otherwise a secret could be guessed, letter by letter."""
-    shown = [await order.dispatch(Order(id=n, email="ann@shop.test"), delay=60) for n in range(2)]
+async def test_search_does_not_reveal_whether_a_secret_matches(shop: Shop) -> None:
+    """Neither the results nor the cursor may help to guess a secret."""
+    visible = [await order.dispatch(Order(id=n, email="ann@shop.test"), delay=60) for n in range(2)]
     for _ in range(3):
         await order.dispatch(Order(id=7, email=f"amqp://ann:{SECRET}@host/", pin=SECRET), delay=60)
     for guess in (
@@ -183,34 +190,35 @@ async def test_no_search_tells_whether_a_secret_matches(shop: Shop) -> None:
         f'payload.email:"amqp://ann:{SECRET}@host/"',
         "payload.email:x",
     ):
-        answer = (await shop.browser.get("/ops/jobs/api/v1/runs", params={"q": guess, "limit": "1"})).json()
-        del answer["notes"]
-        assert answer == {"runs": [], "statuses": {}, "cursor": None}, guess
-    found: list[str] = []
+        response = (await shop.browser.get("/ops/jobs/api/v1/runs", params={"q": guess, "limit": "1"})).json()
+        del response["notes"]
+        assert response == {"runs": [], "statuses": {}, "cursor": None}, guess
+    listed: list[str] = []
     cursor: str | None = ""
     while cursor is not None:
         query = {"q": "ann", "limit": "1", "cursor": cursor}
-        answer = (await shop.browser.get("/ops/jobs/api/v1/runs", params=query)).json()
-        found += [run["id"] for run in answer["runs"] if run["payload"]["id"] != 7]
-        cursor = answer["cursor"]
-    assert found == [run.id for run in reversed(shown)]
+        response = (await shop.browser.get("/ops/jobs/api/v1/runs", params=query)).json()
+        listed += [run["id"] for run in response["runs"] if run["payload"]["id"] != 7]
+        cursor = response["cursor"]
+    assert listed == [run.id for run in reversed(visible)]
 
 
-async def test_an_unchanged_form_replays_the_same_payload(shop: Shop) -> None:
+async def test_unchanged_form_replays_the_same_payload(shop: Shop) -> None:
     run = await shop.runtime.dispatch(shop.runtime.envelope("shop:order", PAYLOAD))
     payload = (await shop.runtime.runs.wait(run.id, 60)).payload
     page = await shop.text(f"/runs/{run.id}/edit")
     fields = {name: unescape(text) for name, text in re.findall(r'<textarea name="([^"]+)"[^>]*>([^<]*)<', page)}
     fields |= {name: unescape(text) for name, text in re.findall(r'<input name="(field[^"]+)" value="([^"]*)"', page)}
     fields |= {"field.json.express": "false"}
-    given: dict[str, Any] = fields
-    new = (await shop.post(f"/runs/{run.id}/edit", **given)).headers["location"].rpartition("/")[2]
+    form: dict[str, Any] = fields
+    new = (await shop.post(f"/runs/{run.id}/edit", **form)).headers["location"].rpartition("/")[2]
     assert (await shop.runtime.runs.get(new)).payload == payload
 
 
-async def test_runs_are_found(shop: Shop) -> None:
-    paid, failed = await shop.over(1042), await shop.over(-3)
-    for search, found in {
+async def test_search_finds_matching_runs(shop: Shop) -> None:
+    paid = await shop.finished_run(1042)
+    failed = await shop.finished_run(-3)
+    for search, expected in {
         "state:succeeded": paid,
         "state:dead_lettered queue:orders": failed,
         "payload.id:1042": paid,
@@ -225,55 +233,55 @@ async def test_runs_are_found(shop: Shop) -> None:
         "state:succeeded,canceled": paid,
     }.items():
         text = await shop.text("/runs", q=search)
-        other = failed if found is paid else paid
-        assert (found.id in text, other.id in text) == (True, False), search
-    answer = await shop.browser.get("/ops/jobs/runs", params={"q": f" id:{paid.id}"})
-    assert answer.headers["location"] == f"/ops/jobs/runs/{paid.id}"
+        other = failed if expected is paid else paid
+        assert (expected.id in text, other.id in text) == (True, False), search
+    response = await shop.browser.get("/ops/jobs/runs", params={"q": f" id:{paid.id}"})
+    assert response.headers["location"] == f"/ops/jobs/runs/{paid.id}"
 
 
-async def test_runs_found_by_words_are_counted_where_all_are_shown(shop: Shop) -> None:
+async def test_text_search_counts_runs_if_all_fit_on_the_page(shop: Shop) -> None:
     for number in (1042, 1043, -1042):
-        await shop.over(number)
+        await shop.finished_run(number)
     text = await shop.text("/runs", q="order 1042")
     states = re.sub(r"<[^>]+>| ", "", text[text.index('<ul class="states"') :].partition("</ul>")[0])
     assert states == "All2deadletter1succeeded1"
 
 
 @pytest.mark.parametrize(
-    ("query", "says"),
+    ("query", "expected"),
     [
-        ({"q": "state:lost"}, "a state is one of"),
-        ({"q": "tag:a tag:b"}, "tag is there twice"),
-        ({"q": "job:*"}, "job is &#39;*&#39;"),
-        ({"q": " ".join("abcdefghijklmnopqrstuvwxyz")}, "at most 20 words"),
-        ({"q": "payload.pin:hunter2"}, "is secret"),
-        ({"q": "payload.accounts.0.password:hunter2"}, "is secret"),
+        ({"q": "state:lost"}, "state must be one of"),
+        ({"q": "tag:a tag:b"}, "tag appears more than once"),
+        ({"q": "job:*"}, "job=&#39;*&#39; would match every run"),
+        ({"q": " ".join("abcdefghijklmnopqrstuvwxyz")}, "at most 20 terms"),
+        ({"q": "payload.pin:hunter2"}, "is a secret field"),
+        ({"q": "payload.accounts.0.password:hunter2"}, "is a secret field"),
         ({"q": "batch:\0"}, "NUL"),
-        ({"q": "since:soon"}, "takes a time"),
-        ({"q": "replayed:maybe"}, "yes or no"),
-        ({"cursor": "nonsense"}, "the cursor is not one"),
+        ({"q": "since:soon"}, "must be a time"),
+        ({"q": "replayed:maybe"}, "replayed:yes or replayed:no"),
+        ({"cursor": "nonsense"}, "Invalid cursor"),
     ],
 )
-async def test_what_cannot_be_meant_is_said(shop: Shop, query: dict[str, str], says: str) -> None:
-    assert says in await shop.text("/runs", 422, **query)
+async def test_rejects_invalid_searches(shop: Shop, query: dict[str, str], expected: str) -> None:
+    assert expected in await shop.text("/runs", 422, **query)
 
 
-async def test_a_search_that_finds_nothing_says_how_it_was_understood(shop: Shop) -> None:
-    await shop.over(1)
+async def test_empty_result_explains_unknown_filters(shop: Shop) -> None:
+    await shop.finished_run(1)
     for search, note in {
-        "jbo:mail": "no filter is called jbo, so it was looked for as a field of payloads. Did you mean job:mail?",
-        "colour:red": "no filter is called colour, so it was looked for as a field of payloads",
-        "order.id:7": "no filter is called order.id, so order.id:7 was looked for as text. A field within others is "
-        "written payload.order.id:7",
+        "jbo:mail": "There is no filter named jbo, so it was treated as a payload field. Did you mean job:mail?",
+        "color:red": "There is no filter named color, so it was treated as a payload field.",
+        "order.id:7": "There is no filter named order.id, so order.id:7 was treated as text. To match a nested field, "
+        "write payload.order.id:7.",
     }.items():
         assert json.loads(await shop.text("/api/v1/runs", q=search))["notes"] == [note]
-    assert json.loads(await shop.text("/api/v1/runs", q="colour:red job:x"))["notes"]
+    assert json.loads(await shop.text("/api/v1/runs", q="color:red job:x"))["notes"]
     assert json.loads(await shop.text("/api/v1/runs", q="id:1"))["notes"] == []
 
 
-async def test_a_field_chooses_the_runs_to_change_where_it_is_seen(shop: Shop) -> None:
-    """Elsewhere in payloads there may be secrets, and the number of runs would tell of them."""
-    await shop.runtime.store.dispatches.insert([envelope(payload={"card": {"digits": 1234}})])  # of an unknown job
+async def test_bulk_field_search_matches_only_visible_fields(shop: Shop) -> None:
+    """Hidden fields can contain secrets, which the number of matches would leak."""
+    await shop.runtime.store.dispatches.insert([envelope(payload={"card": {"digits": 1234}})])  # An unknown job.
     for name in ("ann", "bob"):
         await order.dispatch(Order(id=7, email="x", accounts=[Account(name=name, password="1234")]), delay=60)
     for search, number in {
@@ -284,19 +292,19 @@ async def test_a_field_chooses_the_runs_to_change_where_it_is_seen(shop: Shop) -
         "job:shop id:7": 2,
         "digits:1234": 0,
     }.items():
-        asked = {"verb": "cancel", "q": search, "dry_run": True}
-        assert (await shop.browser.post("/ops/jobs/api/v1/bulk", json=asked)).json() == {"matched": number}, search
+        body = {"action": "cancel", "q": search, "dry_run": True}
+        assert (await shop.browser.post("/ops/jobs/api/v1/bulk", json=body)).json() == {"matched": number}, search
     await order.dispatch(Order(id=7, accounts=[Account(name="eve", password=""), Account(name="ann", password="")]))
-    for search, says in {
+    for search, expected in {
         "name:ann": "payload.accounts.0.name:ann or payload.accounts.1.name:ann",
         "shop:order": "write job:shop:order",
-        "pin:1234": "payload.pin is secret",
-        "id:7 ann": "words alone",
+        "pin:1234": "payload.pin because it is a secret field",
+        "id:7 ann": "cannot use a free-text search.",
     }.items():
-        assert says in await shop.text("/runs/bulk", 422, verb="cancel", scope="all", q=search), search
+        assert expected in await shop.text("/runs/bulk", 422, action="cancel", scope="all", q=search), search
 
 
-async def test_pages_of_runs_follow_each_other(shop: Shop) -> None:
+async def test_run_list_is_paginated(shop: Shop) -> None:
     await shop.runtime.dispatch_many([order.envelope(Order(id=n), delay=60) for n in range(60)])
     first = await shop.text("/runs")
     cursor = re.search(r"cursor=([0-9a-f-]+)", first)
@@ -305,7 +313,7 @@ async def test_pages_of_runs_follow_each_other(shop: Shop) -> None:
     assert (first.count("<tr id="), second.count("<tr id=")) == (50, 10)
 
 
-async def test_one_run_can_be_changed(shop: Shop) -> None:
+async def test_single_run_can_be_changed(shop: Shop) -> None:
     waiting = await order.dispatch(Order(id=5), delay=3600)
     await shop.post(f"/runs/{waiting.id}/reschedule", at="2h")
     due = (await waiting.run()).available_at
@@ -313,11 +321,11 @@ async def test_one_run_can_be_changed(shop: Shop) -> None:
     await shop.post(f"/runs/{waiting.id}/cancel", reason="a mistake")
     run = await waiting.run()
     assert (run.state, run.reason) == (aj.RunState.CANCELED, "a mistake")
-    await shop.post(f"/runs/{waiting.id}/cancel", reason="again")  # two tabs: nothing happens twice
+    await shop.post(f"/runs/{waiting.id}/cancel", reason="again")  # A second tab must not cancel it twice.
     await shop.post(f"/runs/{waiting.id}/retry")
     assert (await waiting.result(60)).total == 5
     assert (
-        "the run is succeeded; this is only possible when it is canceled or dead_lettered or expired"
+        "Expected the run to be canceled, dead-lettered or expired, but it has succeeded."
         in (await shop.post(f"/runs/{waiting.id}/retry", 409)).text
     )
     replayed = (await shop.post(f"/runs/{waiting.id}/replay")).headers["location"].rpartition("/")[2]
@@ -329,16 +337,20 @@ async def test_one_run_can_be_changed(shop: Shop) -> None:
     assert "a mistake" in log
 
 
-async def test_a_dead_letter_is_replayed_with_a_corrected_payload(shop: Shop) -> None:
-    run = await shop.over(-4)
+async def test_dead_letter_is_replayed_with_a_corrected_payload(shop: Shop) -> None:
+    run = await shop.finished_run(-4)
     page = await shop.text(f"/runs/{run.id}/edit")
     assert "The number of the order" in page
     assert SECRET not in page
     fields: dict[str, Any] = {"field.json.id": "four", "field.text.email": "ann@example.org", "reason": "a typo"}
     fields |= {"field.maybe.pin": "••••••", "field.maybe.day": "2026-12-24"}
-    again = (await shop.post(f"/runs/{run.id}/edit", 422, **fields)).text
-    lost = [word for word in ("not JSON", "four", "ann@example.org", "2026-12-24", "a typo") if word not in again]
-    assert lost == []
+    rejected = (await shop.post(f"/runs/{run.id}/edit", 422, **fields)).text
+    missing = [
+        fragment
+        for fragment in ("Invalid JSON", "four", "ann@example.org", "2026-12-24", "a typo")
+        if fragment not in rejected
+    ]
+    assert missing == []
     assert "Input should be" in (await shop.post(f"/runs/{run.id}/edit", 422, **fields | {"field.json.id": '"x"'})).text
     new_id = (await shop.post(f"/runs/{run.id}/edit", **fields | {"field.json.id": "4"})).headers["location"]
     new = await shop.runtime.runs.wait(new_id.rpartition("/")[2], 60)
@@ -346,29 +358,31 @@ async def test_a_dead_letter_is_replayed_with_a_corrected_payload(shop: Shop) ->
     assert (new.payload["id"], new.payload["email"], new.payload["pin"]) == (4, "ann@example.org", SECRET)
 
 
-async def test_selected_runs_and_all_that_match(shop: Shop) -> None:
-    failed = [await shop.over(-number) for number in (1, 2, 3)]
-    asked = await shop.text("/runs/bulk", verb="retry", scope="all", q="state:dead_lettered")
-    assert "Retry 3 runs?" in asked
-    form: dict[str, Any] = {"verb": "retry", "scope": "all", "q": "state:dead_lettered", "reason": "mended"}
-    assert "3 of 3 runs" in await done(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
+async def test_bulk_actions_apply_to_selected_or_all_matching_runs(shop: Shop) -> None:
+    failed = [await shop.finished_run(-number) for number in (1, 2, 3)]
+    confirmation = await shop.text("/runs/bulk", action="retry", scope="all", q="state:dead_lettered")
+    assert "Retry 3 runs?" in confirmation
+    form: dict[str, Any] = {"action": "retry", "scope": "all", "q": "state:dead_lettered", "reason": "fixed"}
+    assert "3 of 3 runs" in await wait_for_operation(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
     for run in failed:
         await shop.runtime.runs.wait(run.id, 60)
         assert (await shop.runtime.runs.get(run.id)).attempt == 2
-    some: dict[str, Any] = {"verb": "delete", "id": [run.id for run in failed[:2]]}
-    assert "2 of 2 runs" in await done(shop, (await shop.post("/runs/bulk", **some)).headers["location"])
+    selected: dict[str, Any] = {"action": "delete", "id": [run.id for run in failed[:2]]}
+    assert "2 of 2 runs" in await wait_for_operation(
+        shop, (await shop.post("/runs/bulk", **selected)).headers["location"]
+    )
     waiting = [await order.dispatch(Order(id=n), delay=60) for n in (1, 2)]
-    later: dict[str, Any] = {"verb": "reschedule", "scope": "all", "q": "queue:orders", "at": "3h"}
-    assert "2 of 2 runs" in await done(shop, (await shop.post("/runs/bulk", **later)).headers["location"])
-    assert {(await one.run()).available_at > datetime.now(UTC) + timedelta(hours=2) for one in waiting} == {True}
-    assert "no run was selected" in await shop.text("/runs/bulk", 422, verb="delete")
-    assert "there is nothing called" in await shop.text("/runs/bulk", 422, verb="paint", scope="all")
+    later: dict[str, Any] = {"action": "reschedule", "scope": "all", "q": "queue:orders", "at": "3h"}
+    assert "2 of 2 runs" in await wait_for_operation(shop, (await shop.post("/runs/bulk", **later)).headers["location"])
+    assert {(await handle.run()).available_at > datetime.now(UTC) + timedelta(hours=2) for handle in waiting} == {True}
+    assert "No runs are selected" in await shop.text("/runs/bulk", 422, action="delete")
+    assert "Unknown action" in await shop.text("/runs/bulk", 422, action="paint", scope="all")
 
 
-async def test_large_payloads_and_odd_searches_take_no_time(shop: Shop) -> None:
-    """What took hours when patterns read a text again from each of its characters."""
+async def test_large_payloads_and_unusual_searches_are_fast(shop: Shop) -> None:
+    """Guard against regular expressions with quadratic running time."""
     digits = "0123456789abcdef" * 12_000
-    run = await shop.over(-1, tags=["large"])
+    run = await shop.finished_run(-1, tags=["large"])
     large = await order.dispatch(Order(id=1, email=digits), delay=60)
     assert digits[:30] in await shop.text("/runs")
     assert digits in await shop.text(f"/runs/{large.id}")
@@ -376,41 +390,47 @@ async def test_large_payloads_and_odd_searches_take_no_time(shop: Shop) -> None:
     assert "at most 4,000 characters" in await shop.text("/runs", 422, q="token" * 1000)
 
 
-async def test_a_second_click_replays_nothing_twice(shop: Shop) -> None:
-    run = await shop.over(-1)
+async def test_double_click_does_not_replay_twice(shop: Shop) -> None:
+    run = await shop.finished_run(-1)
     await shop.post(f"/runs/{run.id}/replay", replayed="")
-    assert "replayed meanwhile" in (await shop.post(f"/runs/{run.id}/replay", 409, replayed="")).text
-    assert "replayed meanwhile" in (await shop.post(f"/runs/{run.id}/edit", 409, replayed="")).text
-    form: dict[str, Any] = {"verb": "replay", "id": run.id}
-    assert "0 of 0 runs" in await done(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
-    again = (await shop.runtime.runs.get(run.id)).replayed_as
-    await shop.post(f"/runs/{run.id}/replay", replayed=again)  # after a look at the new page
+    assert "has already been replayed" in (await shop.post(f"/runs/{run.id}/replay", 409, replayed="")).text
+    assert "has already been replayed" in (await shop.post(f"/runs/{run.id}/edit", 409, replayed="")).text
+    form: dict[str, Any] = {"action": "replay", "id": run.id}
+    assert "0 of 0 runs" in await wait_for_operation(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
+    replay_id = (await shop.runtime.runs.get(run.id)).replayed_as
+    await shop.post(f"/runs/{run.id}/replay", replayed=replay_id)  # The reloaded page sends this ID.
 
 
-async def test_an_operation_can_be_stopped_and_is_on_record_from_its_start(shop: Shop) -> None:
+async def test_operation_is_audited_at_its_start_and_can_be_stopped(shop: Shop) -> None:
     for number in range(9):
         await order.dispatch(Order(id=number), delay=60)
-    form: dict[str, Any] = {"verb": "cancel", "scope": "all", "q": "queue:orders", "rate": "1/s", "reason": "a strike"}
-    place = (await shop.post("/runs/bulk", **form)).headers["location"].removeprefix("/ops/jobs")
+    form: dict[str, Any] = {
+        "action": "cancel",
+        "scope": "all",
+        "q": "queue:orders",
+        "rate": "1/s",
+        "reason": "a strike",
+    }
+    path = (await shop.post("/runs/bulk", **form)).headers["location"].removeprefix("/ops/jobs")
     await becomes(shop.runtime.audit.list)
     assert "a strike" in await shop.text("/audit")
     app = Starlette()
     app.mount("/ops/jobs", Dashboard(shop.runtime, authorize=Tokens(TOKENS)))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://test") as browser:
-        other = Shop(shop.runtime, browser)  # the dashboard of another process
+        other = Shop(shop.runtime, browser)  # This simulates another process.
         other.as_user("cat")
-        await other.text(place, 404)  # she sees what people of her tenant do
-        await other.post(f"{place}/stop", 404)
+        await other.text(path, 404)  # She only sees her tenant's operations.
+        await other.post(f"{path}/stop", 404)
         other.as_user("ann")
-        assert "queue:orders" in await other.text(place)
-        await other.post(f"{place}/stop")
-    assert re.search(r"stopped by ann after \d of \d runs", await done(shop, place))
+        assert "queue:orders" in await other.text(path)
+        await other.post(f"{path}/stop")
+    assert re.search(r"stopped by ann after \d of \d runs", await wait_for_operation(shop, path))
     assert (await shop.runtime.runs.count_by_state())[aj.RunState.SCHEDULED] > 0
 
 
-async def test_a_group_of_errors_is_replayed(shop: Shop) -> None:
+async def test_error_group_is_replayed(shop: Shop) -> None:
     for number in (-10, -11):
-        await shop.over(number)
+        await shop.finished_run(number)
     [group] = await shop.runtime.errors.list()
     assert (group.dead_lettered, group.job) == (2, "shop:order")
     assert (group.location or "").startswith("tests/web/conftest.py:")
@@ -418,48 +438,48 @@ async def test_a_group_of_errors_is_replayed(shop: Shop) -> None:
     page = await shop.text(f"/errors/{group.id}")
     assert "2 dead letters" in page
     form: dict[str, Any] = {
-        "verb": "replay",
+        "action": "replay",
         "scope": "all",
         "q": f"error:{group.id} state:dead_lettered",
         "rate": "100",
     }
-    assert "2 of 2 runs" in await done(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
+    assert "2 of 2 runs" in await wait_for_operation(shop, (await shop.post("/runs/bulk", **form)).headers["location"])
     while len(await shop.runtime.runs.list(state="dead_lettered", replayed=False)) < 2:
         await asyncio.sleep(0.02)
-    assert (await shop.runtime.errors.get(group.id)).dead_lettered == 2  # what was replayed counts no more
-    assert "no run fails" in await shop.text("/errors/0123456789abcdef", 404)
+    assert (await shop.runtime.errors.get(group.id)).dead_lettered == 2  # Replayed runs no longer count.
+    assert "has no failing runs" in await shop.text("/errors/0123456789abcdef", 404)
 
 
-async def test_limits_are_set_and_set_back(shop: Shop) -> None:
+async def test_limits_are_overridden_and_restored(shop: Shop) -> None:
     await shop.post("/limits/set", key="job=shop:order", concurrency="0", reason="the bank is closed")
     assert "the bank is closed" in await shop.text("/limits")
     await until(lambda: shop.runtime.store.limits.partitions.settings)
-    held = await order.dispatch(Order(id=1))
-    assert "job=shop:order is paused by an operator: the bank is closed" in await shop.text(f"/runs/{held.id}")
+    waiting = await order.dispatch(Order(id=1))
+    assert "job=shop:order was paused by an operator: the bank is closed" in await shop.text(f"/runs/{waiting.id}")
     await shop.post("/limits/set", 422, key="job=shop:order", concurrency="many")
     await shop.post("/limits/set", key="job=shop:order")
-    assert (await held.result(60)).total == 1
+    assert (await waiting.result(60)).total == 1
 
 
 async def test_queues_are_paused_resumed_and_scaled(shop: Shop) -> None:
     await shop.post("/queues/orders/pause", reason="the bank is closed")
     assert "the bank is closed" in await shop.text("/queues")
-    held = await order.dispatch(Order(id=1))
-    assert "paused" in await shop.text(f"/runs/{held.id}")
+    waiting = await order.dispatch(Order(id=1))
+    assert "paused" in await shop.text(f"/runs/{waiting.id}")
     await shop.post("/queues/orders/scale", concurrency="3")
     await shop.post("/queues/orders/scale", 422, concurrency="many")
     await shop.post("/queues/orders/resume")
-    [queue] = [one for one in await shop.runtime.queues.list() if one.name == "orders"]
+    [queue] = [item for item in await shop.runtime.queues.list() if item.name == "orders"]
     assert (queue.is_paused, queue.concurrency) == (False, 3)
-    assert (await held.result(60)).total == 1
-    assert "there is no queue" in (await shop.post("/queues/nowhere/pause", 404)).text
+    assert (await waiting.result(60)).total == 1
+    assert "Unknown queue" in (await shop.post("/queues/nowhere/pause", 404)).text
 
 
-async def test_a_run_is_dispatched_by_its_form(shop: Shop) -> None:
+async def test_run_is_dispatched_from_the_job_form(shop: Shop) -> None:
     fields: dict[str, Any] = {"field.json.id": "9", "field.text.email": "x"}
     assert "id" in (await shop.post("/jobs/shop:order", 422)).text
-    made = await shop.post("/jobs/shop:order", **fields)
-    run = await shop.runtime.runs.wait(made.headers["location"].rpartition("/")[2], 60)
+    response = await shop.post("/jobs/shop:order", **fields)
+    run = await shop.runtime.runs.wait(response.headers["location"].rpartition("/")[2], 60)
     assert run.result["total"] == 9
 
 
@@ -474,32 +494,78 @@ async def test_schedules_are_paused_and_run(shop: Shop) -> None:
     assert (await shop.runtime.runs.wait(run, 60)).result["total"] == 8
 
 
-async def test_workers_show_what_they_do(shop: Shop) -> None:
+async def test_workers_page_shows_running_runs_and_loop_lag(shop: Shop) -> None:
     run = await slow.dispatch()
     while (await run.run()).state is not aj.RunState.RUNNING:
         await asyncio.sleep(0.02)
     page = await shop.text("/workers")
     assert f"run {run.id}" in page
-    assert re.search(r"event loop late by \d+ ms at most", page)
+    assert re.search(r"max event loop lag \d+ ms", page)
 
 
-async def test_a_dead_worker_is_none_though_nobody_is_left_to_declare_it(tmp_path: Path) -> None:
+async def test_dead_worker_is_inactive_before_it_is_declared_dead(tmp_path: Path) -> None:
     runtime = aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[slow])
     site = httpx.ASGITransport(Dashboard(runtime, authorize=local_user))
     async with runtime.client(), httpx.AsyncClient(transport=site, base_url="http://localhost") as browser:
         lock = tmp_path / "killed.lock"
-        lock.touch()  # no process holds it
+        lock.touch()  # No process holds the lock.
         await runtime.store.workers.register(new_worker(lock))
         await runtime.store.workers.update_metadata("killed", WorkerMetadata(queues={"slow": 1}))
         await slow.dispatch()
-        assert "No worker is alive" in (await browser.get("/workers")).text
-        assert "No worker serves queue slow" in (await browser.get("/")).text
+        assert "No active workers" in (await browser.get("/workers")).text
+        assert "No worker is consuming queue slow" in (await browser.get("/")).text
 
 
-async def test_open_pages_are_told_of_changes(shop: Shop) -> None:
-    events = ChangeFeed(shop.runtime, list).stream()  # a test client would wait for the end of the response
+async def test_open_pages_are_notified_of_changes(shop: Shop) -> None:
+    events = ChangeFeed(shop.runtime, list).stream()  # A test client would buffer the response.
     assert b"connected" in await anext(events)
     assert b"changed" not in await anext(events)
     await order.dispatch(Order(id=1))
     assert b"event: changed" in await anext(events)
     await events.aclose()
+
+
+async def visible_text(shop: Shop, path: str) -> str:
+    """Return a page's text without its markup."""
+    return " ".join(unescape(re.sub(r"<[^>]+>", " ", await shop.text(path))).split())
+
+
+@aj.job("shop:review", queue="reviews")
+async def review(ctx: aj.JobContext) -> bool:
+    return await ctx.wait_for("decision", bool)
+
+
+@pytest.fixture
+async def suspended_run(shop: Shop) -> AsyncGenerator[aj.RunHandle[bool]]:
+    """Yield a run that is waiting for the message "decision"."""
+    async with aj.Runtime(store=shop.runtime.store.url, jobs=[review], grace=0):
+        run = await review.dispatch()
+        await becomes(lambda: is_suspended(run))
+        yield run
+
+
+async def test_suspended_run_is_shown_as_waiting_for_its_message(shop: Shop, suspended_run: aj.RunHandle[bool]) -> None:
+    page = await visible_text(shop, f"/runs/{suspended_run.id}")
+    assert f'{suspended_run.id} shop:review Waiting for "decision"' in page
+    assert "It has been waiting for the message 'decision'" in page
+    run_list = await visible_text(shop, "/runs")
+    assert "Waiting for a message" in run_list
+    explanation = await shop.text(f"/api/v1/runs/{suspended_run.id}/explain")
+    assert json.loads(explanation)["status"] == "awaiting message"
+    for text in (page, run_list, explanation):
+        assert "not due" not in text.lower()
+        assert "snoozed" not in text.lower()
+
+
+async def test_resumption_is_not_shown_as_a_second_attempt(shop: Shop, suspended_run: aj.RunHandle[bool]) -> None:
+    await shop.post(f"/runs/{suspended_run.id}/messages", name="decision", value="true")
+    assert await suspended_run.result(timeout=60) is True
+    page = await visible_text(shop, f"/runs/{suspended_run.id}")
+    assert f"{suspended_run.id} shop:review Succeeded (resumed once)" in page
+    assert 'Waited for "decision"' in page
+    explanation = await shop.text(f"/api/v1/runs/{suspended_run.id}/explain")
+    assert "Succeeded (resumed once)" in explanation
+    for text in (page, explanation):
+        assert "2 attempts" not in text
+        assert "attempt 2" not in text.lower()
+        assert "snoozed" not in text.lower()

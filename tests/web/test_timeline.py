@@ -1,4 +1,4 @@
-"""The life of a run, drawn on its page."""
+"""Tests for the timeline on a run's page."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ def charge() -> None: ...
 
 
 def book_parcel() -> None:
-    raise TimeoutError("the carrier did not answer")
+    raise TimeoutError("the carrier timed out")
 
 
-@aj.job("orders:fulfil", retry=aj.Retry(attempts=1))
-async def fulfil(part: Part, ctx: aj.JobContext) -> None:
+@aj.job("orders:fulfill", retry=aj.Retry(attempts=1))
+async def fulfill(part: Part, ctx: aj.JobContext) -> None:
     await ctx.step("charge", charge)
     await ctx.step("parcel", book_parcel)
 
 
-async def test_a_step_that_fails_the_attempt_is_drawn(tmp_path: Path) -> None:
-    runtime = aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[fulfil], grace=0)
+async def test_timeline_shows_the_step_that_failed(tmp_path: Path) -> None:
+    runtime = aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[fulfill], grace=0)
     site = httpx.ASGITransport(Dashboard(runtime, authorize=local_user))
     async with runtime, httpx.AsyncClient(transport=site, base_url="http://localhost") as browser:
-        run = await fulfil.dispatch(Part(part=39, of=240))
+        run = await fulfill.dispatch(Part(part=39, of=240))
         await runtime.runs.wait(run.id, 60)
         text = (await browser.get(f"/runs/{run.id}")).text
     lines = re.findall(r'<li class="(\w+) deep-1">.*?<span>(\w+)</span>(?: <span class="hint">(\w+)<)?', text)

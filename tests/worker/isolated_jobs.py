@@ -1,4 +1,4 @@
-"""Handlers for child processes, which import this module."""
+"""Job handlers that child processes import."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ TWICE = aj.Retry(attempts=2, backoff=aj.Fixed(0.01))
 
 
 class Work(BaseModel):
-    what: str = ""
-    where: str = ""
+    action: str = ""
+    argument: str = ""
 
 
-def mark(path: Path, text: str | None = None) -> None:
+def write_marker(path: Path, text: str | None = None) -> None:
     path.write_text(text or str(os.getpid()))
 
 
@@ -52,11 +52,11 @@ class Services:
 
 @asynccontextmanager
 async def services() -> AsyncGenerator[Services]:
-    made = Services()
-    made.entered += 1
-    yield made
-    if left := os.environ.get("TEST_LEFT"):
-        mark(Path(left, str(os.getpid())))
+    instance = Services()
+    instance.entered += 1
+    yield instance
+    if exit_directory := os.environ.get("TEST_EXIT_DIRECTORY"):
+        write_marker(Path(exit_directory, str(os.getpid())))
 
 
 @asynccontextmanager
@@ -67,13 +67,13 @@ async def slow_services() -> AsyncGenerator[None]:
 
 
 @asynccontextmanager
-async def spacious() -> AsyncGenerator[mmap.mmap]:
-    """Takes address space, hardly any memory."""
+async def large_mapping() -> AsyncGenerator[mmap.mmap]:
+    """Reserve address space without using much memory."""
     with mmap.mmap(-1, 512 * 1024 * 1024) as space:
         yield space
 
 
-def facts(ctx: aj.JobContext[Any]) -> dict[str, Any]:
+def describe_context(ctx: aj.JobContext[Any]) -> dict[str, Any]:
     return {
         "pid": os.getpid(),
         "run": ctx.run_id,
@@ -88,14 +88,16 @@ def facts(ctx: aj.JobContext[Any]) -> dict[str, Any]:
     }
 
 
-@aj.job("iso:facts", isolation="process", retry=ONCE)
-async def tell(payload: Work, ctx: aj.JobContext[Any]) -> dict[str, Any]:
-    return await asyncio.to_thread(facts, ctx) | {"is_main": threading.current_thread() is threading.main_thread()}
+@aj.job("iso:context", isolation="process", retry=ONCE)
+async def report_context(payload: Work, ctx: aj.JobContext[Any]) -> dict[str, Any]:
+    return await asyncio.to_thread(describe_context, ctx) | {
+        "is_main": threading.current_thread() is threading.main_thread()
+    }
 
 
-@aj.job("iso:facts-sync", isolation="process", retry=ONCE)
-def tell_sync(payload: Work, ctx: aj.JobContext[Any]) -> dict[str, Any]:
-    return facts(ctx) | {"is_main": threading.current_thread() is threading.main_thread()}
+@aj.job("iso:context-sync", isolation="process", retry=ONCE)
+def report_context_sync(payload: Work, ctx: aj.JobContext[Any]) -> dict[str, Any]:
+    return describe_context(ctx) | {"is_main": threading.current_thread() is threading.main_thread()}
 
 
 @aj.job("iso:echo", isolation="process", retry=ONCE)
@@ -131,12 +133,12 @@ async def deadline(ctx: aj.JobContext) -> datetime | None:
 
 
 @aj.job("iso:here", retry=ONCE)
-async def here() -> int:
+async def in_worker() -> int:
     await asyncio.sleep(0.2)
     return os.getpid()
 
 
-class Odd(Exception):
+class CustomError(Exception):
     retry_after = 0.02
 
 
@@ -148,76 +150,76 @@ class Report(aj.Job[Work, str]):
 
     async def perform(self, payload: Work, ctx: aj.JobContext[Any]) -> str:
         if ctx.attempt < 3:
-            raise Odd(payload.what)
-        return f"{payload.what} in {self.language}, by {os.getpid()}"
+            raise CustomError(payload.action)
+        return f"{payload.action} in {self.language}, by {os.getpid()}"
 
     def backoff(self, failures: int, error: BaseException) -> float | None:
-        return 0.01 if isinstance(error, Odd) else None
+        return 0.01 if isinstance(error, CustomError) else None
 
 
-@aj.job("iso:never", isolation="process", retry=aj.Retry(attempts=9, never=(Odd,), backoff=aj.Fixed(0.01)))
+@aj.job("iso:never", isolation="process", retry=aj.Retry(attempts=9, never=(CustomError,), backoff=aj.Fixed(0.01)))
 def never(payload: Work) -> None:
-    raise Odd("never again")
+    raise CustomError("never again")
 
 
-@aj.job("iso:on", isolation="process", retry=aj.Retry(attempts=2, on=(Odd,), backoff=aj.Fixed(0.0)))
+@aj.job("iso:on", isolation="process", retry=aj.Retry(attempts=2, on=(CustomError,), backoff=aj.Fixed(0.0)))
 async def only_on(payload: Work) -> None:
-    raise Odd("again")
+    raise CustomError("again")
 
 
 @aj.job("iso:undeclared", isolation="process")
 async def undeclared(payload: Work) -> None:
-    raise Odd("by the runtime's defaults")
+    raise CustomError("by the runtime's defaults")
 
 
-def signal_of(what: str) -> Exception:
+def make_signal(action: str) -> Exception:
     return {
         "snooze": aj.Snooze(0.01),
         "later": aj.RetryLater(0.01),
         "fail": aj.Fail("bad account"),
         "cancel": aj.Cancel("user left"),
-    }[what]
+    }[action]
 
 
-@aj.job("iso:steer", isolation="process", retry=aj.Retry(attempts=3, backoff=aj.Fixed(600)))
-async def steer(payload: Work, ctx: aj.JobContext[Any]) -> int:
-    def below() -> None:
-        raise signal_of(payload.what)
+@aj.job("iso:signal", isolation="process", retry=aj.Retry(attempts=3, backoff=aj.Fixed(600)))
+async def send_signal(payload: Work, ctx: aj.JobContext[Any]) -> int:
+    def raise_signal() -> None:
+        raise make_signal(payload.action)
 
     if ctx.attempt > 1:
         return ctx.attempt
-    if payload.where == "thread":
-        await asyncio.to_thread(below)
+    if payload.argument == "thread":
+        await asyncio.to_thread(raise_signal)
     async with asyncio.TaskGroup() as group:
-        group.create_task(asyncio.to_thread(below))
+        group.create_task(asyncio.to_thread(raise_signal))
     return 0
 
 
-@aj.job("iso:steer-sync", isolation="process", retry=aj.Retry(attempts=3, backoff=aj.Fixed(600)))
-def steer_sync(payload: Work, ctx: aj.JobContext[Any]) -> int:
+@aj.job("iso:signal-sync", isolation="process", retry=aj.Retry(attempts=3, backoff=aj.Fixed(600)))
+def send_signal_sync(payload: Work, ctx: aj.JobContext[Any]) -> int:
     if ctx.attempt == 1:
-        raise signal_of(payload.what)
+        raise make_signal(payload.action)
     return ctx.attempt
 
 
 @aj.job("iso:spin", isolation="process", retry=ONCE)
 async def spin(payload: Work) -> int:
-    """Busy in C without a pause: neither a task nor a thread of this process gets a turn."""
-    mark(Path(payload.where))
+    """Hold the GIL in C code, so that no other task or thread can run."""
+    write_marker(Path(payload.argument))
     return sum(10 ** (10**8) % 7 for _ in range(10**6))
 
 
 @aj.job("iso:sleep", isolation="process", retry=ONCE)
 def sleep(payload: Work) -> None:
-    mark(Path(payload.where))
+    write_marker(Path(payload.argument))
     with contextlib.suppress(BaseException):
         time.sleep(600)
 
 
-@aj.job("iso:family", isolation="process", retry=ONCE)
-def family(payload: Work) -> None:
+@aj.job("iso:spawn-child", isolation="process", retry=ONCE)
+def spawn_child(payload: Work) -> None:
     child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])
-    Path(payload.where).write_text(f"{os.getpid()} {child.pid}")
+    Path(payload.argument).write_text(f"{os.getpid()} {child.pid}")
     time.sleep(600)
 
 
@@ -239,11 +241,11 @@ def die_twice(payload: Work, ctx: aj.JobContext[Any]) -> int:
 
 
 def kill(payload: Work) -> None:
-    match payload.what:
+    match payload.action:
         case "exit":
             sys.exit(4)
         case "_exit":
-            os._exit(int(payload.where))
+            os._exit(int(payload.argument))
         case "segfault":
             faulthandler.disable()
             ctypes.string_at(0)
@@ -260,10 +262,10 @@ def kill(payload: Work) -> None:
                         socket.fromfd(int(fd), socket.AF_UNIX, socket.SOCK_STREAM).shutdown(socket.SHUT_WR)
             time.sleep(600)
         case "close":
-            os.closerange(3, int(payload.where))
-            if payload.where == "90":
+            os.closerange(3, int(payload.argument))
+            if payload.argument == "90":
                 time.sleep(600)
-        case "put another in its place":
+        case "replace socket":
             for fd in os.listdir("/proc/self/fd"):
                 with contextlib.suppress(OSError):
                     if os.readlink(f"/proc/self/fd/{fd}").startswith("socket:"):
@@ -272,26 +274,28 @@ def kill(payload: Work) -> None:
             os.kill(os.getpid(), getattr(signal, name))
 
 
-@aj.job("iso:eat", isolation=aj.Process(memory=512 * 1024 * 1024), retry=ONCE)
-def eat(payload: Work) -> int:
-    if payload.what == "little":
+@aj.job("iso:allocate", isolation=aj.Process(memory=512 * 1024 * 1024), retry=ONCE)
+def allocate(payload: Work) -> int:
+    if payload.action == "little":
         return os.getpid()
     return len(bytearray(2 * 1024 * 1024 * 1024))
 
 
-kept: list[Any] = []
+_leaked: list[Any] = []
 
 
 @aj.job("iso:leak", isolation=aj.Process(memory=512 * 1024 * 1024, files=64), retry=ONCE)
 def leak(payload: Work) -> int:
-    kept.append(
-        [os.open(os.devnull, os.O_RDONLY) for _ in range(8)] if payload.what == "files" else bytearray(50 * 1024 * 1024)
+    _leaked.append(
+        [os.open(os.devnull, os.O_RDONLY) for _ in range(8)]
+        if payload.action == "files"
+        else bytearray(50 * 1024 * 1024)
     )
     return os.getpid()
 
 
-@aj.job("iso:renewed", isolation=aj.Process(recycle_after=2))
-def renewed() -> int:
+@aj.job("iso:recycled", isolation=aj.Process(recycle_after=2))
+def recycled() -> int:
     return os.getpid()
 
 
@@ -300,10 +304,10 @@ async def tight(payload: Work) -> None: ...
 
 
 @aj.job("iso:burn", isolation=aj.Process(cpu=1, files=64), retry=ONCE)
-def burn(payload: Work) -> list[int]:
+def burn_cpu(payload: Work) -> list[int]:
     import resource
 
-    if payload.what == "tell":
+    if payload.action == "report":
         return [resource.getrlimit(resource.RLIMIT_NOFILE)[0]]
     while True:
         pass
@@ -331,11 +335,11 @@ def resume_sync(payload: Work, ctx: aj.JobContext[Any]) -> dict[str, Any]:
 @aj.job("iso:dispatch", isolation="process", retry=ONCE)
 async def dispatch(payload: Work, ctx: aj.JobContext[Any]) -> dict[str, Any]:
     linked = await ctx.dispatch(echo, "linked")
-    loose = await echo.options(idempotency_key="k1", delay=0.001).dispatch("loose")
-    again = await echo.options(idempotency_key="k1").dispatch("loose")
+    unlinked = await echo.options(idempotency_key="k1", delay=0.001).dispatch("loose")
+    duplicate = await echo.options(idempotency_key="k1").dispatch("loose")
     distant = await echo.options(delay=3600).dispatch("x")
     errors: list[str] = []
-    for wrong in (
+    for invalid_call in (
         echo.options(idempotency_key="k1").dispatch("other"),
         echo.options(queue="nowhere").dispatch("x"),
         ctx.progress(7),
@@ -343,15 +347,15 @@ async def dispatch(payload: Work, ctx: aj.JobContext[Any]) -> dict[str, Any]:
         distant.result(timeout=0.001),
     ):
         try:
-            await wrong
+            await invalid_call
         except aj.ActorJobsError as error:
             errors.append(f"{type(error).__name__}: {error} {getattr(error, 'run_id', '')}")
     with contextlib.suppress(aj.InvalidOption):
         linked.events()
     return {
         "linked": linked.id,
-        "loose": loose.id,
-        "again": [again.id, again.existing],
+        "unlinked": unlinked.id,
+        "duplicate": [duplicate.id, duplicate.existing],
         "result": await linked.result(timeout=60),
         "run": (await linked.run()).parent,
         "canceled": str((await distant.cancel()).state),
@@ -367,11 +371,11 @@ def dispatch_sync(payload: Work, ctx: aj.JobContext[Any]) -> list[str]:
 
 @aj.job("iso:log", isolation="process", retry=ONCE)
 def log(payload: Work, ctx: aj.JobContext[Any]) -> None:
-    ctx.log.info("told by %s \ud800", "the child", extra={"shade": {"of": "blue"}, "odd": object()})
+    ctx.log.info("logged by %s \ud800", "the child", extra={"shade": {"of": "blue"}, "odd": object()})
     logging.getLogger("elsewhere").debug("not wanted")
     try:
-        raise Odd("broken")
-    except Odd:
+        raise CustomError("broken")
+    except CustomError:
         logging.getLogger("elsewhere").exception("went wrong")
     print("printed by the child")
 
@@ -381,7 +385,7 @@ def fork(payload: Work, ctx: aj.JobContext[Any]) -> str:
     child = os.fork()
     if child == 0:
         try:
-            ctx.log.warning("said by a forked process")
+            ctx.log.warning("logged by a forked process")
             ctx.progress_sync(0.5)
         except aj.ContextMissing:
             os._exit(7)
@@ -407,57 +411,58 @@ async def nested(store: str) -> list[str]:
         handle = await runtime.dispatch(echo, "from below")
     try:
         await runtime.open()
-    except aj.InvalidOption as refusal:
-        return [handle.id, str(refusal)]
+    except aj.InvalidOption as error:
+        return [handle.id, str(error)]
     return []
 
 
-_left: set[asyncio.Task[None]] = set()
+_leftover_tasks: set[asyncio.Task[None]] = set()
 
 
 @aj.job("iso:leave", isolation="process", retry=ONCE)
-async def leave(ctx: aj.JobContext[Any], where: str) -> None:
+async def leave_task(ctx: aj.JobContext[Any], argument: str) -> None:
     waiting = asyncio.create_task(echo.handle(ctx.run_id).result())
 
     async def later() -> None:
-        said: list[str] = []
+        error_names: list[str] = []
         for late in (waiting, ctx.progress(0.9), ctx.dispatch(echo, "late")):
             try:
                 await late
             except aj.ActorJobsError as error:
-                said.append(type(error).__name__)
+                error_names.append(type(error).__name__)
             while not os.environ.get("TEST_NEXT"):
                 await asyncio.sleep(0.01)
-        mark(Path(where), " ".join(said))
+        write_marker(Path(argument), " ".join(error_names))
 
-    _left.add(asyncio.create_task(later()))
+    _leftover_tasks.add(asyncio.create_task(later()))
     await asyncio.sleep(0.05)
 
 
 @aj.job("iso:next", isolation="process", retry=ONCE)
-async def following(where: str) -> str:
+async def collect_task(argument: str) -> str:
     os.environ["TEST_NEXT"] = "yes"
-    await asyncio.gather(*_left)
-    return read(Path(where))
+    await asyncio.gather(*_leftover_tasks)
+    return read(Path(argument))
 
 
-class Held:
-    """What a handler has in a variable."""
+class Tracked:
+    """An object that a handler keeps in a local variable."""
 
 
-_held: list[weakref.ref[Held]] = []
+_references: list[weakref.ref[Tracked]] = []
 
 
-@aj.job("iso:held", isolation="process", retry=aj.Retry(attempts=3, backoff=aj.Fixed(0.01)))
+@aj.job("iso:tracked", isolation="process", retry=aj.Retry(attempts=3, backoff=aj.Fixed(0.01)))
 def hold_and_fail(ctx: aj.JobContext) -> list[bool]:
-    """Whether what the attempts before have held is gone, with the collector off."""
+    """Return whether each earlier attempt's object was freed with the GC disabled."""
     gc.disable()
     if ctx.attempt == 3:
-        return [one() is None for one in _held]
-    mine, last = Held(), None
-    _held.append(weakref.ref(mine))
+        return [reference() is None for reference in _references]
+    tracked = Tracked()
+    last = None
+    _references.append(weakref.ref(tracked))
     try:
-        raise Odd
-    except Odd as error:
+        raise CustomError
+    except CustomError as error:
         last = error
     raise last

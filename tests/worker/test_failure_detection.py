@@ -1,4 +1,4 @@
-"""Who is declared dead, and who is not: whatever the clocks do, and whoever sleeps."""
+"""Failure detection under clock jumps, suspended hosts, and locked databases."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ TICK_SECONDS = 0.25
 
 
 class WallClock(VirtualClock):
-    """The clock that the database writes by. Somebody sets it."""
+    """The database's wall clock, which tests can shift."""
 
-    ahead = 0.0
+    offset = 0.0
 
     def now(self) -> datetime:
-        return datetime(2030, 1, 1, tzinfo=UTC) + timedelta(seconds=self.monotonic() + self.ahead)
+        return datetime(2030, 1, 1, tzinfo=UTC) + timedelta(seconds=self.monotonic() + self.offset)
 
 
-class OwnClock(aj.SystemClock):
-    """The monotonic clock of one computer, which stands still while the computer sleeps."""
+class HostClock(aj.SystemClock):
+    """A host's monotonic clock, which stops while the host is suspended."""
 
     at = 1000.0
 
@@ -46,102 +46,103 @@ class OwnClock(aj.SystemClock):
         return self.at
 
 
-class Member:
-    """A worker's lease, beaten and judging others by the functions that a worker has for it."""
+class SimulatedWorker:
+    """A lease that is driven by the real heartbeat and rescue functions."""
 
     def __init__(self, store: Store) -> None:
-        self.clock = OwnClock()
+        self.clock = HostClock()
         self.lease = Lease(clock=self.clock)
         self.lost: list[str] = []
-        self.resumed = True
+        self.is_awake = True
         self._store = store
-        self._beat_at = self._look_at = self.clock.at
+        self._next_heartbeat = self._next_rescue = self.clock.at
 
-    async def live(self) -> None:
-        """Do what is due."""
+    async def tick(self) -> None:
+        """Advance the clock by one tick and run the tasks that are due."""
         self.clock.at += TICK_SECONDS
-        if self.clock.at >= self._beat_at:
+        if self.clock.at >= self._next_heartbeat:
             await send_heartbeat(self._store, self.lease, self.lost.append)
-            self._beat_at = self.clock.at + HEARTBEAT_INTERVAL
-        if self.clock.at >= self._look_at:
-            await self.look()
+            self._next_heartbeat = self.clock.at + HEARTBEAT_INTERVAL
+        if self.clock.at >= self._next_rescue:
+            await self.run_rescue()
 
-    async def look(self) -> None:
+    async def run_rescue(self) -> None:
         await rescue(core_on(self._store, self.clock), self.lease)
-        self._look_at = self.clock.at + RESCUE_INTERVAL
+        self._next_rescue = self.clock.at + RESCUE_INTERVAL
 
 
 class Fleet:
-    """Three workers on one store, each with a run that takes long."""
+    """Three workers on one store, each with a long run in flight."""
 
     def __init__(self, store: Store, clock: WallClock) -> None:
         self.store = store
         self.clock = clock
-        self.members = [Member(store) for _ in range(3)]
+        self.workers = [SimulatedWorker(store) for _ in range(3)]
         self.runs: list[str] = []
 
     async def start(self) -> None:
-        for member in self.members:
-            await begin_lease(self.store, member.lease)
-            self.runs.append((await taken(self.store, str(member.lease.owner))).run_id)
-            await self.pass_time(1.5)  # they do not beat in step
+        for worker in self.workers:
+            await begin_lease(self.store, worker.lease)
+            self.runs.append((await taken(self.store, str(worker.lease.owner))).run_id)
+            await self.pass_time(1.5)  # Stagger the heartbeats.
 
     async def pass_time(self, seconds: float) -> None:
         for _ in range(round(seconds / TICK_SECONDS)):
             await self.clock.advance(TICK_SECONDS)
-            for member in self.members:
-                if member.resumed and member.lease.owner is not None:
-                    await member.live()
+            for worker in self.workers:
+                if worker.is_awake and worker.lease.owner is not None:
+                    await worker.tick()
 
     async def states(self) -> list[aj.RunState]:
         return [(await self.store.runs.get(run_id)).state for run_id in self.runs]
 
 
-RUNNING, LOST = aj.RunState.RUNNING, aj.RunState.RETRYING
+RUNNING = aj.RunState.RUNNING
+LOST = aj.RunState.RETRYING
 
 
 @pytest.fixture
 async def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
-    monkeypatch.setattr(lease, "boot_id", lambda: os.urandom(18).hex())  # as if each were on a host of its own
+    monkeypatch.setattr(lease, "boot_id", lambda: os.urandom(18).hex())  # Put each worker on a separate host.
     clock = WallClock()
     store = await open_store(f"sqlite:///{tmp_path}/runs.db", namespace="default", clock=clock)
     await store.open()
     fleet = Fleet(store, clock)
     await fleet.start()
     yield fleet
-    for member in fleet.members:
-        member.lease.end()
+    for worker in fleet.workers:
+        worker.lease.end()
     await store.close()
 
 
-async def test_a_clock_that_is_set_costs_nobody_a_run(fleet: Fleet) -> None:
+async def test_wall_clock_jumps_do_not_lose_runs(fleet: Fleet) -> None:
     await fleet.pass_time(20)
     for step in (20, 600, -600, 20, -3600, 86400 * 2):
-        fleet.clock.ahead += step
+        fleet.clock.offset += step
         await fleet.pass_time(16.25)
     assert await fleet.states() == [RUNNING] * 3
-    assert [member.lost for member in fleet.members] == [[]] * 3
+    assert [worker.lost for worker in fleet.workers] == [[]] * 3
 
 
 @pytest.mark.parametrize("step", [0, 20, 600, -600])
-async def test_who_is_really_dead_is_found_within_twenty_seconds_also_after_a_step(fleet: Fleet, step: float) -> None:
+async def test_dead_worker_is_detected_within_twenty_seconds_despite_clock_jumps(fleet: Fleet, step: float) -> None:
     await fleet.pass_time(20)
-    fleet.clock.ahead += step
-    fleet.members[1].resumed = False
+    fleet.clock.offset += step
+    fleet.workers[1].is_awake = False
     await fleet.pass_time(9)
     assert await fleet.states() == [RUNNING] * 3
     await fleet.pass_time(11)
     assert await fleet.states() == [RUNNING, LOST, RUNNING]
 
 
-async def test_who_slept_while_others_were_awake_learns_it_at_once_and_goes_on_under_a_new_id(fleet: Fleet) -> None:
+async def test_suspended_worker_detects_its_lost_lease_and_takes_a_new_id(fleet: Fleet) -> None:
     await fleet.pass_time(20)
-    sleeper = fleet.members[1]
+    sleeper = fleet.workers[1]
     before = sleeper.lease.owner
-    sleeper.resumed = False
+    sleeper.is_awake = False
     await fleet.pass_time(60)
-    sleeper.resumed = True
-    assert sleeper.lease.claiming_owner == before  # its own clock stood still
+    sleeper.is_awake = True
+    assert sleeper.lease.claiming_owner == before  # Its monotonic clock was stopped.
     await fleet.pass_time(HEARTBEAT_INTERVAL)
     assert sleeper.lost == [before]
     assert sleeper.lease.claiming_owner not in (None, before)
@@ -149,83 +150,84 @@ async def test_who_slept_while_others_were_awake_learns_it_at_once_and_goes_on_u
     assert await fleet.states() == [RUNNING, LOST, RUNNING]
 
 
-async def test_after_a_pause_of_all_everyone_has_time_to_beat(fleet: Fleet) -> None:
-    """As when the database was away, or all processes were stopped: time has passed, and nobody has beaten."""
+async def test_workers_get_time_to_heartbeat_after_a_global_pause(fleet: Fleet) -> None:
+    """Simulate a database outage, during which time passes without heartbeats."""
     await fleet.pass_time(20)
-    for member in fleet.members:
-        member.clock.at += 60
-    for member in fleet.members:
-        await member.look()
-    assert await send_heartbeat(fleet.store, fleet.members[0].lease, fleet.members[0].lost.append)
-    await fleet.members[0].look()
+    for worker in fleet.workers:
+        worker.clock.at += 60
+    for worker in fleet.workers:
+        await worker.run_rescue()
+    assert await send_heartbeat(fleet.store, fleet.workers[0].lease, fleet.workers[0].lost.append)
+    await fleet.workers[0].run_rescue()
     assert await fleet.states() == [RUNNING] * 3
     await fleet.pass_time(30)
     assert await fleet.states() == [RUNNING] * 3
 
 
-async def test_who_cannot_beat_declares_nobody_dead(fleet: Fleet) -> None:
+async def test_worker_without_heartbeats_declares_no_other_worker_dead(fleet: Fleet) -> None:
     await fleet.pass_time(20)
-    judge, *others = fleet.members
+    observer, *others = fleet.workers
     for other in others:
-        other.resumed = False
+        other.is_awake = False
     for _ in range(30):
-        judge.clock.at += 1
-        await judge.look()
+        observer.clock.at += 1
+        await observer.run_rescue()
     assert await fleet.states() == [RUNNING] * 3
 
 
-async def test_a_silent_process_of_this_host_lives_until_it_has_given_up_its_runs(
+async def test_silent_local_worker_stays_alive_until_it_surrenders_its_runs(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lease, "boot_id", lambda: "this boot")
-    here = [Member(fleet.store), Member(fleet.store)]
-    for member in here:
-        await begin_lease(fleet.store, member.lease)
-    fleet.members += here
-    here[0].resumed = False
+    local = [SimulatedWorker(fleet.store), SimulatedWorker(fleet.store)]
+    for worker in local:
+        await begin_lease(fleet.store, worker.lease)
+    fleet.workers += local
+    local[0].is_awake = False
     await fleet.pass_time(100)
-    assert await fleet.store.workers.heartbeat(str(here[0].lease.owner)) is not None
-    here[0].lease.surrender()
+    assert await fleet.store.workers.heartbeat(str(local[0].lease.owner)) is not None
+    local[0].lease.surrender()
     await fleet.pass_time(20)
-    assert await fleet.store.workers.heartbeat(str(here[0].lease.owner)) is None
+    assert await fleet.store.workers.heartbeat(str(local[0].lease.owner)) is None
 
 
-def test_a_process_that_stood_still_first_tries_another_heartbeat() -> None:
-    clock = OwnClock()
-    its = Lease(clock=clock)
+def test_stalled_process_retries_the_heartbeat_before_it_is_overdue() -> None:
+    clock = HostClock()
+    stalled = Lease(clock=clock)
     clock.at += 40
-    assert its.age == 40
+    assert stalled.age == 40
     for _ in range(5):
-        assert its.overdue() == 0
+        assert stalled.overdue() == 0
         clock.at += 1
-    assert its.overdue() == 45 > ABANDON_AFTER_SECONDS
+    assert stalled.overdue() == 45 > ABANDON_AFTER_SECONDS
 
 
-async def test_a_file_that_is_locked_for_all_costs_no_lease_of_who_is_alone(tmp_path: Path) -> None:
+async def test_locked_database_does_not_age_the_only_workers_lease(tmp_path: Path) -> None:
     database = SqliteDatabase(parse_url(f"sqlite:///{tmp_path}/runs.db"), lock_timeout=0.1)
     store = Store(database=database, namespace="default", clock=aj.SystemClock())
     await store.open()
-    member, second = Member(store), Member(store)
-    await begin_lease(store, member.lease)
+    worker = SimulatedWorker(store)
+    second = SimulatedWorker(store)
+    await begin_lease(store, worker.lease)
     age = CANCEL_AFTER_SECONDS - 1
     with closing(sqlite3.connect(tmp_path / "runs.db", isolation_level=None)) as writer:
         writer.execute("BEGIN IMMEDIATE")
-        member.clock.at += age
-        assert not await send_heartbeat(store, member.lease, member.lost.append)
-        assert member.lease.age == 0
+        worker.clock.at += age
+        assert not await send_heartbeat(store, worker.lease, worker.lost.append)
+        assert worker.lease.age == 0
         writer.execute("ROLLBACK")
         await begin_lease(store, second.lease)
         writer.execute("BEGIN IMMEDIATE")
-        member.clock.at += age
-        assert not await send_heartbeat(store, member.lease, member.lost.append)
-        assert member.lease.age == age  # the other one may be able to beat
-    for one in (member, second):
-        one.lease.end()
+        worker.clock.at += age
+        assert not await send_heartbeat(store, worker.lease, worker.lost.append)
+        assert worker.lease.age == age  # The second worker might still be sending heartbeats.
+    for participant in (worker, second):
+        participant.lease.end()
     await store.close()
 
 
 @pytest.mark.long
-async def test_a_file_that_is_locked_for_long_cancels_no_work_of_who_is_alone(
+async def test_long_database_lock_does_not_cancel_the_only_workers_runs(
     make_runtime: MakeRuntime, tmp_path: Path
 ) -> None:
     @aj.job("test:long")

@@ -1,4 +1,4 @@
-"""Many workers on one database: few of them ask, few are woken, each has few connections, and no run is missed."""
+"""Polling, notifications, and connection use of many workers on one database."""
 
 from __future__ import annotations
 
@@ -44,286 +44,302 @@ async def endless() -> None:
 async def limited() -> None: ...
 
 
-def one(url: str, queue: str = "far") -> aj.Runtime:
+def new_runtime(url: str, queue: str = "far") -> aj.Runtime:
     jobs = [echo, endless, limited] if queue == "limited" else [echo, endless] if queue == "far" else []
     return aj.Runtime(store=url, jobs=jobs, queues={"far" if jobs else queue: 1}, grace=0)
 
 
-def worker_of(runtime: aj.Runtime) -> Worker:
-    found = runtime._open_one.worker
-    assert found is not None
-    return found
+def get_worker(runtime: aj.Runtime) -> Worker:
+    worker = runtime._session.worker
+    assert worker is not None
+    return worker
 
 
-def is_resting(runtime: aj.Runtime) -> bool:
-    told = worker_of(runtime).core.notifier
-    return told._rested_at > told._looked_at
+def is_skipping_polls(runtime: aj.Runtime) -> bool:
+    worker_notifier = get_worker(runtime).services.notifier
+    return worker_notifier._skipped_poll_at > worker_notifier._polled_at
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All happens ten times as often, but a worker that rests never asks by itself."""
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the intervals tenfold, and disable the fallback poll of idle followers."""
     monkeypatch.setattr("actorjobs._worker.maintenance.poll.POLL_INTERVAL", 0.09)
     monkeypatch.setattr(notifier, "AWAKE_SECONDS", 0.3)
     monkeypatch.setattr(notifier, "REPEAT_SECONDS", 0.15)
     monkeypatch.setattr(queue_store, "RECENT_CLAIM_SECONDS", 0.2)
-    monkeypatch.setattr(notifier, "REST_SECONDS", math.inf)
-    monkeypatch.setattr(notifier, "LOOKED_SECONDS", math.inf)
+    monkeypatch.setattr(notifier, "FOLLOWER_POLL_INTERVAL", math.inf)
+    monkeypatch.setattr(notifier, "RECENT_POLL_SECONDS", math.inf)
 
 
 @pytest.fixture
-def quiet(monkeypatch: pytest.MonkeyPatch) -> Callable[[aj.Runtime], bool]:
-    """Whether the pool of "far" waits, and will not poll by itself."""
-    waiting, wait = set[notifier.Notifier](), notifier.Notifier.wait
+def is_waiting(monkeypatch: pytest.MonkeyPatch) -> Callable[[aj.Runtime], bool]:
+    """A check that the pool of the "far" queue is waiting without a timeout."""
+    waiting: set[notifier.Notifier] = set()
+    wait = notifier.Notifier.wait
 
-    async def noted(told: notifier.Notifier, queue: str, slots: int, timeout: float | None) -> int:
-        if queue == "far" and timeout is None and told.has_recent_poll(queue):
-            waiting.add(told)
+    async def tracked_wait(worker_notifier: notifier.Notifier, queue: str, slots: int, timeout: float | None) -> int:
+        if queue == "far" and timeout is None and worker_notifier.has_recent_poll(queue):
+            waiting.add(worker_notifier)
         try:
-            return await wait(told, queue, slots, timeout)
+            return await wait(worker_notifier, queue, slots, timeout)
         finally:
-            waiting.discard(told)
+            waiting.discard(worker_notifier)
 
-    monkeypatch.setattr(notifier.Notifier, "wait", noted)
-    return lambda runtime: worker_of(runtime).core.notifier in waiting
+    monkeypatch.setattr(notifier.Notifier, "wait", tracked_wait)
+    return lambda runtime: get_worker(runtime).services.notifier in waiting
 
 
 @asynccontextmanager
 async def fleet(url: str, *queues: str) -> AsyncGenerator[Sequence[aj.Runtime]]:
-    """Three watchers that serve another queue, and younger workers that rest."""
+    """Start three leaders on another queue, then yield idle followers on `queues`."""
     async with AsyncExitStack() as stack:
-        workers = [await stack.enter_async_context(one(url, queue)) for queue in ("near", "near", "near", *queues)]
-        await until(lambda: all(map(is_resting, workers[3:])))
+        workers = [
+            await stack.enter_async_context(new_runtime(url, queue)) for queue in ("near", "near", "near", *queues)
+        ]
+        await until(lambda: all(map(is_skipping_polls, workers[3:])))
         yield workers[3:]
 
 
-async def test_watchers_tell_a_resting_worker_what_nobody_else_does(
-    postgres_url: str, quiet: Callable[[aj.Runtime], bool]
+async def test_leaders_wake_an_idle_follower_for_unannounced_changes(
+    postgres_url: str, is_waiting: Callable[[aj.Runtime], bool]
 ) -> None:
-    async with fleet(postgres_url, "far") as [far], one(postgres_url).client() as office:
-        await until(lambda: quiet(far))
-        async with office.store.engine.begin() as plain:
-            with office.override():
-                deferred = await echo.options(tx=plain).dispatch(1)
+    async with fleet(postgres_url, "far") as [far], new_runtime(postgres_url).client() as client:
+        await until(lambda: is_waiting(far))
+        async with client.store.engine.begin() as connection:
+            with client.override():
+                deferred = await echo.options(tx=connection).dispatch(1)
         assert await deferred.result(timeout=TIMEOUT_SECONDS) == 1
-        await until(lambda: is_resting(far))
-        assert await (await office.dispatch(echo.options(delay=0.5).envelope(2))).result(timeout=TIMEOUT_SECONDS) == 2
-        await until(lambda: is_resting(far))
-        await office.queues.scale("far", 3)
+        await until(lambda: is_skipping_polls(far))
+        assert await (await client.dispatch(echo.options(delay=0.5).envelope(2))).result(timeout=TIMEOUT_SECONDS) == 2
+        await until(lambda: is_skipping_polls(far))
+        await client.queues.scale("far", 3)
         await until(lambda: far.statistics()["far"].concurrency == 3)
-        await office.queues.pause("far")
-        held = await office.dispatch(echo.envelope(3))
-        await until(lambda: far.statistics()["far"].is_paused and is_resting(far))
-        await office.queues.resume("far")
-        assert await held.result(timeout=TIMEOUT_SECONDS) == 3
-        await until(lambda: is_resting(far))
-        running = await office.dispatch(endless)
+        await client.queues.pause("far")
+        blocked = await client.dispatch(echo.envelope(3))
+        await until(lambda: far.statistics()["far"].is_paused and is_skipping_polls(far))
+        await client.queues.resume("far")
+        assert await blocked.result(timeout=TIMEOUT_SECONDS) == 3
+        await until(lambda: is_skipping_polls(far))
+        running = await client.dispatch(endless)
         await until(lambda: far.statistics()["far"].busy)
-        await office.runs.cancel(running.id)
+        await client.runs.cancel(running.id)
         await until(lambda: not far.statistics()["far"].busy)
 
 
 async def test_a_run_with_limits_is_found_without_a_notification(
-    every_url: str, quiet: Callable[[aj.Runtime], bool]
+    every_url: str, is_waiting: Callable[[aj.Runtime], bool]
 ) -> None:
-    async with one(every_url, "limited") as runtime, one(every_url, "limited").client() as office:
-        await until(lambda: quiet(runtime))
-        async with office.store.engine.begin() as plain:
-            with office.override():
-                deferred = await limited.options(tx=plain).dispatch()
+    async with new_runtime(every_url, "limited") as runtime, new_runtime(every_url, "limited").client() as client:
+        await until(lambda: is_waiting(runtime))
+        async with client.store.engine.begin() as connection:
+            with client.override():
+                deferred = await limited.options(tx=connection).dispatch()
         await deferred.result(timeout=TIMEOUT_SECONDS)
 
 
-async def test_workers_rest_while_a_run_waits_for_a_paused_tenant(
-    postgres_url: str, quiet: Callable[[aj.Runtime], bool]
+async def test_followers_stay_idle_while_a_tenant_is_paused(
+    postgres_url: str, is_waiting: Callable[[aj.Runtime], bool]
 ) -> None:
-    async with fleet(postgres_url, "far") as [far], one(postgres_url).client() as office:
-        await office.limits.pause("tenant=acme")
+    async with fleet(postgres_url, "far") as [far], new_runtime(postgres_url).client() as client:
+        await client.limits.pause("tenant=acme")
         await until(lambda: far.store.limits.partitions.settings)
-        held = await office.dispatch(echo.options(tenant="acme").envelope(1))
+        blocked = await client.dispatch(echo.options(tenant="acme").envelope(1))
 
-        async def is_in_its_lane() -> bool:
-            return any(limit.waiting for limit in await office.store.limits.usage())
+        async def is_in_its_partition() -> bool:
+            return any(limit.waiting for limit in await client.store.limits.usage())
 
-        await becomes(is_in_its_lane)
-        await until(lambda: is_resting(far) and quiet(far))
-        await office.limits.resume("tenant=acme")
-        assert await held.result(timeout=TIMEOUT_SECONDS) == 1
+        await becomes(is_in_its_partition)
+        await until(lambda: is_skipping_polls(far) and is_waiting(far))
+        await client.limits.resume("tenant=acme")
+        assert await blocked.result(timeout=TIMEOUT_SECONDS) == 1
 
 
-async def test_a_slot_that_another_queue_frees_is_found(every_url: str, quiet: Callable[[aj.Runtime], bool]) -> None:
-    """Nobody notifies of that."""
-    may_end = asyncio.Event()
+async def test_slot_freed_by_another_queue_is_detected(
+    every_url: str, is_waiting: Callable[[aj.Runtime], bool]
+) -> None:
+    """No notification is sent when the slot is freed."""
+    may_finish = asyncio.Event()
 
     @aj.job("fleet:shared", queue="far", limits=[aj.Concurrency(1)])
     async def shared() -> None:
-        await may_end.wait()
+        await may_finish.wait()
 
     near, far = (aj.Runtime(store=every_url, jobs=[shared], queues={name: 1}, grace=0) for name in ("near", "far"))
     async with near:
         await near.dispatch(shared.options(queue="near").envelope())
         await until(lambda: near.statistics()["near"].busy)
-        held = await near.dispatch(shared.envelope())
+        blocked = await near.dispatch(shared.envelope())
         async with far:
-            await until(lambda: quiet(far))
-            may_end.set()
-            await held.result(timeout=TIMEOUT_SECONDS)
+            await until(lambda: is_waiting(far))
+            may_finish.set()
+            await blocked.result(timeout=TIMEOUT_SECONDS)
 
 
-async def test_a_watcher_names_few_workers_for_a_lone_delayed_run(
+async def test_leader_wakes_few_workers_for_a_single_delayed_run(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told, clock = list[tuple[object, ...]](), VirtualClock()
+    sent: list[tuple[object, ...]] = []
+    clock = VirtualClock()
     monkeypatch.setattr(notifier, "AWAKE_SECONDS", 3.0)
-    async with one(postgres_url).client() as office:
-        watcher = notifier.Notifier(store=office.store, clock=clock, random=Random())
-        watcher.listener = notifier.Listener(poll_now=lambda: told.append(("look",)))
-        monkeypatch.setattr(Store, "notify", lambda _store, *news: told.append(news))
-        await watcher.listen([])
+    async with new_runtime(postgres_url).client() as client:
+        leader = notifier.Notifier(store=client.store, clock=clock, random=Random())
+        leader.listener = notifier.Listener(poll_now=lambda: sent.append(("poll",)))
+        monkeypatch.setattr(Store, "notify", lambda _store, *arguments: sent.append(arguments))
+        await leader.listen([])
         for seconds in (1.9, 0.9):
-            watcher._tell_others("far", seconds, clock.monotonic())
-            assert told == []
+            leader._notify_followers("far", seconds, clock.monotonic())
+            assert sent == []
             await clock.advance(1.0 if seconds > 1 else 1.1)
-        assert told == [("far", 1), ("look",)]
-        watcher._tell_others("far", 0.5, clock.monotonic())  # another one follows
-        assert told[2:] == [("far",)]
+        assert sent == [("far", 1), ("poll",)]
+        leader._notify_followers("far", 0.5, clock.monotonic())  # A second run follows.
+        assert sent[2:] == [("far",)]
 
 
-async def test_a_young_worker_with_other_schedules_watches_too(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As the first worker of a release with a new schedule does. The old ones do not make its runs."""
+async def test_new_worker_with_different_schedules_becomes_a_leader(
+    every_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Older workers do not dispatch the runs of a newly deployed schedule."""
     monkeypatch.setattr(heartbeat, "HEARTBEAT_INTERVAL", 0.2)
     new = aj.Runtime(store=every_url, jobs=[echo], schedules=[aj.Schedule("new", job=echo.envelope(1), every=1)])
-    async with one(every_url, "near"), one(every_url, "near"), one(every_url, "near"), new:
+    async with new_runtime(every_url, "near"), new_runtime(every_url, "near"), new_runtime(every_url, "near"), new:
         await until(lambda: new.statistics()["far"].performed)
 
 
-async def test_only_watchers_look_while_nothing_happens(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    looks, look = Counter[bool](), QueueStore.poll
+async def test_only_leaders_poll_while_idle(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    polls = Counter[bool]()
+    poll = QueueStore.poll
 
-    async def counted(queues: QueueStore, owner: str, names: Sequence[str] | None) -> Any:
-        looks[names is None] += 1
-        return await look(queues, owner, names)
+    async def counted_poll(queues: QueueStore, owner: str, names: Sequence[str] | None) -> Any:
+        polls[names is None] += 1
+        return await poll(queues, owner, names)
 
     async def is_quiet() -> bool:
-        looks.clear()
-        await until(lambda: looks[True] >= 12)
-        return not looks[False]
+        polls.clear()
+        await until(lambda: polls[True] >= 12)
+        return not polls[False]
 
-    monkeypatch.setattr(QueueStore, "poll", counted)
+    monkeypatch.setattr(QueueStore, "poll", counted_poll)
     async with fleet(postgres_url, "far", "far"):
         await becomes(is_quiet)
 
 
-async def test_few_runs_name_few_workers_of_their_queue(postgres_url: str) -> None:
-    async with fleet(postgres_url, "far", "far", "far") as workers, one(postgres_url).client() as office:
-        heard, ids = asyncio.Queue[Notification](), {worker_of(runtime).lease.owner for runtime in workers}
+async def test_notification_for_few_runs_targets_few_workers(postgres_url: str) -> None:
+    async with fleet(postgres_url, "far", "far", "far") as workers, new_runtime(postgres_url).client() as client:
+        received = asyncio.Queue[Notification]()
+        ids = {get_worker(runtime).lease.owner for runtime in workers}
 
-        async def named(count: float) -> set[str]:
-            office.store.notify("far", count)
-            while (news := await heard.get()).queue != "far":
+        async def notified_workers(count: float) -> set[str]:
+            client.store.notify("far", count)
+            while (arguments := await received.get()).queue != "far":
                 pass
-            return set(news.workers)
+            return set(arguments.workers)
 
         async def are_all_chosen() -> bool:
-            chosen = [await named(1) for _ in range(10)]
-            assert all(few <= ids for few in chosen)
-            return {len(few) for few in chosen} == {2} and set[str]().union(*chosen) == ids
+            chosen = [await notified_workers(1) for _ in range(10)]
+            assert all(targets <= ids for targets in chosen)
+            return {len(targets) for targets in chosen} == {2} and set[str]().union(*chosen) == ids
 
-        async with office.store.listen(heard.put_nowait):
-            await heard.get()
+        async with client.store.listen(received.put_nowait):
+            await received.get()
             await becomes(are_all_chosen)
-            assert await named(2) == await named(math.inf) == set()
+            assert await notified_workers(2) == await notified_workers(math.inf) == set()
 
 
-async def test_a_named_worker_without_a_free_slot_tells_all(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    told = list[tuple[object, ...]]()
-    async with one(postgres_url) as runtime:
-        listening, owner = worker_of(runtime).core.notifier, str(worker_of(runtime).lease.owner)
-        monkeypatch.setattr(Store, "notify", lambda _store, *news: told.append(news))
-        listening._heard(Notification("far", [owner, "spare"]))
-        assert told == []
+async def test_targeted_worker_without_a_free_slot_notifies_all(
+    postgres_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent: list[tuple[object, ...]] = []
+    async with new_runtime(postgres_url) as runtime:
+        worker_notifier = get_worker(runtime).services.notifier
+        owner = str(get_worker(runtime).lease.owner)
+        monkeypatch.setattr(Store, "notify", lambda _store, *arguments: sent.append(arguments))
+        worker_notifier._on_notification(Notification("far", [owner, "spare"]))
+        assert sent == []
         await endless.dispatch()
-        await until(lambda: runtime.statistics()["far"].busy and not listening.is_overdue("far"))
-        told.clear()
-        for named in (["other", "spare"], ["other", owner], [owner, "spare"]):
-            listening._heard(Notification("far", named))
-        assert told == [("far",)]
+        await until(lambda: runtime.statistics()["far"].busy and not worker_notifier.is_overdue("far"))
+        sent.clear()
+        for targets in (["other", "spare"], ["other", owner], [owner, "spare"]):
+            worker_notifier._on_notification(Notification("far", targets))
+        assert sent == [("far",)]
 
 
-def connections_of(runtime: aj.Runtime) -> int:
+def count_connections(runtime: aj.Runtime) -> int:
     database: Any = runtime.store._database
-    return int(database._open)
+    return int(database._open_connections)
 
 
 async def test_an_idle_worker_has_one_connection(any_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(heartbeat, "HEARTBEAT_INTERVAL", 0.2)
-    monkeypatch.setattr(pooled, "SPARE_SECONDS", 0.1)
-    async with one(any_url) as runtime, one(any_url).client() as office:
+    monkeypatch.setattr(pooled, "IDLE_CONNECTION_SECONDS", 0.1)
+    async with new_runtime(any_url) as runtime, new_runtime(any_url).client() as client:
         await asyncio.gather(*(runtime.store.now() for _ in range(200)))
 
-        async def has_one() -> bool:
+        async def has_one_connection() -> bool:
             is_postgres = any_url.startswith("postgres")
             sessions = "pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend'"
             sessions = sessions if is_postgres else "information_schema.processlist WHERE db = DATABASE()"
-            async with office.store.engine.connect() as connection:
+            async with client.store.engine.connect() as connection:
                 count = await connection.scalar(text(f"SELECT count(*) FROM {sessions}"))
-            return bool(count == 1 + connections_of(office) + 1)
+            return bool(count == 1 + count_connections(client) + 1)
 
-        await becomes(has_one)
-        [alive] = await office.store.workers.list()
+        await becomes(has_one_connection)
+        [alive] = await client.store.workers.list()
 
-        async def shows_that_it_lives() -> bool:
-            return not await office.store.workers.without_connection([alive])
+        async def has_liveness_connection() -> bool:
+            return not await client.store.workers.without_connection([alive])
 
-        await becomes(shows_that_it_lives)
-        assert await (await office.dispatch(echo.envelope(1))).result(timeout=TIMEOUT_SECONDS) == 1
+        await becomes(has_liveness_connection)
+        assert await (await client.dispatch(echo.envelope(1))).result(timeout=TIMEOUT_SECONDS) == 1
 
 
-async def test_a_blocked_loop_keeps_its_lease_by_another_connection(
+async def test_blocked_loop_renews_its_lease_on_another_connection(
     any_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(heartbeat, "HEARTBEAT_INTERVAL", 0.1)
     monkeypatch.setattr(heartbeat, "MAIN_LOOP_SECONDS", 0.1)
-    async with one(any_url) as runtime:
-        lease, renewed = worker_of(runtime).lease, threading.Semaphore(0)
-        monkeypatch.setattr(lease, "renewed", lambda _sent_at: renewed.release())
+    async with new_runtime(any_url) as runtime:
+        lease = get_worker(runtime).lease
+        renewed = threading.Semaphore(0)
+        monkeypatch.setattr(lease, "record_renewal", lambda _sent_at: renewed.release())
         deadline = time.monotonic() + TIMEOUT_SECONDS
         assert all(renewed.acquire(timeout=deadline - time.monotonic()) for _ in range(3))
 
 
-async def test_transactions_take_turns_on_three_connections(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those that wait for a lock do not keep their turns."""
+async def test_transactions_share_three_connections(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A transaction that waits for a lock stops counting toward the limit."""
     monkeypatch.setattr(pooled, "SLOW_SECONDS", TIMEOUT_SECONDS)
-    async with one(postgres_url).client() as office:
-        await asyncio.gather(*(office.store.now() for _ in range(200)))
-        assert connections_of(office) == 3
+    async with new_runtime(postgres_url).client() as client:
+        await asyncio.gather(*(client.store.now() for _ in range(200)))
+        assert count_connections(client) == 3
         monkeypatch.setattr(pooled, "SLOW_SECONDS", 0.05)
-        async with office.store.engine.begin() as holder:
+        async with client.store.engine.begin() as holder:
             await holder.execute(text("LOCK actorjobs_workers"))
-            stuck = asyncio.gather(*(office.store.workers.list() for _ in range(3)))
-            await until(lambda: office.store._database.in_flight == 3)
-            await office.store.now()
+            stuck = asyncio.gather(*(client.store.workers.list() for _ in range(3)))
+            await until(lambda: client.store._database.in_flight == 3)
+            await client.store.now()
         await stuck
 
 
-async def test_the_server_ends_our_abandoned_transactions_but_not_those_of_the_application(any_url: str) -> None:
-    shown = "SHOW idle_in_transaction_session_timeout" if "postgres" in any_url else "SELECT @@idle_transaction_timeout"
-    async with one(any_url).client() as office, office.store.engine.connect() as application:
+async def test_idle_transaction_timeout_applies_only_to_library_connections(any_url: str) -> None:
+    query = "SHOW idle_in_transaction_session_timeout" if "postgres" in any_url else "SELECT @@idle_transaction_timeout"
+    async with new_runtime(any_url).client() as client, client.store.engine.connect() as application:
         if application.dialect.name == "mysql" and not getattr(application.dialect, "is_mariadb", False):
-            shown = "SELECT if(@@wait_timeout = @@global.wait_timeout, 0, @@wait_timeout)"
-        assert await office.store._database.read(lambda ours: ours.scalar(text(shown))) in (60, "1min")
-        assert await application.scalar(text(shown)) in (0, "0")
+            query = "SELECT if(@@wait_timeout = @@global.wait_timeout, 0, @@wait_timeout)"
+        assert await client.store._database.read(lambda connection: connection.scalar(text(query))) in (60, "1min")
+        assert await application.scalar(text(query)) in (0, "0")
 
 
-async def test_a_claim_in_a_crowded_queue_is_repeated_later(postgres_url: str) -> None:
+async def test_claim_on_a_contended_queue_backs_off(postgres_url: str) -> None:
     request = ClaimRequest(queue="far", jobs={"fleet:echo": 1}, limit=5)
-    crowd = "SELECT pg_advisory_xact_lock(hashtext('actorjobs default/far'), n) FROM generate_series(1, :turns) n"
-    async with one(postgres_url).client() as office:
+    lock_query = "SELECT pg_advisory_xact_lock(hashtext('actorjobs default/far'), n) FROM generate_series(1, :turns) n"
+    async with new_runtime(postgres_url).client() as client:
         run = await echo.dispatch(1)
-        async with office.store.engine.begin() as others:
-            await others.execute(text(crowd), {"turns": postgres_dialect.MAX_CONCURRENT_CLAIMS})
-            refused = [(await office.store.attempts.claim_due([request], "me"))[0] for _ in range(8)]
-        assert all(not one.claims and 0 < (one.next_due or 0) <= postgres_dialect.MAX_BACKOFF for one in refused)
-        assert (refused[-1].next_due or 0) > (refused[0].next_due or 0)
-        [batch] = await office.store.attempts.claim_due([request], "me")
+        async with client.store.engine.begin() as others:
+            await others.execute(text(lock_query), {"turns": postgres_dialect.MAX_CONCURRENT_CLAIMS})
+            results = [(await client.store.attempts.claim_due([request], "me"))[0] for _ in range(8)]
+        assert all(
+            not result.claims and 0 < (result.next_due or 0) <= postgres_dialect.MAX_BACKOFF for result in results
+        )
+        assert (results[-1].next_due or 0) > (results[0].next_due or 0)
+        [batch] = await client.store.attempts.claim_due([request], "me")
         assert [claim.run_id for claim in batch.claims] == [run.id]

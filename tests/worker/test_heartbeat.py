@@ -1,4 +1,4 @@
-"""The lease, the thread that renews it, and what happens to those who lose it."""
+"""Leases, the heartbeat thread, and the handling of lost leases."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ class Work(BaseModel):
     seconds: float = 0.0
 
 
-class HandClock(aj.SystemClock):
-    """Real time, but for the monotonic clock, which the test sets."""
+class ManualClock(aj.SystemClock):
+    """The system clock, with a monotonic time that the test sets."""
 
     def __init__(self) -> None:
         self.at = 100.0
@@ -56,8 +56,8 @@ async def store(tmp_path: Path) -> AsyncIterator[Store]:
     await store.close()
 
 
-async def test_nothing_is_claimed_on_an_old_lease(store: Store) -> None:
-    clock = HandClock()
+async def test_stale_lease_prevents_claims(store: Store) -> None:
+    clock = ManualClock()
     lease = Lease(clock=clock)
     assert lease.claiming_owner is None
     await begin_lease(store, lease)
@@ -71,7 +71,7 @@ async def test_nothing_is_claimed_on_an_old_lease(store: Store) -> None:
     lease.end()
 
 
-async def test_who_was_declared_dead_goes_on_under_a_new_name(store: Store) -> None:
+async def test_worker_declared_dead_continues_under_a_new_id(store: Store) -> None:
     lease = Lease(clock=aj.SystemClock())
     await begin_lease(store, lease)
     first = lease.owner
@@ -85,7 +85,7 @@ async def test_who_was_declared_dead_goes_on_under_a_new_name(store: Store) -> N
     lease.end()
 
 
-def beating(open_store: OpenStore) -> Heartbeat:
+def new_heartbeat(open_store: OpenStore) -> Heartbeat:
     clock = aj.SystemClock()
     return Heartbeat(
         lease=Lease(clock=clock),
@@ -97,32 +97,32 @@ def beating(open_store: OpenStore) -> Heartbeat:
     )
 
 
-async def opened(url: object) -> Store:
+async def open_test_store(url: object) -> Store:
     store = await open_store(str(url), namespace="default", clock=aj.SystemClock())
     await store.open()
     return store
 
 
-async def test_why_it_cannot_start_is_told_also_when_the_thread_is_gone_by_then() -> None:
-    async def refuse() -> Store:
-        raise aj.StorePermissionDenied("no right")
+async def test_startup_error_is_raised_after_the_thread_has_exited() -> None:
+    async def deny() -> Store:
+        raise aj.StorePermissionDenied("access denied")
 
-    of_a_store = beating(refuse)
-    # The answer is seen only once the thread has long ended.
+    lease_heartbeat = new_heartbeat(deny)
+    # Block the loop, so that the error arrives after the thread has exited.
     asyncio.get_running_loop().call_soon(time.sleep, 0.3)
-    with pytest.raises(aj.StorePermissionDenied, match="no right"):
-        await of_a_store.start()
-    assert not of_a_store.is_running
+    with pytest.raises(aj.StorePermissionDenied, match="access denied"):
+        await lease_heartbeat.start()
+    assert not lease_heartbeat.is_running
 
 
-async def test_who_is_called_off_while_it_starts_ends(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_thread_exits_when_startup_is_canceled(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     threads: list[Thread] = []
     monkeypatch.setattr(Thread, "start", lambda thread: threads.append(thread))
-    of_a_store = beating(lambda: opened(store.url))
-    starting = asyncio.ensure_future(of_a_store.start())
+    lease_heartbeat = new_heartbeat(lambda: open_test_store(store.url))
+    starting = asyncio.ensure_future(lease_heartbeat.start())
     await asyncio.sleep(0)
     monkeypatch.undo()
-    monkeypatch.setattr(Thread, "join", lambda _self, _timeout=None: None)  # it has not begun yet
+    monkeypatch.setattr(Thread, "join", lambda _self, _timeout=None: None)  # The thread has not started yet.
     starting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await starting
@@ -133,7 +133,7 @@ async def test_who_is_called_off_while_it_starts_ends(store: Store, monkeypatch:
     assert not thread.is_alive()
 
 
-async def test_a_lock_file_proves_a_death_and_a_missing_one_nothing() -> None:
+async def test_unlocked_file_proves_death_but_a_missing_file_does_not() -> None:
     lock = LockFile("tests-owner-1")
     worker = WorkerInfo(id="tests-owner-1", host=host_name(), boot_id=boot_id(), pid=1, lock_path=str(lock.path))
     assert has_died(worker) is False
@@ -147,7 +147,7 @@ async def test_a_lock_file_proves_a_death_and_a_missing_one_nothing() -> None:
     assert has_died(worker) is None
 
 
-async def test_a_process_that_a_handler_forked_does_not_pass_for_its_dead_worker() -> None:
+async def test_forked_process_does_not_keep_a_dead_worker_alive() -> None:
     script = """
 import os, time
 from actorjobs._worker.lease import LockFile
@@ -167,21 +167,22 @@ os._exit(0)
         path.unlink()
 
 
-async def test_the_lock_file_of_a_dead_worker_is_deleted_and_no_other(store: Store, tmp_path: Path) -> None:
-    left, elsewhere = lock_directory() / "tests-owner-2.lock", tmp_path / "tests-owner-3.lock"
+async def test_only_the_lock_file_of_a_dead_worker_is_deleted(store: Store, tmp_path: Path) -> None:
+    stale = lock_directory() / "tests-owner-2.lock"
+    elsewhere = tmp_path / "tests-owner-3.lock"
     alive = LockFile("tests-owner-4")
-    for path in (left, elsewhere, alive.path):
+    for path in (stale, elsewhere, alive.path):
         path.touch()
         await store.workers.register(
             WorkerInfo(id=path.stem, host=host_name(), boot_id=boot_id(), pid=1, lock_path=str(path)),
         )
     try:
         await rescue(core_on(store), Lease(clock=aj.SystemClock()))
-        assert not left.exists()
+        assert not stale.exists()
         assert elsewhere.exists()
         assert alive.path.exists()
         assert {worker.id: worker.is_dead for worker in await store.workers.list()} == {
-            left.stem: True,
+            stale.stem: True,
             elsewhere.stem: True,
             alive.path.stem: False,
         }
@@ -189,10 +190,11 @@ async def test_the_lock_file_of_a_dead_worker_is_deleted_and_no_other(store: Sto
         alive.release()
 
 
-async def test_a_worker_that_watches_nobody_sees_who_dies_on_its_host(store: Store) -> None:
-    lease, here = Lease(clock=aj.SystemClock()), lock_directory() / "tests-owner-6.lock"
+async def test_follower_detects_a_dead_worker_on_its_host(store: Store) -> None:
+    lease = Lease(clock=aj.SystemClock())
+    lock_file = lock_directory() / "tests-owner-6.lock"
     lease.rank = 3
-    for name, lock_path in (("tests-owner-6", str(here)), ("elsewhere", "")):
+    for name, lock_path in (("tests-owner-6", str(lock_file)), ("elsewhere", "")):
         await store.workers.register(
             WorkerInfo(id=name, host=host_name(), boot_id=boot_id(), pid=1, lock_path=lock_path),
         )
@@ -201,10 +203,10 @@ async def test_a_worker_that_watches_nobody_sees_who_dies_on_its_host(store: Sto
     try:
         assert not await rescue(core_on(store), lease)
         assert (await store.runs.get(run_id)).state is RunState.RUNNING
-        here.touch()
+        lock_file.touch()
         await rescue(core_on(store), lease)
         assert (await store.runs.get(run_id)).state is RunState.RETRYING
-        assert not here.exists()
+        assert not lock_file.exists()
         assert {worker.id: worker.is_dead for worker in await store.workers.list()} == {
             "tests-owner-6": True,
             "elsewhere": False,
@@ -213,25 +215,32 @@ async def test_a_worker_that_watches_nobody_sees_who_dies_on_its_host(store: Sto
         alive.release()
 
 
-def lost(owner: str, run: str, lost_attempts: int, attempt: int = 1) -> Claim:
+def lost_claim(owner: str, run: str, lost_attempts: int, attempt: int = 1) -> Claim:
     return row_to_claim(run, owner=owner, lost_attempts=lost_attempts, attempt=attempt)
 
 
-def test_of_a_lost_worker_only_the_culprit_is_counted() -> None:
-    runs = [lost("w1", "plain", 0), lost("w1", "suspect", 2), lost("w2", "alone", 1), lost("w3", "named", 0)]
-    runs += [lost("w3", "neighbour", 4), lost("w4", "poison", POISON_THRESHOLD - 1)]
-    decided = {s.fence.run_id: s.decision for s in rescue_settlements(runs, {"w3": "named"})}
-    assert {run: decision.lost_attempts for run, decision in decided.items()} == {
+def test_lost_attempt_counts_only_against_suspect_runs() -> None:
+    runs = [
+        lost_claim("w1", "plain", 0),
+        lost_claim("w1", "suspect", 2),
+        lost_claim("w2", "alone", 1),
+        lost_claim("w3", "named", 0),
+    ]
+    runs += [lost_claim("w3", "neighbor", 4), lost_claim("w4", "poison", POISON_THRESHOLD - 1)]
+    decisions = {
+        settlement.fence.run_id: settlement.decision for settlement in rescue_settlements(runs, {"w3": "named"})
+    }
+    assert {run: decision.lost_attempts for run, decision in decisions.items()} == {
         "plain": 0,
         "suspect": 3,
         "alone": 2,
         "named": 1,
-        "neighbour": 4,
+        "neighbor": 4,
         "poison": 5,
     }
-    assert decided["poison"].reason == "poison"
-    assert decided["poison"].state is aj.RunState.DEAD_LETTERED
-    assert [decided[run].delay > 0 for run in ("plain", "named", "neighbour", "alone", "suspect")] == [
+    assert decisions["poison"].reason == "poison"
+    assert decisions["poison"].state is aj.RunState.DEAD_LETTERED
+    assert [decisions[run].delay > 0 for run in ("plain", "named", "neighbor", "alone", "suspect")] == [
         False,
         False,
         False,
@@ -240,11 +249,11 @@ def test_of_a_lost_worker_only_the_culprit_is_counted() -> None:
     ]
 
 
-def test_lost_machines_make_no_poison_candidates_and_a_run_that_kills_them_is_found() -> None:
+def test_poison_run_is_identified_only_after_repeated_worker_losses() -> None:
     runs = {str(number): (0, RunState.RUNNING) for number in range(20)}
     for attempt in range(1, 8):
         together = [run for run, (lost_attempts, _) in runs.items() if lost_attempts < POISON_CANDIDATE_THRESHOLD]
-        claims = [lost("w", run, runs[run][0], attempt) for run in together or ["7"]]
+        claims = [lost_claim("w", run, runs[run][0], attempt) for run in together or ["7"]]
         for settlement in rescue_settlements(claims, {}):
             runs[settlement.fence.run_id] = settlement.decision.lost_attempts, settlement.decision.state
         if attempt == 2:
@@ -253,7 +262,7 @@ def test_lost_machines_make_no_poison_candidates_and_a_run_that_kills_them_is_fo
 
 
 @pytest.mark.parametrize(("setting", "lost_attempts"), [("true", 1), ("false", 0)])
-async def test_losses_are_counted_unless_a_setting_says_that_machines_come_and_go(
+async def test_counting_lost_attempts_can_be_disabled(
     store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting: str, lost_attempts: int
 ) -> None:
     monkeypatch.setenv("ACTORJOBS_COUNT_LOST_ATTEMPTS", setting)
@@ -267,7 +276,7 @@ async def test_losses_are_counted_unless_a_setting_says_that_machines_come_and_g
     assert (run.state, run.lost_attempts) == (RunState.RETRYING, lost_attempts)
 
 
-async def test_a_job_that_blocks_the_loop_is_named_and_keeps_its_lease(
+async def test_job_that_blocks_the_loop_is_logged_and_keeps_its_lease(
     make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(heartbeat, "WARN_AFTER_SECONDS", 0.3)
@@ -278,13 +287,13 @@ async def test_a_job_that_blocks_the_loop_is_named_and_keeps_its_lease(
     is_blocking = threading.Event()
     lag_reported = threading.Event()
 
-    async def beat(workers: Workers, owner: str, *, loop_lag: float) -> object:
+    async def record_heartbeat(workers: Workers, owner: str, *, loop_lag: float) -> object:
         lags.append(loop_lag)
         if is_blocking.is_set() and loop_lag > 0.5 and "test:block" in caplog.text:
             lag_reported.set()
         return await send(workers, owner, loop_lag=loop_lag)
 
-    monkeypatch.setattr(Workers, "heartbeat", beat)
+    monkeypatch.setattr(Workers, "heartbeat", record_heartbeat)
 
     @aj.job("test:block")
     async def block() -> str:
@@ -312,15 +321,15 @@ async def test_a_job_that_blocks_the_loop_is_named_and_keeps_its_lease(
     assert run.attempt == 1
 
 
-async def test_a_zombies_result_is_dropped_and_its_scope_canceled(make_runtime: MakeRuntime) -> None:
+async def test_zombie_is_canceled_and_its_result_is_dropped(make_runtime: MakeRuntime) -> None:
     reasons: list[aj.CancelReason | None] = []
-    began = asyncio.Event()
+    started = asyncio.Event()
 
     @aj.job("test:zombie")
     async def zombie(payload: Work, ctx: aj.JobContext) -> int:
         if ctx.attempt > 1:
             return ctx.attempt
-        began.set()
+        started.set()
         try:
             await asyncio.sleep(30)
         finally:
@@ -329,35 +338,36 @@ async def test_a_zombies_result_is_dropped_and_its_scope_canceled(make_runtime: 
 
     async with make_runtime(zombie) as runtime:
         handle = await zombie.dispatch(Work())
-        await began.wait()
-        workers, dead = runtime.store.workers, list[str]()
-        while not dead:  # a heartbeat since it was listed keeps it alive
-            dead = [*await workers.declare_dead(await workers.list())]
+        await started.wait()
+        workers = runtime.store.workers
+        dead: list[str] = []
+        while not dead:  # A heartbeat between the two calls keeps the worker alive.
+            dead = list(await workers.declare_dead(await workers.list()))
         assert await handle.result(timeout=60) == 2
         outcomes = [attempt.outcome for attempt in await runtime.runs.attempts(handle.id)]
         run = await handle.run()
     assert reasons == [aj.CancelReason.LOST]
-    # Whoever is first records it: the rescuer, or the handler that was canceled and still held the fence.
+    # The rescuer and the canceled handler race to record the first outcome.
     assert outcomes in ([aj.Outcome.LOST, aj.Outcome.SUCCEEDED], [aj.Outcome.INTERRUPTED, aj.Outcome.SUCCEEDED])
     assert run.claimed_by not in dead
     assert run.result == 2
 
 
-async def test_rows_that_nobody_performs_are_released(make_runtime: MakeRuntime, store: Store) -> None:
+async def test_orphaned_claims_are_released(make_runtime: MakeRuntime, store: Store) -> None:
     @aj.job("test:orphan")
     async def orphan(payload: Work) -> None: ...
 
     runtime = make_runtime(orphan)
     async with runtime.client():
         handle = await orphan.dispatch(Work())
-    clock = HandClock()
+    clock = ManualClock()
     lease = Lease(clock=clock)
     await begin_lease(store, lease)
     assert lease.owner is not None
-    [taken] = await store.attempts.claim_due(
+    [result] = await store.attempts.claim_due(
         [ClaimRequest(queue="default", jobs={"test:orphan": 1}, limit=1)], lease.owner
     )
-    assert len(taken.claims) == 1
+    assert len(result.claims) == 1
     reconciler = Reconciler(core_on(store, clock), lease)
     canceled: list[str] = []
     await reconciler.reconcile(lambda: {handle.id: 1, "unknown": 3}, canceled.append)

@@ -1,4 +1,4 @@
-"""Handlers in child processes: what they are told, what they may do, and every way in which they end."""
+"""Handlers in child processes: their context, supported calls, and failure modes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.features.test_batches import ended
 from tests.support.processes import children_of, is_alive
 from tests.support.waiting import until
 from tests.worker import isolated_jobs as jobs
-from tests.worker.isolated_jobs import Odd, Services, Work
+from tests.worker.isolated_jobs import CustomError, Services, Work
 
 ROOT = Path(__file__).parents[2]
 
@@ -45,7 +45,7 @@ def children() -> set[int]:
     return {pid for pid in children_of(os.getpid()) if is_alive(pid)} - unrelated_children
 
 
-async def ends_as(handle: aj.RunHandle[Any]) -> tuple[aj.Run, list[aj.Outcome]]:
+async def wait_for_outcomes(handle: aj.RunHandle[Any]) -> tuple[aj.Run, list[aj.Outcome]]:
     from actorjobs._jobs.dispatch.routing import find_dispatcher
 
     runtime = find_dispatcher("any")
@@ -54,52 +54,54 @@ async def ends_as(handle: aj.RunHandle[Any]) -> tuple[aj.Run, list[aj.Outcome]]:
     return run, [attempt.outcome for attempt in await runtime.runs.attempts(handle.id)]
 
 
-# what a handler is told and gives
+# Context and results
 
 
-async def test_a_handler_sees_all_it_would_see_here(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(jobs.tell, jobs.tell_sync, context=jobs.services):
+async def test_handler_sees_the_same_context_in_a_child_process(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(jobs.report_context, jobs.report_context_sync, context=jobs.services):
         seen: list[dict[str, Any]] = []
-        for job in (jobs.tell, jobs.tell_sync):
+        for job in (jobs.report_context, jobs.report_context_sync):
             handle = await job.options(tenant="acme", timeout=30).dispatch(Work())
-            told = await handle.result(timeout=60)
+            result = await handle.result(timeout=60)
             run = await handle.run()
-            assert told["run"] == told["current"] == handle.id
-            assert told["tenant"] == ["acme", "acme"]
-            assert (told["trace"], told["attempt"], told["deadline"]) == (run.trace_id, 1, True)
-            assert told["pid"] != os.getpid()
-            assert told["app"] == told["pid"]  # the context was opened anew
-            assert told["stdin"] == ""
-            seen.append(told)
-        assert {told["pid"] for told in seen} == children()
-        assert (await (await jobs.tell_sync.dispatch(Work())).result(timeout=60))["pid"] == seen[1]["pid"]  # reused
-        assert [told["is_main"] for told in seen] == [True, True]
+            assert result["run"] == result["current"] == handle.id
+            assert result["tenant"] == ["acme", "acme"]
+            assert (result["trace"], result["attempt"], result["deadline"]) == (run.trace_id, 1, True)
+            assert result["pid"] != os.getpid()
+            assert result["app"] == result["pid"]  # The child entered its own context.
+            assert result["stdin"] == ""
+            seen.append(result)
+        assert {result["pid"] for result in seen} == children()
+        assert (await (await jobs.report_context_sync.dispatch(Work())).result(timeout=60))["pid"] == seen[1][
+            "pid"
+        ]  # reused
+        assert [result["is_main"] for result in seen] == [True, True]
         assert seen[0]["fds"] < 12
     assert not children()
 
 
 @pytest.mark.long
-async def test_a_class_with_arguments_and_its_own_backoff(make_runtime: MakeRuntime) -> None:
+async def test_job_class_keeps_its_arguments_and_backoff(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.Report):
-        handle = await jobs.Report.build(language="fr").dispatch(Work(what="sales"))
+        handle = await jobs.Report.build(language="fr").dispatch(Work(action="sales"))
         [child] = await asyncio.gather(handle.result(timeout=60), return_exceptions=True)
-        run, outcomes = await ends_as(handle)
+        run, outcomes = await wait_for_outcomes(handle)
     assert str(child).startswith("sales in fr, by ")
     assert outcomes == [aj.Outcome.FAILED, aj.Outcome.FAILED, aj.Outcome.SUCCEEDED]
-    assert run.errors[0].name == "Odd"
+    assert run.errors[0].name == "CustomError"
     assert "in perform" in run.errors[0].stack
 
 
 @pytest.mark.long
-async def test_the_job_and_the_defaults_say_what_is_retried(make_runtime: MakeRuntime) -> None:
-    defaults = aj.JobDefaults(retry=aj.Retry(attempts=7, never=(Odd,)))
+async def test_retry_policy_and_defaults_apply_in_a_child(make_runtime: MakeRuntime) -> None:
+    defaults = aj.JobDefaults(retry=aj.Retry(attempts=7, never=(CustomError,)))
     async with make_runtime(jobs.never, jobs.only_on, jobs.undeclared, defaults=defaults):
         for job, attempts, reason in (
             (jobs.never, 1, "permanent"),
             (jobs.only_on, 2, "exhausted"),
             (jobs.undeclared, 1, "permanent"),
         ):
-            run, outcomes = await ends_as(await job.dispatch(Work()))
+            run, outcomes = await wait_for_outcomes(await job.dispatch(Work()))
             assert (outcomes, run.reason) == ([aj.Outcome.FAILED] * attempts, reason)
 
 
@@ -111,38 +113,38 @@ async def test_signals_from_threads_and_task_groups_of_the_child(make_runtime: M
         "fail": (aj.RunState.DEAD_LETTERED, [aj.Outcome.FAILED], 1),
         "cancel": (aj.RunState.CANCELED, [aj.Outcome.CANCELED], 0),
     }
-    async with make_runtime(jobs.steer, jobs.steer_sync, queues={"default": 2}):
-        for what, (state, outcomes, failures) in expected.items():
+    async with make_runtime(jobs.send_signal, jobs.send_signal_sync, queues={"default": 2}):
+        for action, (state, outcomes, failures) in expected.items():
             for dispatching in (
-                jobs.steer.dispatch(Work(what=what, where="thread")),
-                jobs.steer.dispatch(Work(what=what, where="group")),
-                jobs.steer_sync.dispatch(Work(what=what)),
+                jobs.send_signal.dispatch(Work(action=action, argument="thread")),
+                jobs.send_signal.dispatch(Work(action=action, argument="group")),
+                jobs.send_signal_sync.dispatch(Work(action=action)),
             ):
-                run, ended = await ends_as(await dispatching)
-                assert (run.state, ended, run.failures) == (state, outcomes, failures)
-        assert len(children()) == 2  # one for each kind of handler
+                run, actual_outcomes = await wait_for_outcomes(await dispatching)
+                assert (run.state, actual_outcomes, run.failures) == (state, outcomes, failures)
+        assert len(children()) == 2  # One child for async handlers and one for sync handlers.
 
 
 @pytest.mark.long
-async def test_large_values_and_invalid_ones(make_runtime: MakeRuntime) -> None:
+async def test_large_and_invalid_results(make_runtime: MakeRuntime) -> None:
     value = "ab\u20ac\n" * 33_000
     async with make_runtime(jobs.echo, jobs.bad_result, jobs.self_canceled):
         assert await (await jobs.echo.dispatch(value)).result(timeout=60) == value
-        run, outcomes = await ends_as(await jobs.bad_result.dispatch(Work()))
+        run, outcomes = await wait_for_outcomes(await jobs.bad_result.dispatch(Work()))
         assert (outcomes, run.reason, run.errors[-1].name) == (
             [aj.Outcome.SUCCEEDED],
             "result rejected",
             "ResultInvalid",
         )
-        run, _ = await ends_as(await jobs.self_canceled.dispatch(Work()))
+        run, _ = await wait_for_outcomes(await jobs.self_canceled.dispatch(Work()))
         assert run.errors[-1].name == "UnexpectedCancellation"
 
 
-# what it may do
+# Calls from the child to the worker
 
 
 @pytest.mark.long
-async def test_progress_and_checkpoints_reach_the_record(make_runtime: MakeRuntime) -> None:
+async def test_progress_and_checkpoints_are_stored(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.resume, jobs.resume_sync):
         handle = await jobs.resume.dispatch(Work())
         assert await handle.result(timeout=60) == {"done": 7}
@@ -155,33 +157,33 @@ async def test_progress_and_checkpoints_reach_the_record(make_runtime: MakeRunti
         assert run.progress == {"fraction": 0.75, "message": "nearly"}
         assert (run.errors[0].name, run.errors[0].message) == (
             "ProcessDied",
-            "the child process ended with exit status 1 in the middle of its run",
+            "The child process exited unexpectedly with status 1.",
         )
 
 
 async def test_dispatches_go_through_the_worker(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.dispatch, jobs.dispatch_sync, jobs.echo) as runtime:
         handle = await jobs.dispatch.options(tenant="acme").dispatch(Work())
-        told = await handle.result(timeout=60)
+        result = await handle.result(timeout=60)
         parent = await handle.run()
-        linked = await runtime.runs.get(told["linked"])
-        loose = await runtime.runs.get(told["loose"])
+        linked = await runtime.runs.get(result["linked"])
+        unlinked = await runtime.runs.get(result["unlinked"])
         assert (linked.parent, linked.tenant, linked.trace_id) == (handle.id, "acme", parent.trace_id)
-        assert (loose.parent, loose.tenant, loose.trace_id) == (handle.id, "acme", parent.trace_id)
-        assert told["again"] == [told["loose"], True]
-        assert (told["result"], told["run"], told["canceled"]) == ("linked", handle.id, "canceled")
-        assert told["replay"] == linked.id
-        kinds = [error.partition(":")[0] for error in told["errors"]]
+        assert (unlinked.parent, unlinked.tenant, unlinked.trace_id) == (handle.id, "acme", parent.trace_id)
+        assert result["duplicate"] == [result["unlinked"], True]
+        assert (result["result"], result["run"], result["canceled"]) == ("linked", handle.id, "canceled")
+        assert result["replay"] == linked.id
+        kinds = [error.partition(":")[0] for error in result["errors"]]
         assert kinds == ["IdempotencyConflict", "UnknownQueue", "InvalidOption", "RunNotFound", "ResultTimeout"]
-        assert told["errors"][0].endswith(f"use a new key for new work {told['loose']}")
+        assert result["errors"][0].endswith(f"Use a new key for new work. {result['unlinked']}")
 
         handle = await jobs.dispatch_sync.dispatch(Work())
-        one, two = await handle.result(timeout=60)
-        assert [(await runtime.runs.get(new)).parent for new in (one, two)] == [handle.id] * 2
+        first, second = await handle.result(timeout=60)
+        assert [(await runtime.runs.get(new)).parent for new in (first, second)] == [handle.id] * 2
 
 
 @pytest.mark.long
-async def test_a_callback_in_a_child_reads_its_batch(make_runtime: MakeRuntime) -> None:
+async def test_batch_callback_in_a_child_reads_its_batch(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.echo, jobs.join) as runtime:
         async with runtime.batch("texts", then=jobs.join) as batch:
             for word in ("one", "two"):
@@ -192,7 +194,7 @@ async def test_a_callback_in_a_child_reads_its_batch(make_runtime: MakeRuntime) 
 
 
 @pytest.mark.long
-async def test_the_next_attempt_in_a_child_adds_to_its_batch_only_what_is_new(make_runtime: MakeRuntime) -> None:
+async def test_retry_in_a_child_adds_no_duplicates_to_its_batch(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.echo, jobs.add) as runtime:
         async with runtime.batch("texts") as batch:
             await batch.dispatch(jobs.add)
@@ -201,18 +203,18 @@ async def test_the_next_attempt_in_a_child_adds_to_its_batch_only_what_is_new(ma
 
 @pytest.mark.long
 @pytest.mark.system
-async def test_a_child_may_open_a_client_but_no_pools(make_runtime: MakeRuntime) -> None:
+async def test_child_can_open_a_client_but_not_pools(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.nested, jobs.echo) as runtime:
-        run_id, refusal = await (await jobs.nested.dispatch(runtime.settings.store_url)).result(timeout=60)
+        run_id, error_message = await (await jobs.nested.dispatch(runtime.settings.store_url)).result(timeout=60)
         assert (await runtime.runs.wait(run_id, timeout=60)).result == "from below"
-        assert "cannot start pools" in refusal
+        assert "cannot start its own pools" in error_message
 
 
 @pytest.mark.long
-async def test_what_a_run_leaves_behind_speaks_for_no_other(make_runtime: MakeRuntime, tmp_path: Path) -> None:
-    async with make_runtime(jobs.leave, jobs.following, jobs.echo) as runtime:
-        await (await jobs.leave.dispatch(str(tmp_path / "said"))).result(timeout=60)
-        handle = await jobs.following.dispatch(str(tmp_path / "said"))
+async def test_leftover_task_cannot_use_a_later_context(make_runtime: MakeRuntime, tmp_path: Path) -> None:
+    async with make_runtime(jobs.leave_task, jobs.collect_task, jobs.echo) as runtime:
+        await (await jobs.leave_task.dispatch(str(tmp_path / "errors"))).result(timeout=60)
+        handle = await jobs.collect_task.dispatch(str(tmp_path / "errors"))
         assert await handle.result(timeout=60) == "ContextMissing ContextMissing ContextMissing"
         assert (await handle.run()).progress is None
         assert sum((await runtime.runs.count_by_state()).values()) == 2
@@ -226,56 +228,58 @@ async def test_a_stored_payload_is_validated_in_the_child(make_runtime: MakeRunt
             change = text("UPDATE actorjobs_runs SET payload = '{\"nonsense\": 1}' WHERE id = :id")
             await connection.execute(change, {"id": handle.id})
         await runtime.runs.reschedule(handle.id, datetime.now(UTC))
-        run, outcomes = await ends_as(handle)
+        run, outcomes = await wait_for_outcomes(handle)
         assert (outcomes, run.reason, run.errors[-1].name) == ([aj.Outcome.FAILED], "permanent", "PayloadInvalid")
 
 
-async def test_log_records_come_out_here(make_runtime: MakeRuntime, caplog: pytest.LogCaptureFixture) -> None:
+async def test_log_records_are_forwarded_to_the_worker(
+    make_runtime: MakeRuntime, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO)
     async with make_runtime(jobs.log, jobs.fork):
         handle = await jobs.log.dispatch(Work())
         await handle.result(timeout=60)
         assert await (await jobs.fork.dispatch(Work())).result(timeout=60) == "7"
-    [told] = [record for record in caplog.records if record.name == "actorjobs.job"]
-    [wrong] = [record for record in caplog.records if record.name == "elsewhere"]
-    assert told.getMessage() == "told by the child \N{REPLACEMENT CHARACTER}"
-    assert (told.levelname, told.funcName, told.__dict__["run_id"]) == ("INFO", "log", handle.id)
-    assert told.__dict__["shade"] == {"of": "blue"}
-    assert told.process != os.getpid()
-    assert wrong.exc_text is not None
-    assert "Odd: broken" in wrong.exc_text
+    [record] = [record for record in caplog.records if record.name == "actorjobs.job"]
+    [error_record] = [record for record in caplog.records if record.name == "elsewhere"]
+    assert record.getMessage() == "logged by the child \N{REPLACEMENT CHARACTER}"
+    assert (record.levelname, record.funcName, record.__dict__["run_id"]) == ("INFO", "log", handle.id)
+    assert record.__dict__["shade"] == {"of": "blue"}
+    assert record.process != os.getpid()
+    assert error_record.exc_text is not None
+    assert "CustomError: broken" in error_record.exc_text
 
 
-# how it is ended
+# Termination
 
 
-async def test_cancel_and_time_out_kill_what_cannot_be_interrupted(make_runtime: MakeRuntime, tmp_path: Path) -> None:
+async def test_cancellation_and_timeout_kill_the_child(make_runtime: MakeRuntime, tmp_path: Path) -> None:
     async with make_runtime(jobs.spin, jobs.sleep, jobs.pid, queues={"default": 1}):
         for number, job in enumerate((jobs.spin, jobs.sleep)):
-            mark = tmp_path / str(number)
-            handle = await job.dispatch(Work(where=str(mark)))
-            await until(lambda mark=mark: mark.exists() and mark.read_text())
+            marker = tmp_path / str(number)
+            handle = await job.dispatch(Work(argument=str(marker)))
+            await until(lambda marker=marker: marker.exists() and marker.read_text())
             await handle.cancel()
-            run, outcomes = await ends_as(handle)
+            run, outcomes = await wait_for_outcomes(handle)
             assert (run.state, outcomes) == (aj.RunState.CANCELED, [aj.Outcome.CANCELED])
-            assert not is_alive(int(mark.read_text()))
+            assert not is_alive(int(marker.read_text()))
 
-        await (await jobs.pid.dispatch()).result(timeout=60)  # a child that is still starting would be kept
-        handle = await jobs.spin.options(timeout=1.5).dispatch(Work(where=str(tmp_path / "late")))
-        run, outcomes = await ends_as(handle)
+        await (await jobs.pid.dispatch()).result(timeout=60)  # A child that is still starting would not be killed.
+        handle = await jobs.spin.options(timeout=1.5).dispatch(Work(argument=str(tmp_path / "late")))
+        run, outcomes = await wait_for_outcomes(handle)
         assert (run.state, outcomes) == (aj.RunState.DEAD_LETTERED, [aj.Outcome.TIMED_OUT])
         assert run.errors[-1].name == "AttemptTimedOut"
         await until(lambda: not children())
 
 
-async def test_shutdown_kills_and_hands_back(make_runtime: MakeRuntime, tmp_path: Path) -> None:
-    runtime = make_runtime(jobs.family, grace=0)
+async def test_shutdown_kills_the_child_and_releases_its_run(make_runtime: MakeRuntime, tmp_path: Path) -> None:
+    runtime = make_runtime(jobs.spawn_child, grace=0)
     async with runtime:
-        mark = tmp_path / "pids"
-        handle = await jobs.family.dispatch(Work(where=str(mark)))
-        await until(lambda: mark.exists() and len(mark.read_text().split()) == 2)
-    pids = [int(pid) for pid in mark.read_text().split()]
-    await until(lambda: not any(map(is_alive, pids)))  # what it had started is killed with it
+        marker = tmp_path / "pids"
+        handle = await jobs.spawn_child.dispatch(Work(argument=str(marker)))
+        await until(lambda: marker.exists() and len(marker.read_text().split()) == 2)
+    pids = [int(pid) for pid in marker.read_text().split()]
+    await until(lambda: not any(map(is_alive, pids)))  # Its own subprocess is killed too.
     async with runtime.client():
         assert (await handle.run()).state is aj.RunState.QUEUED
         [attempt] = await runtime.runs.attempts(handle.id)
@@ -283,86 +287,87 @@ async def test_shutdown_kills_and_hands_back(make_runtime: MakeRuntime, tmp_path
 
 
 @pytest.fixture
-def go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """`slow_services` start only while this file is there."""
+def start_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A file that must exist before `slow_services` finishes starting."""
     monkeypatch.setenv("TEST_GO", str(tmp_path / "go"))
     (tmp_path / "go").touch()
     return tmp_path / "go"
 
 
 @pytest.mark.long
-async def test_the_time_out_begins_with_the_handler(make_runtime: MakeRuntime, go: Path) -> None:
+async def test_timeout_starts_when_the_handler_starts(make_runtime: MakeRuntime, start_file: Path) -> None:
     async with make_runtime(jobs.deadline, context=jobs.slow_services):
-        os.unlink(go)
+        os.unlink(start_file)
         handle = await jobs.deadline.options(timeout=600).dispatch()
         await until(children)
         before = datetime.now(UTC)
-        jobs.mark(go)
+        jobs.write_marker(start_file)
         assert await handle.result(timeout=60) >= before + timedelta(seconds=600)
 
 
 @pytest.mark.long
-async def test_a_cancellation_during_the_start_keeps_the_child(make_runtime: MakeRuntime, go: Path) -> None:
+async def test_cancellation_during_startup_keeps_the_child(make_runtime: MakeRuntime, start_file: Path) -> None:
     async with make_runtime(jobs.pid, context=jobs.slow_services) as runtime:
-        os.unlink(go)
+        os.unlink(start_file)
         handle = await jobs.pid.dispatch()
         await until(children)
         await handle.cancel()
-        assert (await ends_as(handle))[1] == [aj.Outcome.CANCELED]
-        [child] = children()  # not ready yet
+        assert (await wait_for_outcomes(handle))[1] == [aj.Outcome.CANCELED]
+        [child] = children()  # It is not ready yet.
         handle = await jobs.pid.dispatch()
         while (run := await handle.run()).claimed_at is None:
             await asyncio.sleep(0.01)
         await asyncio.sleep(0.2)
-        jobs.mark(go)
+        jobs.write_marker(start_file)
         assert await handle.result(timeout=60) == child
         [attempt] = await runtime.runs.attempts(handle.id)
         assert attempt.started_at is not None
-        assert attempt.started_at - run.claimed_at > timedelta(seconds=0.05)  # it has not started before its child
+        # The attempt starts only when the child is ready.
+        assert attempt.started_at - run.claimed_at > timedelta(seconds=0.05)
 
 
-DEATHS = [
-    (Work(what="_exit", where="0"), "the child process ended with exit status 0 in the middle of its run"),
-    (Work(what="_exit", where="3"), "the child process ended with exit status 3 in the middle of its run"),
-    (Work(what="segfault"), "the child process was killed by SIGSEGV"),
-    (Work(what="SIGKILL"), "the child process was killed by SIGKILL: probably out of memory"),
-    (Work(what="garbage"), "the child process was killed: it sent an invalid message"),
-    (Work(what="hang up"), "the child process was killed: it closed its pipe to the worker"),
+CRASHES = [
+    (Work(action="_exit", argument="0"), "The child process exited unexpectedly with status 0."),
+    (Work(action="_exit", argument="3"), "The child process exited unexpectedly with status 3."),
+    (Work(action="segfault"), "The child process was killed by SIGSEGV."),
+    (Work(action="SIGKILL"), "The child process was killed by SIGKILL (probably out of memory)."),
+    (Work(action="garbage"), "The child process was killed because it sent an invalid message."),
+    (Work(action="hang up"), "The child process was killed because it closed its pipe to the worker."),
 ]
 
 
 @pytest.mark.long
 @pytest.mark.system
-async def test_a_death_is_one_failed_attempt_and_nothing_else(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(jobs.die, jobs.die_sync, jobs.die_twice, jobs.here, queues={"default": 4}) as runtime:
-        neighbour = await jobs.here.dispatch()
-        for index, (work, message) in enumerate(DEATHS):
-            run, outcomes = await ends_as(await (jobs.die_sync if index % 2 else jobs.die).dispatch(work))
+async def test_child_crash_fails_only_its_own_attempt(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(jobs.die, jobs.die_sync, jobs.die_twice, jobs.in_worker, queues={"default": 4}) as runtime:
+        neighbor = await jobs.in_worker.dispatch()
+        for index, (work, message) in enumerate(CRASHES):
+            run, outcomes = await wait_for_outcomes(await (jobs.die_sync if index % 2 else jobs.die).dispatch(work))
             assert outcomes == [aj.Outcome.FAILED]
             assert [(error.name, error.message) for error in run.errors] == [("ProcessDied", message)]
             assert (run.state, run.reason, run.lost_attempts) == (aj.RunState.DEAD_LETTERED, "exhausted", 0)
         assert not children()
-        assert await neighbour.result(timeout=60) == os.getpid()
-        handle = await jobs.die_twice.dispatch(Work(what="SIGKILL"))
+        assert await neighbor.result(timeout=60) == os.getpid()
+        handle = await jobs.die_twice.dispatch(Work(action="SIGKILL"))
         assert await handle.result(timeout=60) in children()
-        run, outcomes = await ends_as(await jobs.die_sync.dispatch(Work(what="exit")))
-        assert [error.name for error in run.errors] == ["SystemExit"]  # as it is for a handler that runs here
+        run, outcomes = await wait_for_outcomes(await jobs.die_sync.dispatch(Work(action="exit")))
+        assert [error.name for error in run.errors] == ["SystemExit"]  # This matches a handler that is not isolated.
         assert runtime.health == {}
 
 
 @pytest.mark.long
 @pytest.mark.system
-async def test_a_child_that_closes_its_line_is_a_failed_attempt(make_runtime: MakeRuntime) -> None:
+async def test_child_that_closes_its_pipe_fails_the_attempt(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.die, jobs.die_sync, queues={"default": 4}):
-        closing = [Work(what="close", where=last) for last in ("6", "90", "100")]
-        given = [*closing, Work(what="put another in its place")]
-        handles = [await job.dispatch(work) for work in given for job in (jobs.die, jobs.die_sync)]
+        closing = [Work(action="close", argument=last) for last in ("6", "90", "100")]
+        payloads = [*closing, Work(action="replace socket")]
+        handles = [await job.dispatch(work) for work in payloads for job in (jobs.die, jobs.die_sync)]
         for handle in handles:
-            run, outcomes = await ends_as(handle)
+            run, outcomes = await wait_for_outcomes(handle)
             assert outcomes == [aj.Outcome.FAILED]
             assert [error.name for error in run.errors] == ["ProcessDied"]
-            assert "exit status 74" in run.errors[0].message
-            assert run.errors[0].message.endswith(": probably it closed descriptors that were not its own")
+            assert "exited unexpectedly with status 74" in run.errors[0].message
+            assert run.errors[0].message.endswith(" (it probably closed file descriptors that it did not own).")
         assert not children()
 
 
@@ -371,21 +376,21 @@ async def test_a_child_that_closes_its_line_is_a_failed_attempt(make_runtime: Ma
 async def test_an_idle_child_that_dies_is_replaced(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.pid):
         first = await (await jobs.pid.dispatch()).result(timeout=60)
-        os.kill(first, signal.SIGSTOP)  # it will not even notice that it was given a run
+        os.kill(first, signal.SIGSTOP)  # A stopped child never reads the run that it is sent.
         handle = await jobs.pid.dispatch()
         await asyncio.sleep(0.05)
         os.kill(first, signal.SIGKILL)
         second = await handle.result(timeout=60)
-        _, outcomes = await ends_as(handle)
+        _, outcomes = await wait_for_outcomes(handle)
         assert (second != first, outcomes) == (True, [aj.Outcome.SUCCEEDED])
 
 
 @pytest.mark.long
-async def test_idle_children_leave_the_context_and_end(
+async def test_idle_children_exit_the_app_context_and_stop(
     make_runtime: MakeRuntime, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(process_pool, "IDLE_SECONDS", 0.05)
-    monkeypatch.setenv("TEST_LEFT", str(tmp_path))
+    monkeypatch.setenv("TEST_EXIT_DIRECTORY", str(tmp_path))
     async with make_runtime(jobs.pid, context=jobs.services):
         pid = await (await jobs.pid.dispatch()).result(timeout=60)
         await until(lambda: not children())
@@ -394,67 +399,69 @@ async def test_idle_children_leave_the_context_and_end(
 
 @pytest.mark.long
 @pytest.mark.system
-async def test_limits(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(jobs.eat, jobs.tight, jobs.burn, queues={"default": 4}):
-        assert await (await jobs.tight.dispatch(Work())).result(timeout=60) is None  # the least is enough to begin with
-        await (await jobs.eat.dispatch(Work(what="little"))).result(timeout=60)
+async def test_resource_limits_are_enforced(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(jobs.allocate, jobs.tight, jobs.burn_cpu, queues={"default": 4}):
+        # The minimum memory limit is enough to start.
+        assert await (await jobs.tight.dispatch(Work())).result(timeout=60) is None
+        await (await jobs.allocate.dispatch(Work(action="little"))).result(timeout=60)
         before = children()
-        handles = [await jobs.burn.dispatch(Work()), await jobs.eat.dispatch(Work())]
-        burnt, eaten = [(await ends_as(handle))[0].errors[-1] for handle in handles]
-        assert burnt.message == "the child process was killed by SIGXCPU: its cpu= seconds are used up"
-        assert eaten.name == "MemoryError"
-        assert await (await jobs.eat.dispatch(Work(what="little"))).result(timeout=60) not in before
-        assert await (await jobs.burn.dispatch(Work(what="tell"))).result(timeout=60) == [64]
-        assert len(children()) == 3  # those with other limits are not exchanged
+        handles = [await jobs.burn_cpu.dispatch(Work()), await jobs.allocate.dispatch(Work())]
+        cpu_error, memory_error = [(await wait_for_outcomes(handle))[0].errors[-1] for handle in handles]
+        assert cpu_error.message == "The child process was killed by SIGXCPU (it exceeded its cpu= limit)."
+        assert memory_error.name == "MemoryError"
+        assert await (await jobs.allocate.dispatch(Work(action="little"))).result(timeout=60) not in before
+        assert await (await jobs.burn_cpu.dispatch(Work(action="report"))).result(timeout=60) == [64]
+        assert len(children()) == 3  # Children with different limits are not interchangeable.
 
 
 @pytest.mark.long
 @pytest.mark.system
-@pytest.mark.parametrize("what", ["memory", "files"])
-async def test_a_child_is_replaced_before_its_leaks_cost_an_attempt(make_runtime: MakeRuntime, what: str) -> None:
+@pytest.mark.parametrize("action", ["memory", "files"])
+async def test_leaking_child_is_recycled_before_an_attempt_fails(make_runtime: MakeRuntime, action: str) -> None:
     async with make_runtime(jobs.leak):
-        pids = [await (await jobs.leak.dispatch(Work(what=what))).result(timeout=60) for _ in range(9)]
+        pids = [await (await jobs.leak.dispatch(Work(action=action))).result(timeout=60) for _ in range(9)]
     assert 1 < len(set(pids)) < 9
 
 
 @pytest.mark.long
 @pytest.mark.system
-async def test_a_child_is_replaced_after_so_many_runs(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(jobs.renewed):
-        pids = [await (await jobs.renewed.dispatch()).result(timeout=60) for _ in range(5)]
+async def test_child_is_recycled_after_the_configured_run_count(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(jobs.recycled):
+        pids = [await (await jobs.recycled.dispatch()).result(timeout=60) for _ in range(5)]
     assert len(set(pids)) == 3
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="memory limits require Linux")
-async def test_a_child_that_takes_more_than_its_memory_does_not_start(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(jobs.tight, context=jobs.spacious):
-        [error] = (await ends_as(await jobs.tight.dispatch(Work())))[0].errors
-    assert error.message.startswith("the child process did not start: InvalidOption: memory=268,435,456 bytes is less")
+async def test_child_over_its_memory_limit_does_not_start(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(jobs.tight, context=jobs.large_mapping):
+        [error] = (await wait_for_outcomes(await jobs.tight.dispatch(Work())))[0].errors
+    assert error.message.startswith("The child process did not start: InvalidOption: Expected memory= to exceed the ")
+    assert error.message.endswith("before its first run, got 268,435,456. Increase the limit.")
 
 
 @pytest.mark.long
-async def test_a_start_that_fails_is_a_failed_attempt(make_runtime: MakeRuntime, monkeypatch: Any) -> None:
-    async with make_runtime(jobs.pid, context=entered_here_only):
-        run, outcomes = await ends_as(await jobs.pid.dispatch())
+async def test_startup_failure_fails_the_attempt(make_runtime: MakeRuntime, monkeypatch: Any) -> None:
+    async with make_runtime(jobs.pid, context=worker_only_context):
+        run, outcomes = await wait_for_outcomes(await jobs.pid.dispatch())
     assert outcomes == [aj.Outcome.FAILED]
-    assert run.errors[-1].message == "the child process did not start: ValueError: no children please"
-    assert "in entered_here_only" in run.errors[-1].stack
+    assert run.errors[-1].message == "The child process did not start: ValueError: no children please"
+    assert "in worker_only_context" in run.errors[-1].stack
 
     monkeypatch.setattr(process, "START_SECONDS", 0.01)
     async with make_runtime(jobs.pid):
-        run, outcomes = await ends_as(await jobs.pid.dispatch())
-    assert run.errors[-1].message == "the child process did not start within 0.01 s"
+        run, outcomes = await wait_for_outcomes(await jobs.pid.dispatch())
+    assert run.errors[-1].message == "The child process did not start within 0.01 s."
     assert not children()
 
 
 @asynccontextmanager
-async def entered_here_only() -> Any:
-    if os.getpid() != TESTS:
+async def worker_only_context() -> Any:
+    if os.getpid() != TEST_PID:
         raise ValueError("no children please")
     yield None
 
 
-TESTS = int(os.environ.setdefault("TEST_ISOLATION_PID", str(os.getpid())))
+TEST_PID = int(os.environ.setdefault("TEST_ISOLATION_PID", str(os.getpid())))
 
 
 async def test_a_virtual_clock_waits_for_children(make_runtime: MakeRuntime) -> None:
@@ -463,17 +470,17 @@ async def test_a_virtual_clock_waits_for_children(make_runtime: MakeRuntime) -> 
         handle = await jobs.pid.options(delay=5).dispatch()
         await clock.advance(6)
         assert await handle.result() in children()
-        handle = await jobs.Report.dispatch(Work(what="x"))
+        handle = await jobs.Report.dispatch(Work(action="x"))
         await clock.advance(1)
         assert "x in en" in str(await handle.result())
 
 
-async def test_an_envelope_is_performed_here(make_runtime: MakeRuntime) -> None:
+async def test_perform_envelope_runs_in_the_current_process(make_runtime: MakeRuntime) -> None:
     async with make_runtime(jobs.pid) as runtime:
         assert await runtime.perform_envelope(jobs.pid.envelope()) == os.getpid()
 
 
-# what cannot be imported
+# Objects that a child cannot import
 
 
 @pytest.mark.parametrize(
@@ -481,20 +488,21 @@ async def test_an_envelope_is_performed_here(make_runtime: MakeRuntime) -> None:
     [lambda: jobs.services(), partial(jobs.services), Services().__init__],
     ids=["lambda", "partial", "bound"],
 )
-async def test_a_context_that_no_child_can_import(make_runtime: MakeRuntime, factory: Any) -> None:
-    assert "at the top of a module" in make_runtime(jobs.pid, context=factory).startup_errors[f"job {jobs.pid.name}"]
+async def test_unimportable_context_is_a_startup_error(make_runtime: MakeRuntime, factory: Any) -> None:
+    error = make_runtime(jobs.pid, context=factory).startup_errors[f"job {jobs.pid.name}"]
+    assert "Use a module-level function or class" in error
 
 
-async def test_a_job_under_another_name_waits_and_others_are_served(make_runtime: MakeRuntime) -> None:
-    async with make_runtime(renamed, jobs.pid, here) as runtime:
-        held = await renamed.dispatch(Work(what=""))
-        assert await (await here.dispatch()).result(timeout=60) == os.getpid()
+async def test_unimportable_job_waits_while_other_jobs_run(make_runtime: MakeRuntime) -> None:
+    async with make_runtime(renamed, jobs.pid, in_worker) as runtime:
+        waiting = await renamed.dispatch(Work(action=""))
+        assert await (await in_worker.dispatch()).result(timeout=60) == os.getpid()
         assert await (await jobs.pid.dispatch()).result(timeout=60) != os.getpid()
-        assert "not found there" in (await runtime.runs.explain(held.id)).reasons[0]
+        assert "not found there" in (await runtime.runs.explain(waiting.id)).reasons[0]
 
 
 @aj.job("iso:here")
-async def here() -> int:
+async def in_worker() -> int:
     return os.getpid()
 
 
@@ -504,7 +512,7 @@ def _function(payload: Work) -> None: ...
 renamed = aj.job("iso:renamed", isolation="process")(_function)
 
 
-# scripts
+# Scripts
 
 SCRIPT = """
 import asyncio, contextlib, os, sys
@@ -533,16 +541,16 @@ async def main():
 
 @pytest.mark.long
 @pytest.mark.system
-@pytest.mark.parametrize("how", ["path", "module"])
-async def test_handlers_of_the_main_script(tmp_path: Path, how: str) -> None:
+@pytest.mark.parametrize("invocation", ["path", "module"])
+async def test_handlers_can_be_defined_in_the_main_script(tmp_path: Path, invocation: str) -> None:
     script = tmp_path / "the_script.py"
     script.write_text(SCRIPT + "\nif __name__ == '__main__':\n    asyncio.run(main())\n")
-    done = await run_script([str(script)] if how == "path" else ["-m", "the_script"], tmp_path)
-    assert done.stderr.startswith("run ")  # the log says that it failed, as it was asked to
-    assert "raise Oops(os.path.basename(sys.argv[0]))" in done.stderr
-    assert done.stderr.splitlines()[-1].endswith("Oops: the_script.py")
-    assert "Oops" in done.stderr
-    assert done.stdout.splitlines() == [
+    completed = await run_script([str(script)] if invocation == "path" else ["-m", "the_script"], tmp_path)
+    assert completed.stderr.startswith("Run ")  # The expected failure is the first log line.
+    assert "raise Oops(os.path.basename(sys.argv[0]))" in completed.stderr
+    assert completed.stderr.splitlines()[-1].endswith("Oops: the_script.py")
+    assert "Oops" in completed.stderr
+    assert completed.stdout.splitlines() == [
         "printed",
         "['__mp_main__', 'app of __mp_main__', 'same']",
         "1 Oops the_script.py",
@@ -551,13 +559,13 @@ async def test_handlers_of_the_main_script(tmp_path: Path, how: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.system
-async def test_a_script_without_a_guard_starts_nothing_twice(tmp_path: Path) -> None:
+async def test_script_without_a_main_guard_fails_to_start_children(tmp_path: Path) -> None:
     script = tmp_path / "open_script.py"
     script.write_text(SCRIPT + "\nasyncio.run(main())\n")
-    done = await run_script([str(script)], tmp_path)
-    assert "RunFailed" in done.stderr
-    assert "ProcessDied: the child process did not start: InvalidOption: a child process imports" in done.stderr
-    assert 'if __name__ == "__main__"' in done.stderr
+    completed = await run_script([str(script)], tmp_path)
+    assert "RunFailed" in completed.stderr
+    assert "ProcessDied: The child process did not start: InvalidOption: The main script opened" in completed.stderr
+    assert 'if __name__ == "__main__"' in completed.stderr
 
 
 async def run_script(arguments: list[str], cwd: Path) -> subprocess.CompletedProcess[str]:
@@ -574,9 +582,9 @@ import actorjobs as aj
 from tests.worker import isolated_jobs as jobs
 
 async def main(store, *marks):
-    async with aj.Runtime(store=store, jobs=[jobs.spin, jobs.family, jobs.pid], queues={"default": 3}):
-        await jobs.spin.dispatch(jobs.Work(where=marks[0]))
-        await jobs.family.dispatch(jobs.Work(where=marks[1]))
+    async with aj.Runtime(store=store, jobs=[jobs.spin, jobs.spawn_child, jobs.pid], queues={"default": 3}):
+        await jobs.spin.dispatch(jobs.Work(argument=marks[0]))
+        await jobs.spawn_child.dispatch(jobs.Work(argument=marks[1]))
         print(json.dumps([await (await jobs.pid.dispatch()).result()]), flush=True)
         await asyncio.sleep(600)
 
@@ -586,28 +594,29 @@ asyncio.run(main(*sys.argv[1:]))
 
 @pytest.mark.long
 async def test_children_die_with_their_worker(tmp_path: Path) -> None:
-    marks = [tmp_path / "spin", tmp_path / "family"]  # one never lets go of the interpreter, one has a child itself
-    command = [sys.executable, "-c", WORKER, f"sqlite:///{tmp_path}/runs.db", *map(str, marks)]
+    # The first handler never releases the GIL, and the second starts a subprocess.
+    markers = [tmp_path / "spin", tmp_path / "family"]
+    command = [sys.executable, "-c", WORKER, f"sqlite:///{tmp_path}/runs.db", *map(str, markers)]
     worker = await asyncio.create_subprocess_exec(*command, cwd=ROOT, stdout=subprocess.PIPE)
     try:
         assert worker.stdout is not None
         [idle] = json.loads(await worker.stdout.readline())
-        await until(lambda: all(mark.exists() and mark.read_text() for mark in marks))
+        await until(lambda: all(marker.exists() and marker.read_text() for marker in markers))
     finally:
         worker.kill()
         await worker.communicate()
-    pids = [idle, *(int(pid) for mark in marks for pid in mark.read_text().split())]
+    pids = [idle, *(int(pid) for marker in markers for pid in marker.read_text().split())]
     assert len(set(pids)) == 4
     await until(lambda: not any(map(is_alive, pids)))
 
 
-# the messages
+# Pipe protocol
 
 
-def test_what_a_child_says_is_checked() -> None:
-    sound = {"outcome": "failed", "delay": 1, "permanent": False, "error": None, "value": None, "awaits": []}
-    assert protocol.decode_result_message(sound).delay == 1
-    for nonsense in (
+def test_invalid_child_messages_are_rejected() -> None:
+    valid = {"outcome": "failed", "delay": 1, "permanent": False, "error": None, "value": None, "awaits": []}
+    assert protocol.decode_result_message(valid).delay == 1
+    for invalid in (
         {"outcome": "interrupted"},
         {"outcome": 7},
         {"delay": -1},
@@ -616,27 +625,27 @@ def test_what_a_child_says_is_checked() -> None:
         {"error": "no json"},
     ):
         with pytest.raises(ProtocolError):
-            protocol.decode_result_message({**sound, **nonsense})
-    for body in (b"", b"[]", b"{}", b'{"say": 1}', b"\xff"):
+            protocol.decode_result_message({**valid, **invalid})
+    for body in (b"", b"[]", b"{}", b'{"kind": 1}', b"\xff"):
         with pytest.raises(ProtocolError):
             messages.unpack(body)
     with pytest.raises(ProtocolError):
         messages.read_size(b"HTTP")
 
 
-def test_errors_cross_the_line_with_type_and_facts() -> None:
+def test_errors_keep_their_type_and_attributes_across_the_pipe() -> None:
     for error in (
         aj.InvalidOption("no"),
-        aj.DuplicateRun("twin", run_id="7"),
+        aj.DuplicateRun("duplicate", run_id="7"),
         aj.RunFailed("bad", run_id="8", state="canceled"),
     ):
-        again = messages.decode_error(messages.encode_error(error))
-        assert (type(again), str(again), vars(again)) == (type(error), str(error), vars(error))
+        decoded = messages.decode_error(messages.encode_error(error))
+        assert (type(decoded), str(decoded), vars(decoded)) == (type(error), str(error), vars(error))
     foreign = messages.decode_error(messages.encode_error(KeyError("x")))
     assert (type(foreign), str(foreign)) == (aj.ActorJobsError, "KeyError: 'x'")
 
 
-# --- what stays in the worker ----------------------------------------------------------------------------------------
+# Middleware and policy
 
 
 @pytest.mark.long
@@ -659,13 +668,15 @@ async def test_middleware_and_policy_stay_in_the_worker(make_runtime: MakeRuntim
             callers.add(access.caller)
             return access.caller in (None, access.tenant)
 
-    made = make_runtime(jobs.echo, jobs.never, jobs.steer, jobs.dispatch_sync, middleware=[middleware], policy=Policy())
-    async with made as runtime:
+    configured = make_runtime(
+        jobs.echo, jobs.never, jobs.send_signal, jobs.dispatch_sync, middleware=[middleware], policy=Policy()
+    )
+    async with configured as runtime:
         assert await (await jobs.echo.dispatch("hello")).result(timeout=60) == "hello!"
-        run, _ = await ends_as(await jobs.never.dispatch(Work()))
-        assert [error.name for error in run.errors] == ["Odd"]
+        run, _ = await wait_for_outcomes(await jobs.never.dispatch(Work()))
+        assert [error.name for error in run.errors] == ["CustomError"]
         assert seen[0] == ("iso:echo", "str")
-        assert seen[1][1].startswith("Odd")
+        assert seen[1][1].startswith("CustomError")
         handle = await jobs.dispatch_sync.options(tenant="acme").dispatch(Work())
         for child in await handle.result(timeout=60):
             assert (await runtime.runs.get(child)).tenant == "acme"

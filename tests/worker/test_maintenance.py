@@ -74,10 +74,10 @@ async def test_an_on_demand_task_waits_for_the_poll(sqlite_url: str, monkeypatch
         assert len(recorder.runs) == 2
 
 
-async def test_a_virtual_clock_walks_the_same_list(sqlite_url: str) -> None:
+async def test_virtual_clock_runs_the_same_tasks(sqlite_url: str) -> None:
     recorder = Recorder()
     clock = VirtualClock()
-    stops: list[float] = []
+    stop_times: list[float] = []
     async with AsyncExitStack() as stack:
         maintenance = await new_maintenance(sqlite_url, stack, clock)
         maintenance.add(
@@ -86,9 +86,9 @@ async def test_a_virtual_clock_walks_the_same_list(sqlite_url: str) -> None:
             recorder.task("rare", virtual_interval=300),
         )
         start = clock.monotonic()
-        await maintenance.catch_up(lambda: stops.append(clock.monotonic() - start))
+        await maintenance.catch_up(lambda: stop_times.append(clock.monotonic() - start))
         assert recorder.runs == ["ticks", "ticks"]
         await clock.advance(300)
-        assert stops == [pytest.approx(40, abs=0.01)]
+        assert stop_times == [pytest.approx(40, abs=0.01)]
         await maintenance.catch_up(lambda: None)
         assert recorder.runs[2:] == ["ticks", "rare"]

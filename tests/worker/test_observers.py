@@ -1,8 +1,9 @@
-"""Observers do nothing to each other, nor to the event loop, whatever one of them does."""
+"""A misbehaving observer affects neither other observers nor the event loop."""
 
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -19,8 +20,8 @@ from actorjobs._worker.observers import Observers
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
 
-class Told:
-    """A good observer."""
+class Recorder:
+    """A well-behaved observer that records event names."""
 
     def __init__(self) -> None:
         self.events: list[str] = []
@@ -32,13 +33,13 @@ class Told:
         await until(lambda: self.events == list(events))
 
 
-def tell(observers: Observers, *events: str, **facts: Any) -> None:
+def publish(observers: Observers, *events: str, **fields: Any) -> None:
     for event in events:
-        observers.changed(aj.Observation(event=event, at=datetime.now(UTC), **facts))
+        observers.changed(aj.Observation(event=event, at=datetime.now(UTC), **fields))
 
 
 @asynccontextmanager
-async def told(*observers: Observer) -> AsyncGenerator[Observers]:
+async def open_observers(*observers: Observer) -> AsyncGenerator[Observers]:
     """Open observers, and fail if closing them hangs."""
     opened = Observers(observers, aj.SystemClock())
     try:
@@ -51,19 +52,19 @@ async def told(*observers: Observer) -> AsyncGenerator[Observers]:
 @pytest.fixture(autouse=True)
 def no_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable every deadline that a test does not shorten explicitly."""
-    for name in ("ANSWER", "CANCEL", "CLOSE"):
-        monkeypatch.setattr(observers_module, f"{name}_SECONDS", 3600)
+    for name in ("CALL_TIMEOUT", "CANCEL_TIMEOUT", "CLOSE_SECONDS"):
+        monkeypatch.setattr(observers_module, name, 3600)
 
 
 @pytest.fixture
-def short(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Makes some of the times short."""
+def shorten(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """A function that shortens the named timeouts."""
 
-    def shorten(*names: str) -> None:
+    def apply(*names: str) -> None:
         for name in names:
-            monkeypatch.setattr(observers_module, f"{name}_SECONDS", 0.05)
+            monkeypatch.setattr(observers_module, name, 0.05)
 
-    return shorten
+    return apply
 
 
 async def hangs(_observation: aj.Observation) -> None:
@@ -71,95 +72,97 @@ async def hangs(_observation: aj.Observation) -> None:
 
 
 class Stubborn:
-    """Takes no cancellation for an answer."""
+    """An observer that ignores cancellation."""
 
     def __init__(self) -> None:
-        self.may_end = asyncio.Event()
+        self.may_finish = asyncio.Event()
         self.events: list[str] = []
 
     async def __call__(self, observation: aj.Observation) -> None:
         self.events.append(observation.event)
-        while not self.may_end.is_set():
+        while not self.may_finish.is_set():
             try:
-                await self.may_end.wait()
+                await self.may_finish.wait()
             except asyncio.CancelledError:
                 continue
 
 
-async def test_one_that_hangs_leaves_the_others_alone(short: Callable[..., None]) -> None:
-    short("CLOSE")
-    good = Told()
-    async with told(hangs, good) as observers:
-        tell(observers, "one", "two", "three")
-        await good.until("one", "two", "three")
+async def test_hanging_observer_does_not_block_others(shorten: Callable[..., None]) -> None:
+    shorten("CLOSE_SECONDS")
+    recorder = Recorder()
+    async with open_observers(hangs, recorder) as observers:
+        publish(observers, "one", "two", "three")
+        await recorder.until("one", "two", "three")
 
 
-async def test_one_that_hangs_is_canceled_and_told_of_the_next(
-    short: Callable[..., None], caplog: pytest.LogCaptureFixture
+async def test_hanging_observer_is_canceled_and_gets_the_next_event(
+    shorten: Callable[..., None], caplog: pytest.LogCaptureFixture
 ) -> None:
-    short("ANSWER")
-    begun: list[str] = []
+    shorten("CALL_TIMEOUT")
+    started: list[str] = []
 
     async def slow(observation: aj.Observation) -> None:
-        begun.append(observation.event)
+        started.append(observation.event)
         await asyncio.Event().wait()
 
-    async with told(slow) as observers:
-        tell(observers, "one", "two")
-    assert begun == ["one", "two"]
-    assert "an observer failed on 'two': " in caplog.text
-    assert "took longer than 0.05 s" in caplog.text
+    async with open_observers(slow) as observers:
+        publish(observers, "one", "two")
+    assert started == ["one", "two"]
+    assert any(re.match(r"Observer \S+\.slow failed on event 'two'", message) for message in caplog.messages)
+    assert "The observer did not finish within 0.05 s." in caplog.text
     assert observers.dropped == 0
 
 
-async def test_one_that_ignores_its_cancellation_is_left_behind(
-    short: Callable[..., None], caplog: pytest.LogCaptureFixture
+async def test_observer_that_ignores_cancellation_is_skipped(
+    shorten: Callable[..., None], caplog: pytest.LogCaptureFixture
 ) -> None:
-    short("ANSWER", "CANCEL")
-    stubborn, good = Stubborn(), Told()
+    shorten("CALL_TIMEOUT", "CANCEL_TIMEOUT")
+    stubborn = Stubborn()
+    recorder = Recorder()
     try:
-        async with told(stubborn, good) as observers:
-            tell(observers, "one", "two", "three")
+        async with open_observers(stubborn, recorder) as observers:
+            publish(observers, "one", "two", "three")
             async with asyncio.timeout(60):
-                while observers.dropped < 2:  # what waited for it
+                while observers.dropped < 2:  # The two queued observations are dropped.
                     await asyncio.sleep(0.001)
-            tell(observers, "four")
+            publish(observers, "four")
             assert observers.dropped == 3
-            assert good.events[:3] == ["one", "two", "three"]
+            assert recorder.events[:3] == ["one", "two", "three"]
             assert stubborn.events == ["one"]
             assert [record.getMessage() for record in caplog.records if record.levelname == "ERROR"] == [
-                "the observer Stubborn was canceled and went on regardless: it is told nothing until it has ended"
+                "Observer Stubborn ignored its cancellation. Its observations will be dropped until the call finishes."
             ]
 
-            stubborn.may_end.set()
+            stubborn.may_finish.set()
             await until(lambda: not any(task.get_name().endswith("Stubborn") for task in asyncio.all_tasks()))
-            tell(observers, "five")
+            publish(observers, "five")
         assert stubborn.events == ["one", "five"]
-        assert good.events == ["one", "two", "three", "four", "five"]
+        assert recorder.events == ["one", "two", "three", "four", "five"]
         assert observers.dropped == 3
     finally:
-        stubborn.may_end.set()
+        stubborn.may_finish.set()
 
 
-async def test_closing_leaves_behind_what_ignores_its_cancellation(
-    short: Callable[..., None], caplog: pytest.LogCaptureFixture
+async def test_close_abandons_an_observer_that_ignores_cancellation(
+    shorten: Callable[..., None], caplog: pytest.LogCaptureFixture
 ) -> None:
-    short("CLOSE", "CANCEL")
-    stubborn, good = Stubborn(), Told()
+    shorten("CLOSE_SECONDS", "CANCEL_TIMEOUT")
+    stubborn = Stubborn()
+    recorder = Recorder()
     try:
-        async with told(stubborn, hangs, good) as observers:
-            tell(observers, "one", "two")
-            await good.until("one", "two")
+        async with open_observers(stubborn, hangs, recorder) as observers:
+            publish(observers, "one", "two")
+            await recorder.until("one", "two")
             await until(lambda: stubborn.events)
-        assert "the observer Stubborn was canceled and went on regardless" in caplog.text
+        assert "Observer Stubborn ignored its cancellation." in caplog.text
     finally:
-        stubborn.may_end.set()
+        stubborn.may_finish.set()
 
 
 @pytest.mark.parametrize("kind", [asyncio.CancelledError, SystemExit, KeyboardInterrupt, GeneratorExit, BaseException])
-async def test_an_error_of_any_kind_ends_one_call(kind: type[BaseException], caplog: pytest.LogCaptureFixture) -> None:
+async def test_any_exception_fails_only_one_call(kind: type[BaseException], caplog: pytest.LogCaptureFixture) -> None:
     calls: list[str] = []
-    good = Told()
+    recorder = Recorder()
 
     def plain(observation: aj.Observation) -> None:
         calls.append(f"plain {observation.event}")
@@ -170,14 +173,14 @@ async def test_an_error_of_any_kind_ends_one_call(kind: type[BaseException], cap
         calls.append(f"later {observation.event}")
         raise kind
 
-    async with told(plain, later, good) as observers:
-        tell(observers, "one", "two")
+    async with open_observers(plain, later, recorder) as observers:
+        publish(observers, "one", "two")
     assert sorted(calls) == ["later one", "later two", "plain one", "plain two"]
-    assert good.events == ["one", "two"]
-    assert len([record for record in caplog.records if "an observer failed on" in record.getMessage()]) == 4
+    assert recorder.events == ["one", "two"]
+    assert len([record for record in caplog.records if "failed on event" in record.getMessage()]) == 4
 
 
-async def test_one_that_cancels_itself_is_told_of_the_next() -> None:
+async def test_self_canceling_observer_gets_the_next_event() -> None:
     calls: list[str] = []
 
     async def cancels(observation: aj.Observation) -> None:
@@ -187,47 +190,48 @@ async def test_one_that_cancels_itself_is_told_of_the_next() -> None:
         task.cancel()
         await asyncio.sleep(0)
 
-    async with told(cancels) as observers:
-        tell(observers, "one", "two")
+    async with open_observers(cancels) as observers:
+        publish(observers, "one", "two")
     assert calls == ["one", "two"]
 
 
-async def test_a_plain_one_that_blocks_is_named_once(caplog: pytest.LogCaptureFixture) -> None:
-    def blocks(_told: Sequence[str], _observation: aj.Observation) -> None:
+async def test_blocking_sync_observer_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    def blocks(_secrets: Sequence[str], _observation: aj.Observation) -> None:
         time.sleep(0.11)
 
-    async with told(partial(blocks, ["a secret"]), hangs_never) as observers:
-        tell(observers, "one", "two")
-    [record] = [record for record in caplog.records if ".blocks held up the event loop for" in record.getMessage()]
+    async with open_observers(partial(blocks, ["a secret"]), slow_async) as observers:
+        publish(observers, "one", "two")
+    [record] = [record for record in caplog.records if ".blocks blocked the event loop for" in record.getMessage()]
     assert record.levelname == "WARNING"
     assert "secret" not in record.getMessage()
 
 
-async def hangs_never(_observation: aj.Observation) -> None:
-    """Nor does it hold up the loop, however long it takes."""
+async def slow_async(_observation: aj.Observation) -> None:
+    """Take a long time without blocking the event loop."""
     await asyncio.sleep(0.15)
 
 
-async def test_slow_plain_ones_let_others_have_their_turn() -> None:
-    good, seen = Told(), list[int]()
+async def test_slow_sync_observer_yields_to_others() -> None:
+    recorder = Recorder()
+    seen: list[int] = []
 
     def slow(_observation: aj.Observation) -> None:
-        seen.append(len(good.events))
+        seen.append(len(recorder.events))
         time.sleep(2 * observers_module.TURN_SECONDS)
 
-    async with told(slow, good) as observers:
-        tell(observers, *"abcde")
+    async with open_observers(slow, recorder) as observers:
+        publish(observers, *"abcde")
     assert (seen[0], seen[-1]) == (0, 5)
 
 
-async def test_what_a_full_queue_drops_is_counted_for_each(
-    monkeypatch: pytest.MonkeyPatch, short: Callable[..., None]
+async def test_full_queue_drops_are_counted_per_observer(
+    monkeypatch: pytest.MonkeyPatch, shorten: Callable[..., None]
 ) -> None:
-    monkeypatch.setattr(observers_module, "MOST_WAITING", 2)
-    short("CLOSE")
-    good = Told()
-    async with told(hangs, good) as observers:
+    monkeypatch.setattr(observers_module, "MAX_PENDING", 2)
+    shorten("CLOSE_SECONDS")
+    recorder = Recorder()
+    async with open_observers(hangs, recorder) as observers:
         for event in "abcde":
-            tell(observers, event)
-            await good.until(*"abcde"[: "abcde".index(event) + 1])
-        assert observers.dropped == 2  # the first is with it, two wait
+            publish(observers, event)
+            await recorder.until(*"abcde"[: "abcde".index(event) + 1])
+        assert observers.dropped == 2  # One observation is in flight and two are queued.

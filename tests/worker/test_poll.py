@@ -1,4 +1,4 @@
-"""What a worker learns from one statement a second."""
+"""The query that a worker polls with once per second."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import actorjobs as aj
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._model.claims import Claim, ClaimRequest, release_claim
 from actorjobs._store import Store
-from actorjobs._store.queues import poll as looks
+from actorjobs._store.queues import poll as poll
 from actorjobs._store.queues import state as queues
 from actorjobs._store.sql.scan_cursor import ScanCursor
 from actorjobs._support.clock import SystemClock
@@ -21,115 +21,118 @@ from actorjobs._worker.lease import new_worker
 from tests.support.waiting import becomes, until
 
 
-@aj.job("looks:quick", queue="quick")
+@aj.job("poll:quick", queue="quick")
 async def quick(number: int) -> int:
     return number
 
 
-@aj.job("looks:endless", queue="endless")
+@aj.job("poll:endless", queue="endless")
 async def endless() -> None:
     await asyncio.sleep(3600)
 
 
-def shop(url: str) -> aj.Runtime:
+def new_runtime(url: str) -> aj.Runtime:
     return aj.Runtime(store=url, jobs=[quick, endless], queues={"quick": 2, "endless": 2}, grace=0)
 
 
-async def test_operators_are_obeyed_from_the_start(every_url: str) -> None:
-    async with shop(every_url).client() as office:
-        await office.queues.scale("quick", 5)
-        async with shop(every_url) as worker:
+async def test_worker_applies_scale_cancel_and_pause_requests(every_url: str) -> None:
+    async with new_runtime(every_url).client() as client:
+        await client.queues.scale("quick", 5)
+        async with new_runtime(every_url) as worker:
             await until(lambda: worker.statistics()["quick"].concurrency == 5)
-            await office.queues.scale("quick", 1)
+            await client.queues.scale("quick", 1)
             await until(lambda: worker.statistics()["quick"].concurrency == 1)
             run = await worker.dispatch(endless.envelope())
             await until(lambda: worker.statistics()["endless"].busy)
-            await office.runs.cancel(run.id)
+            await client.runs.cancel(run.id)
             await until(lambda: not worker.statistics()["endless"].busy)
-            await office.queues.pause("quick")
+            await client.queues.pause("quick")
 
-            async def is_held() -> bool:
-                held = await worker.dispatch(quick.envelope(1))
+            async def is_paused() -> bool:
+                handle = await worker.dispatch(quick.envelope(1))
                 await asyncio.sleep(0.2)
-                return (await office.runs.get(held.id)).state is aj.RunState.QUEUED
+                return (await client.runs.get(handle.id)).state is aj.RunState.QUEUED
 
-            await becomes(is_held)
+            await becomes(is_paused)
 
 
 async def test_runs_are_found_without_a_notification(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As when a process dies between the commit and the notification."""
+    """Simulate a process that dies between the commit and the notification."""
     monkeypatch.setattr(Store, "notify", lambda *_: None)
-    async with shop(every_url), shop(every_url).client() as office:
+    async with new_runtime(every_url), new_runtime(every_url).client() as client:
         for delay in (0, 0.3, 2):
-            handle = await office.dispatch(quick.options(delay=delay).envelope(7))
+            handle = await client.dispatch(quick.options(delay=delay).envelope(7))
             assert await handle.result(timeout=60) == 7
 
 
-async def test_a_look_finds_runs_with_limits_that_the_worker_does_not_know(every_url: str) -> None:
-    """As when the version before had some."""
-    before = aj.Runtime(store=every_url, jobs=[quick], queues={"quick": aj.Queue(2, limit=aj.Concurrency(1))})
-    async with before.client():
-        handle = await before.dispatch(quick.envelope(7))
-    async with shop(every_url) as worker:
+async def test_poll_finds_runs_with_limits_unknown_to_the_worker(every_url: str) -> None:
+    """The previous version of the application had a limit on the queue."""
+    previous = aj.Runtime(store=every_url, jobs=[quick], queues={"quick": aj.Queue(2, limit=aj.Concurrency(1))})
+    async with previous.client():
+        handle = await previous.dispatch(quick.envelope(7))
+    async with new_runtime(every_url) as worker:
         assert await worker.runs.wait(handle.id, 60)
 
 
-@aj.job("looks:single", queue="quick", limits=[aj.Concurrency(1, key="customer", by="customer")])
+@aj.job("poll:single", queue="quick", limits=[aj.Concurrency(1, key="customer", by="customer")])
 async def single(customer: int) -> None: ...
 
 
-@aj.job("looks:hourly", queue="quick", limits=[aj.Rate(1, per=3600)])
+@aj.job("poll:hourly", queue="quick", limits=[aj.Rate(1, per=3600)])
 async def hourly() -> None: ...
 
 
 @pytest.mark.core
-async def test_a_look_tells_when_limits_let_a_run_through(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_poll_reports_when_limits_admit_a_run(every_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queues, "scan_cursor", lambda *_, **__: ScanCursor(slow_seconds=math.inf))
-    request = ClaimRequest(queue="quick", jobs={"looks:single": 1, "looks:hourly": 1}, limit=1000, partitioned=True)
-    async with aj.Runtime(store=every_url, jobs=[single, hourly]).client() as office:
-        store, me = office.store, new_worker(Path("me.lock"))
-        await store.workers.register(me)
+    request = ClaimRequest(queue="quick", jobs={"poll:single": 1, "poll:hourly": 1}, limit=1000, partitioned=True)
+    async with aj.Runtime(store=every_url, jobs=[single, hourly]).client() as client:
+        store = client.store
+        worker = new_worker(Path("me.lock"))
+        await store.workers.register(worker)
         await store.queues.declare(["quick"])
 
-        async def hours() -> int | None:
-            """The first look finds the queue, the second its lanes, the third the states of their keys."""
-            *_, look = [await store.queues.poll(me.id, ["quick"]) for _ in range(3)]
-            assert look.limited == {"quick"}
-            return round(look.due["quick"] / 3600) if "quick" in look.due else None
+        async def hours_until_due() -> int | None:
+            """Poll three times, to discover the queue, its partitions, and their limiters."""
+            *_, result = [await store.queues.poll(worker.id, ["quick"]) for _ in range(3)]
+            assert result.limited == {"quick"}
+            return round(result.due["quick"] / 3600) if "quick" in result.due else None
 
         async def claim() -> list[Claim]:
-            claims = list[Claim]()
-            while (batch := (await store.attempts.claim_due([request], me.id))[0]).next_due == 0:
-                claims += batch.claims
+            claims: list[Claim] = []
+            while (claimed := (await store.attempts.claim_due([request], worker.id))[0]).next_due == 0:
+                claims += claimed.claims
             return claims
 
-        await office.dispatch_many([single.envelope(customer) for customer in (1, 1, 2, 2, 3, 3)])
-        assert await hours() == 0
+        await client.dispatch_many([single.envelope(customer) for customer in (1, 1, 2, 2, 3, 3)])
+        assert await hours_until_due() == 0
         monkeypatch.setattr(queues, "RECENT_CLAIM_SECONDS", 3600)
         first, *_ = await claim()
-        assert await hours() == 0
+        assert await hours_until_due() == 0
         monkeypatch.setattr(queues, "RECENT_CLAIM_SECONDS", 0)
-        assert await hours() is None
-        await office.dispatch_many([hourly.envelope(), hourly.envelope()])
-        assert await hours() == 0
+        assert await hours_until_due() is None
+        await client.dispatch_many([hourly.envelope(), hourly.envelope()])
+        assert await hours_until_due() == 0
         await claim()
-        assert await hours() == 1
+        assert await hours_until_due() == 1
         await store.attempts.settle([release_claim(first)])
-        await office.runs.cancel(first.run_id)
-        assert await hours() == 0
+        await client.runs.cancel(first.run_id)
+        assert await hours_until_due() == 0
         await claim()
-        assert await hours() == 1
-        await office.dispatch_many([single.envelope(number // 2) for number in range(2 * looks.MAX_POLLED_PARTITIONS)])
+        assert await hours_until_due() == 1
+        await client.dispatch_many([single.envelope(number // 2) for number in range(2 * poll.MAX_POLLED_PARTITIONS)])
         await claim()
-        assert await hours() == 0  # too many to tell
+        assert await hours_until_due() == 0  # There are too many partitions to poll.
 
 
-@pytest.mark.parametrize(("due_in", "tells"), [(-5, False), (0, False), (1, False), (60, True)])
-async def test_claims_ask_for_the_next_run_while_some_are_due_soon(sqlite_url: str, due_in: float, tells: bool) -> None:
-    """A look knows only the first run of a queue. One that is due just after it must not wait for the next look."""
-    async with shop(sqlite_url).client() as office:
-        notifier = Notifier(store=office.store, clock=SystemClock(), random=Random())
-        look = await office.store.queues.poll("", ["quick"])
-    look.due["quick"] = due_in
-    notifier.record_poll(look)
-    assert notifier.has_recent_poll("quick") is tells
+@pytest.mark.parametrize(("due_in", "has_recent_poll"), [(-5, False), (0, False), (1, False), (60, True)])
+async def test_claims_query_the_next_due_time_while_runs_are_due_soon(
+    sqlite_url: str, due_in: float, has_recent_poll: bool
+) -> None:
+    """A poll sees only a queue's first run, and the second must not be delayed."""
+    async with new_runtime(sqlite_url).client() as client:
+        notifier = Notifier(store=client.store, clock=SystemClock(), random=Random())
+        result = await client.store.queues.poll("", ["quick"])
+    result.due["quick"] = due_in
+    notifier.record_poll(result)
+    assert notifier.has_recent_poll("quick") is has_recent_poll

@@ -1,4 +1,4 @@
-"""A database that lets the worker's user write no more, while runs are at work."""
+"""A worker whose write privileges are revoked while runs are in flight."""
 
 from __future__ import annotations
 
@@ -14,56 +14,57 @@ from tests.store.databases import create_database, drop_database
 
 
 @pytest.fixture
-async def own_postgres_url(postgres_server: str) -> AsyncIterator[str]:
+async def dedicated_postgres_url(postgres_server: str) -> AsyncIterator[str]:
     url = await create_database(postgres_server)
     yield url
     await drop_database(postgres_server, url)
 
 
-async def _with_attempts(url: str, *, may_be_written: bool) -> None:
-    """A trigger refuses as a missing right would: the tests' user owns the table, and an owner has every right."""
+async def _set_attempts_writable(url: str, *, writable: bool) -> None:
+    """Simulate a revoked privilege with a trigger, because the test user owns the table."""
     connection: Any = await asyncpg.connect(url)
     try:
-        if may_be_written:
-            await connection.execute("DROP TRIGGER IF EXISTS refused ON actorjobs_attempts")
+        if writable:
+            await connection.execute("DROP TRIGGER IF EXISTS deny_insert ON actorjobs_attempts")
             return
         await connection.execute(
-            "CREATE OR REPLACE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS "
+            "CREATE OR REPLACE FUNCTION deny() RETURNS trigger LANGUAGE plpgsql AS "
             "$$ BEGIN RAISE EXCEPTION 'permission denied' USING ERRCODE = '42501'; END $$"
         )
         await connection.execute(
-            "CREATE TRIGGER refused BEFORE INSERT ON actorjobs_attempts FOR EACH ROW EXECUTE FUNCTION refuse()"
+            "CREATE TRIGGER deny_insert BEFORE INSERT ON actorjobs_attempts FOR EACH ROW EXECUTE FUNCTION deny()"
         )
     finally:
         await connection.close()
 
 
-@pytest.mark.parametrize("comes_back", [True, False])
-async def test_an_outcome_waits_for_the_right_to_be_written_and_for_no_longer_than_a_close(
-    own_postgres_url: str, comes_back: bool
+@pytest.mark.parametrize("restored", [True, False])
+async def test_settlement_waits_for_restored_privileges_until_shutdown(
+    dedicated_postgres_url: str, restored: bool
 ) -> None:
-    has_begun, may_end = asyncio.Event(), asyncio.Event()
+    started = asyncio.Event()
+    may_finish = asyncio.Event()
 
-    @aj.job("rights:waits")
+    @aj.job("privileges:waits")
     async def waits() -> str:
-        has_begun.set()
-        await may_end.wait()
+        started.set()
+        await may_finish.wait()
         return "done"
 
-    runtime = aj.Runtime(store=own_postgres_url, jobs=[waits], grace=0.5)
+    runtime = aj.Runtime(store=dedicated_postgres_url, jobs=[waits], grace=0.5)
     async with runtime:
         run = await waits.dispatch()
-        await has_begun.wait()
-        await _with_attempts(own_postgres_url, may_be_written=False)
-        may_end.set()
+        await started.wait()
+        await _set_attempts_writable(dedicated_postgres_url, writable=False)
+        may_finish.set()
         while "permission denied" not in str(runtime.health):
             await asyncio.sleep(0.01)
-        if comes_back:
-            await _with_attempts(own_postgres_url, may_be_written=True)
+        if restored:
+            await _set_attempts_writable(dedicated_postgres_url, writable=True)
             assert await run.result(timeout=60) == "done"
-    await _with_attempts(own_postgres_url, may_be_written=True)
-    if not comes_back:
+    await _set_attempts_writable(dedicated_postgres_url, writable=True)
+    if not restored:
         async with runtime:
             assert await run.result(timeout=60) == "done"
-            outcomes = [one.outcome for one in await runtime.runs.attempts(run.id)]
+            outcomes = [attempt.outcome for attempt in await runtime.runs.attempts(run.id)]
         assert outcomes == [aj.Outcome.LOST, aj.Outcome.SUCCEEDED]

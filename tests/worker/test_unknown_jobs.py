@@ -1,4 +1,4 @@
-"""A worker says which jobs nobody knows."""
+"""The warning about jobs that no worker has registered."""
 
 import asyncio
 import logging
@@ -19,7 +19,7 @@ async def forgotten(number: int) -> int:
     return number
 
 
-async def test_a_job_that_was_not_registered_is_named_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_unregistered_job_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING, logger="actorjobs.worker")
     runtime = aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[known])
     async with runtime.client():
@@ -31,5 +31,5 @@ async def test_a_job_that_was_not_registered_is_named_once(tmp_path: Path, caplo
             while "shop:forgotten" not in caplog.text:
                 await asyncio.sleep(0.05)
     [line] = [record.message for record in caplog.records if "shop:forgotten" in record.message]
-    assert "add the job to Runtime(jobs=[...])" in line
+    assert "Add the job to Runtime(jobs=[...])" in line
     assert "shop:known" not in caplog.text

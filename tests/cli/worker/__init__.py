@@ -1,1 +1,1 @@
-"""`actorjobs worker`."""
+"""Tests for `actorjobs worker`."""

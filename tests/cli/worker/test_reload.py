@@ -1,4 +1,4 @@
-"""`actorjobs worker --reload`: real processes, and files that change under them."""
+"""Tests for `actorjobs worker --reload`, with real processes and file changes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.conftest import Here, Shell
+from tests.cli.conftest import Cli, Shell
 from tests.support.processes import children_of, is_alive
 from tests.support.waiting import TIMEOUT_SECONDS
 
@@ -24,33 +24,33 @@ runtime = aj.Runtime(jobs=[welcome, sleep, job_{name}], grace=20)
 """
 
 
-class Reloading:
-    """A worker that reloads, and what it has said so far."""
+class ReloadingWorker:
+    """A worker started with `--reload`, and its output so far."""
 
     def __init__(self, shell: Shell) -> None:
-        self.app = shell.folder / "shop.py"
+        self.app = shell.directory / "shop.py"
         self.source = self.app.read_text(encoding="utf-8")
         self.process = shell.start("worker", "--reload")
-        self._said = ""
-        self._more = threading.Condition()
+        self._output = ""
+        self._output_changed = threading.Condition()
         self._reader = threading.Thread(target=self._read)
         self._reader.start()
 
     def _read(self) -> None:
         assert self.process.stdout is not None
         for line in self.process.stdout:
-            with self._more:
-                self._said += line
-                self._more.notify_all()
+            with self._output_changed:
+                self._output += line
+                self._output_changed.notify_all()
 
-    def wait_for(self, words: str, times: int = 1) -> None:
-        with self._more:
-            found = self._more.wait_for(lambda: self._said.count(words) >= times, TIMEOUT_SECONDS)
-            assert found, f"{words!r} was not said {times} times:\n{self._said}"
+    def wait_for(self, text: str, times: int = 1) -> None:
+        with self._output_changed:
+            is_logged = self._output_changed.wait_for(lambda: self._output.count(text) >= times, TIMEOUT_SECONDS)
+            assert is_logged, f"Expected {times} occurrences of {text!r} in the output:\n{self._output}"
 
-    def says(self, words: str) -> bool:
-        with self._more:
-            return words in self._said
+    def has_logged(self, text: str) -> bool:
+        with self._output_changed:
+            return text in self._output
 
     def add_queue(self, name: str) -> None:
         self.app.write_text(self.source + QUEUE.format(name=name), encoding="utf-8")
@@ -72,17 +72,17 @@ class Reloading:
 
     def close(self) -> None:
         if self.process.poll() is None:
-            self.process.kill()  # its children notice, and end
+            self.process.kill()  # The child processes exit with their parent.
         self.status()
         assert self.process.stdout is not None
         self.process.stdout.close()
 
 
 @pytest.fixture
-def reloading(shell: Shell) -> Iterator[Reloading]:
-    worker = Reloading(shell)
+def reloading(shell: Shell) -> Iterator[ReloadingWorker]:
+    worker = ReloadingWorker(shell)
     try:
-        worker.wait_for("performing runs of emails, slow")
+        worker.wait_for("Worker started: queues=emails,slow store=")
         yield worker
     finally:
         worker.close()
@@ -91,28 +91,28 @@ def reloading(shell: Shell) -> Iterator[Reloading]:
 def wait_until(check: Callable[[], object]) -> None:
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while not check():
-        assert time.monotonic() < deadline, "it did not happen in time"
+        assert time.monotonic() < deadline, "Timed out waiting for the condition."
         time.sleep(0.05)
 
 
-def start_sleeping(here: Here, seconds: float) -> str:
-    run = here.json("dispatch", "test:sleep", f'{{"seconds": {seconds}}}')
-    wait_until(lambda: here.json("runs", "count")["running"] == 1)
+def start_sleeping(cli: Cli, seconds: float) -> str:
+    run = cli.json("dispatch", "test:sleep", f'{{"seconds": {seconds}}}')
+    wait_until(lambda: cli.json("runs", "count")["running"] == 1)
     return str(run["id"])
 
 
 @pytest.mark.system
-def test_a_change_starts_a_new_worker_and_a_signal_ends_both(reloading: Reloading) -> None:
+def test_change_restarts_the_worker_and_a_signal_stops_it(reloading: ReloadingWorker) -> None:
     first = reloading.child()
     reloading.add_queue("fresh")
-    reloading.wait_for("performing runs of emails, fresh, slow")
+    reloading.wait_for("Worker started: queues=emails,fresh,slow store=")
     second = reloading.child()
     assert first != second
     assert not is_alive(first)
     (reloading.app.parent / "notes.txt").write_text("nothing to do with it", encoding="utf-8")
     (reloading.app.parent / "settings.toml").write_text("", encoding="utf-8")
-    reloading.wait_for("performing runs of", times=3)
-    assert not reloading.says("notes.txt")
+    reloading.wait_for("Worker started:", times=3)
+    assert not reloading.has_logged("notes.txt")
     third = reloading.child()
     reloading.signal(signal.SIGINT)
     assert reloading.status() == 0
@@ -121,68 +121,68 @@ def test_a_change_starts_a_new_worker_and_a_signal_ends_both(reloading: Reloadin
 
 @pytest.mark.long
 @pytest.mark.system
-def test_broken_source_is_shown_and_waits_for_the_next_change(reloading: Reloading) -> None:
+def test_syntax_error_is_shown_until_the_next_change(reloading: ReloadingWorker) -> None:
     reloading.app.write_text("def broken(:\n", encoding="utf-8")
-    reloading.wait_for("actorjobs: importing 'shop' failed: SyntaxError")
-    reloading.wait_for("the worker ended (status 2)")
+    reloading.wait_for("actorjobs: Failed to import 'shop': SyntaxError")
+    reloading.wait_for("Worker exited with status 2;")
     assert reloading.children() == []
     reloading.add_queue("fixed")
-    reloading.wait_for("performing runs of emails, fixed, slow")
-    assert not reloading.says("Traceback")
+    reloading.wait_for("Worker started: queues=emails,fixed,slow store=")
+    assert not reloading.has_logged("Traceback")
 
 
 @pytest.mark.long
 @pytest.mark.system
-def test_a_signal_while_the_worker_is_down_ends_with_its_status(reloading: Reloading) -> None:
+def test_signal_while_the_worker_is_down_exits_with_its_status(reloading: ReloadingWorker) -> None:
     reloading.app.write_text("import nothing_of_that_name\n", encoding="utf-8")
-    reloading.wait_for("the worker ended (status 2)")
+    reloading.wait_for("Worker exited with status 2;")
     reloading.signal(signal.SIGTERM)
     assert reloading.status() == 2
 
 
 @pytest.mark.long
 @pytest.mark.system
-def test_running_work_ends_first_and_a_change_meanwhile_is_not_lost(here: Here, reloading: Reloading) -> None:
+def test_reload_waits_for_runs_and_picks_up_later_changes(cli: Cli, reloading: ReloadingWorker) -> None:
     Path("hold").touch()
-    run = start_sleeping(here, 1)
+    run = start_sleeping(cli, 1)
     reloading.add_queue("second")
     reloading.wait_for("'shop.py' changed")
     reloading.add_queue("third")
     Path("hold").unlink()
-    reloading.wait_for("performing runs of emails, slow, third")
-    shown = here.json("runs", "show", run)
+    reloading.wait_for("Worker started: queues=emails,slow,third store=")
+    shown = cli.json("runs", "show", run)
     assert (shown["run"]["state"], shown["run"]["attempt"]) == ("succeeded", 1)
-    assert not reloading.says("slow, second")
+    assert not reloading.has_logged("second,slow")
 
 
 @pytest.mark.long
 @pytest.mark.system
-def test_one_signal_while_it_reloads_does_not_hurry(here: Here, reloading: Reloading) -> None:
+def test_first_signal_during_a_reload_is_graceful(cli: Cli, reloading: ReloadingWorker) -> None:
     Path("hold").touch()
-    run = start_sleeping(here, 1)
+    run = start_sleeping(cli, 1)
     reloading.add_queue("late")
-    reloading.wait_for("stopping: running work has")
+    reloading.wait_for("Shutting down: grace period is")
     reloading.signal(signal.SIGTERM)
     Path("hold").unlink()
     assert reloading.status() == 0
-    assert here.json("runs", "show", run)["run"]["state"] == "succeeded"
-    assert not reloading.says("late, slow")
+    assert cli.json("runs", "show", run)["run"]["state"] == "succeeded"
+    assert not reloading.has_logged("late,slow")
 
 
 @pytest.mark.long
 @pytest.mark.system
-def test_a_second_signal_hurries(here: Here, reloading: Reloading) -> None:
-    run = start_sleeping(here, 60)
+def test_second_signal_forces_a_stop(cli: Cli, reloading: ReloadingWorker) -> None:
+    run = start_sleeping(cli, 60)
     reloading.signal(signal.SIGINT)
-    reloading.wait_for("stopping: running work has")
+    reloading.wait_for("Shutting down: grace period is")
     reloading.signal(signal.SIGINT)
     assert reloading.status() == 3
-    assert here.json("runs", "show", run)["run"]["state"] == "queued"
+    assert cli.json("runs", "show", run)["run"]["state"] == "queued"
 
 
 @pytest.mark.system
 @pytest.mark.long
-def test_the_worker_does_not_outlive_its_parent(reloading: Reloading) -> None:
+def test_worker_does_not_outlive_its_parent(reloading: ReloadingWorker) -> None:
     child = reloading.child()
     reloading.signal(signal.SIGKILL)
     wait_until(lambda: not is_alive(child))
@@ -190,17 +190,17 @@ def test_the_worker_does_not_outlive_its_parent(reloading: Reloading) -> None:
 
 @pytest.mark.long
 @pytest.mark.system
-def test_a_change_that_leaves_time_and_size_alone_is_seen(reloading: Reloading) -> None:
+def test_detects_a_change_with_the_same_mtime_and_size(reloading: ReloadingWorker) -> None:
     reloading.add_queue("abc")
-    reloading.wait_for("performing runs of abc, emails, slow")
+    reloading.wait_for("Worker started: queues=abc,emails,slow store=")
     before = reloading.app.stat()
-    # Put in place at once, with the time it will keep: a later change of the time alone would be another change.
+    # Replace the file atomically, because setting the mtime afterward would be a second change.
     fresh = reloading.app.with_suffix(".new")
     fresh.write_text(reloading.source + QUEUE.format(name="xyz"), encoding="utf-8")
     os.utime(fresh, ns=(before.st_atime_ns, before.st_mtime_ns))
     fresh.rename(reloading.app)
     assert reloading.app.stat().st_size == before.st_size
-    reloading.wait_for("performing runs of emails, slow, xyz")
+    reloading.wait_for("Worker started: queues=emails,slow,xyz store=")
 
 
 @pytest.mark.parametrize(
@@ -220,27 +220,27 @@ def test_a_change_that_leaves_time_and_size_alone_is_seen(reloading: Reloading) 
         ("shop/.#jobs.py", False),
     ],
 )
-def test_what_counts_as_source(path: str, expected: bool) -> None:
+def test_source_filter_matches_only_source_files(path: str, expected: bool) -> None:
     from watchfiles import Change
 
     from actorjobs._cli.worker.reload import source_filter
 
-    # The project itself may well lie below a folder that is ignored inside of it.
-    folder = Path("/home/ada/.venv/project")
-    assert source_filter(folder)(Change.modified, str(folder / path)) is expected
+    # The project itself can be inside a directory whose name is ignored.
+    directory = Path("/home/ada/.venv/project")
+    assert source_filter(directory)(Change.modified, str(directory / path)) is expected
 
 
 @pytest.mark.parametrize("arguments", [("--processes", "2"), ("--burst",)])
-def test_what_does_not_go_with_reload(here: Here, arguments: tuple[str, ...]) -> None:
-    status, output, errors = here("worker", "--reload", *arguments)
+def test_rejects_options_that_conflict_with_reload(cli: Cli, arguments: tuple[str, ...]) -> None:
+    status, output, errors = cli("worker", "--reload", *arguments)
     assert (status, output) == (2, "")
-    assert "--reload keeps one worker" in errors
+    assert "--reload runs one worker" in errors
     assert len(errors.splitlines()) == 1
 
 
-def test_a_missing_package_is_named(here: Here, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_missing_watchfiles(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "watchfiles", None)
     monkeypatch.delitem(sys.modules, "actorjobs._cli.worker.reload", raising=False)
-    status, _, errors = here("worker", "--reload")
+    status, _, errors = cli("worker", "--reload")
     assert status == 2
-    assert "--reload needs watchfiles: install actorjobs[reload]" in errors
+    assert "--reload requires watchfiles. Install actorjobs[reload]" in errors

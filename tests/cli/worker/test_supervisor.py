@@ -1,5 +1,4 @@
-"""`actorjobs worker --processes N`: what forked worker processes share, when they are not forked, and when they are
-replaced."""
+"""Tests for how `actorjobs worker --processes N` forks and replaces worker processes."""
 
 from __future__ import annotations
 
@@ -12,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.conftest import Here, Shell
+from tests.cli.conftest import Cli, Shell
 from tests.cli.test_cli import children_of, wait_for
 
 pytestmark = pytest.mark.long
@@ -21,28 +20,28 @@ APP = """
     import asyncio, atexit, os, tempfile, threading
     import actorjobs as aj
 
-    here = os.getcwd()  # at the exit of pytest, which imports this too, it is another folder
+    cwd = os.getcwd()  # pytest imports this too, and has changed directory by the time it exits.
 
-    def note(file: str) -> None:
-        with open(os.path.join(here, file), "a") as notes:
-            notes.write(f"{os.getpid()}\\n")
+    def record_pid(file: str) -> None:
+        with open(os.path.join(cwd, file), "a") as pids:
+            pids.write(f"{os.getpid()}\\n")
 
-    note("imports")
-    atexit.register(note, "exits")
-    folder = tempfile.TemporaryDirectory()
+    record_pid("imports")
+    atexit.register(record_pid, "exits")
+    directory = tempfile.TemporaryDirectory()
     written = open("written", "a")
     AT_IMPORT
     kept = []
 
-    @aj.job("fleet:write", queue="work")
+    @aj.job("supervisor:write", queue="work")
     async def write(is_last: bool) -> int:
-        assert os.path.isdir(folder.name)
+        assert os.path.isdir(directory.name)
         written.write(f"{os.getpid()}\\n")
         if is_last:
             os._exit(0)
         return os.getpid()
 
-    @aj.job("fleet:grow", queue="work")
+    @aj.job("supervisor:grow", queue="work")
     async def grow(megabytes: int) -> int:
         kept.append(b"x" * megabytes * 1_000_000)
         while not os.path.exists("may-end"):
@@ -54,14 +53,14 @@ APP = """
 
 
 def write_app(shell: Shell, at_import: str = "") -> None:
-    (shell.folder / "shop.py").write_text(textwrap.dedent(APP).replace("AT_IMPORT", at_import), encoding="utf-8")
+    (shell.directory / "shop.py").write_text(textwrap.dedent(APP).replace("AT_IMPORT", at_import), encoding="utf-8")
 
 
-def noted(shell: Shell, file: str) -> list[int]:
-    return [int(line) for line in (shell.folder / file).read_text(encoding="utf-8").split()]
+def read_pids(shell: Shell, file: str) -> list[int]:
+    return [int(line) for line in (shell.directory / file).read_text(encoding="utf-8").split()]
 
 
-def test_the_application_is_imported_once(shell: Shell) -> None:
+def test_application_is_imported_once(shell: Shell) -> None:
     write_app(shell)
     parent = shell.start("worker", "--processes", "2")
     wait_for(lambda: len(children_of(parent.pid)) == 2)
@@ -73,43 +72,43 @@ def test_the_application_is_imported_once(shell: Shell) -> None:
     while starting:
         line = parent.stdout.readline()
         assert line
-        starting -= {pid for pid in starting if f" {pid} " in line and "performing runs" in line}
+        starting -= {pid for pid in starting if f" {pid} " in line and "Worker started:" in line}
     parent.send_signal(signal.SIGTERM)
     output, _ = parent.communicate(timeout=300)
     assert parent.returncode == 0, output
-    assert noted(shell, "imports") == noted(shell, "exits") == [parent.pid]
+    assert read_pids(shell, "imports") == read_pids(shell, "exits") == [parent.pid]
 
 
 @pytest.mark.parametrize("processes", ["1", "2"])
-def test_a_worker_that_ends_writes_its_buffers_and_leaves_the_rest_to_the_parent(
-    shell: Shell, here: Here, processes: str
+def test_exiting_worker_flushes_buffers_and_leaves_cleanup_to_the_parent(
+    shell: Shell, cli: Cli, processes: str
 ) -> None:
     write_app(shell)
     worker = shell.start("worker", "--processes", processes)
 
-    def performed() -> int:
-        run_id = here.json("dispatch", "fleet:write", '{"is_last": false}')["id"]
-        wait_for(lambda: here.json("runs", "show", run_id)["run"]["state"] == "succeeded")
-        pid: int = here.json("runs", "show", run_id)["run"]["result"]
+    def execute_run() -> int:
+        run_id = cli.json("dispatch", "supervisor:write", '{"is_last": false}')["id"]
+        wait_for(lambda: cli.json("runs", "show", run_id)["run"]["state"] == "succeeded")
+        pid: int = cli.json("runs", "show", run_id)["run"]["result"]
         return pid
 
-    ended = [performed()]
+    pids = [execute_run()]
     if processes == "2":
-        os.kill(ended[0], signal.SIGTERM)
-        wait_for(lambda: ended[0] not in children_of(worker.pid))
-        ended.append(performed())  # the temporary folder is still there
+        os.kill(pids[0], signal.SIGTERM)
+        wait_for(lambda: pids[0] not in children_of(worker.pid))
+        pids.append(execute_run())  # The temporary directory must still exist.
     worker.send_signal(signal.SIGTERM)
     output, _ = worker.communicate(timeout=300)
     assert worker.returncode == 0, output
-    assert sorted(noted(shell, "written")) == sorted(ended)
+    assert sorted(read_pids(shell, "written")) == sorted(pids)
 
 
-def test_a_worker_that_ends_by_itself_is_replaced(shell: Shell, here: Here) -> None:
+def test_worker_that_exits_on_its_own_is_replaced(shell: Shell, cli: Cli) -> None:
     write_app(shell)
     parent = shell.start("worker", "--processes", "2")
     wait_for(lambda: len(children_of(parent.pid)) == 2)
     before = {*children_of(parent.pid)}
-    here.json("dispatch", "fleet:write", '{"is_last": true}')
+    cli.json("dispatch", "supervisor:write", '{"is_last": true}')
     wait_for(lambda: len({*children_of(parent.pid)} - before) == 1)
     wait_for(lambda: len(children_of(parent.pid)) == 2)
     parent.send_signal(signal.SIGTERM)
@@ -118,41 +117,42 @@ def test_a_worker_that_ends_by_itself_is_replaced(shell: Shell, here: Here) -> N
     assert "died (status 0)" in output
 
 
-def test_a_bound_that_the_application_exceeds_alone_is_refused(shell: Shell) -> None:
+def test_rejects_a_memory_limit_below_the_import_size(shell: Shell) -> None:
     write_app(shell)
-    done = shell("worker", "--processes", "2", "--max-memory", "10")
-    assert done.returncode == 2
-    assert "--max-memory 10 is too little" in done.stderr
+    result = shell("worker", "--processes", "2", "--max-memory", "10")
+    assert result.returncode == 2
+    assert "--max-memory 10 is too low" in result.stderr
 
 
 @pytest.mark.parametrize(
-    ("at_import", "why"),
+    ("at_import", "reason"),
     [
         ("threading.Thread(target=threading.Event().wait, name='poller', daemon=True).start()", "threads (poller)"),
         ("loop = asyncio.new_event_loop()", "a connection or an event loop"),
     ],
 )
-def test_what_cannot_be_forked_is_imported_by_each_process(shell: Shell, at_import: str, why: str) -> None:
-    # Some builds of Python have no posix_spawn that can start a session.
+def test_application_that_cannot_be_forked_is_imported_per_process(shell: Shell, at_import: str, reason: str) -> None:
+    # In some Python builds, posix_spawn cannot start a session.
     write_app(shell, f"{at_import}; del os.posix_spawn")
-    done = shell("worker", "--processes", "2", "--burst")
-    assert done.returncode == 0, done.stderr
-    assert [line for line in done.stderr.splitlines() if why in line and "Runtime(context=...)" in line]
-    assert len({*noted(shell, "imports")}) == 3
+    result = shell("worker", "--processes", "2", "--burst")
+    assert result.returncode == 0, result.stderr
+    assert [line for line in result.stderr.splitlines() if reason in line and "Runtime(context=...)" in line]
+    assert len({*read_pids(shell, "imports")}) == 3
 
 
-def test_a_process_that_has_grown_is_replaced_once_its_runs_have_ended(shell: Shell, here: Here) -> None:
+def test_process_over_the_memory_limit_is_replaced_after_its_runs_finish(shell: Shell, cli: Cli) -> None:
     write_app(shell)
     worker = shell.start("worker", "--max-memory", "250")
     results = []
     for megabytes in (250, 1):
-        run_id = here.json("dispatch", "fleet:grow", f'{{"megabytes": {megabytes}}}')["id"]
+        run_id = cli.json("dispatch", "supervisor:grow", f'{{"megabytes": {megabytes}}}')["id"]
         if megabytes > 1:
             assert worker.stdout is not None
-            assert any("it ends its runs" in line for line in worker.stdout)  # and this one is still at work
-            (shell.folder / "may-end").touch()
-        wait_for(lambda run_id=run_id: here.json("runs", "show", run_id)["run"]["state"] == "succeeded")  # type: ignore[misc]
-        run = here.json("runs", "show", run_id)["run"]
+            # The run is still in progress at this point.
+            assert any("restarting it after its runs finish" in line for line in worker.stdout)
+            (shell.directory / "may-end").touch()
+        wait_for(lambda run_id=run_id: cli.json("runs", "show", run_id)["run"]["state"] == "succeeded")  # type: ignore[misc]
+        run = cli.json("runs", "show", run_id)["run"]
         assert run["attempt"] == 1
         results.append(run["result"])
         if megabytes > 1:
@@ -163,9 +163,9 @@ def test_a_process_that_has_grown_is_replaced_once_its_runs_have_ended(shell: Sh
     assert results[0] != results[1]
 
 
-def test_forked_processes_have_random_numbers_of_their_own() -> None:
-    """Otherwise they would all retry, and connect again, at the same moment."""
-    program = """
+def test_forked_processes_have_independent_random_numbers() -> None:
+    """Otherwise, their retries and reconnects would be synchronized."""
+    script = """
         import os, sys
         import actorjobs as aj
         runtime = aj.Runtime()
@@ -174,11 +174,11 @@ def test_forked_processes_have_random_numbers_of_their_own() -> None:
         if child:
             os.waitpid(child, 0)
     """
-    done = subprocess.run(
-        [sys.executable, "-c", textwrap.dedent(program)],
+    result = subprocess.run(
+        [sys.executable, "-c", textwrap.dedent(script)],
         cwd=Path(__file__).parents[3],
         capture_output=True,
         text=True,
         check=True,
     )
-    assert len(set(done.stdout.split())) == 2
+    assert len(set(result.stdout.split())) == 2

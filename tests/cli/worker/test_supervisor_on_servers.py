@@ -1,4 +1,4 @@
-"""`actorjobs worker --processes 2` on PostgreSQL and RabbitMQ: both perform, and one SIGTERM drains both."""
+"""Tests for `actorjobs worker --processes 2` on PostgreSQL and RabbitMQ."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from uuid import uuid4
 import pytest
 
 from tests.brokers.topologies import forget
-from tests.cli.conftest import Here, Shell, wait_until_stopping
+from tests.cli.conftest import Cli, Shell, wait_until_stopping
 from tests.cli.test_cli import wait_for
 
 APP = """
     import asyncio, os
     import actorjobs as aj
 
-    @aj.job("fleet:where", queue="work")
+    @aj.job("supervisor:where", queue="work")
     async def where(seconds: float) -> int:
         while os.path.exists("hold"):
             await asyncio.sleep(0.01)
@@ -33,12 +33,12 @@ APP = """
 
 
 @pytest.fixture
-def served(
-    shell: Shell, here: Here, monkeypatch: pytest.MonkeyPatch, postgres_url: str, rabbitmq_server: str
+def server_shell(
+    shell: Shell, cli: Cli, monkeypatch: pytest.MonkeyPatch, postgres_url: str, rabbitmq_server: str
 ) -> Iterator[Shell]:
-    """A shell whose commands, and those of `here`, use both servers."""
-    (shell.folder / "shop.py").write_text(textwrap.dedent(APP), encoding="utf-8")
-    namespace = f"fleet-{uuid4().hex[:12]}"
+    """Point both `shell` and `cli` at PostgreSQL and RabbitMQ."""
+    (shell.directory / "shop.py").write_text(textwrap.dedent(APP), encoding="utf-8")
+    namespace = f"supervisor-{uuid4().hex[:12]}"
     variables = {"STORE_URL": postgres_url, "BROKER_URL": rabbitmq_server, "NAMESPACE": namespace}
     for name, value in variables.items():
         shell.environment[f"ACTORJOBS_{name}"] = value
@@ -47,27 +47,27 @@ def served(
     asyncio.run(forget(rabbitmq_server, namespace))
 
 
-def dispatch(here: Here, number: int, seconds: float) -> None:
+def dispatch(cli: Cli, number: int, seconds: float) -> None:
     lines = "".join(json.dumps({"seconds": seconds}) + "\n" for _ in range(number))
     Path("work.jsonl").write_text(lines, encoding="utf-8")
-    assert here.json("dispatch", "fleet:where", "--file", "work.jsonl")["accepted"] == number
+    assert cli.json("dispatch", "supervisor:where", "--file", "work.jsonl")["accepted"] == number
 
 
-def runs(here: Here, state: str) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = here.json("runs", "list", "--state", state, "--limit", "100")["runs"]
-    return found
+def runs(cli: Cli, state: str) -> list[dict[str, Any]]:
+    listed: list[dict[str, Any]] = cli.json("runs", "list", "--state", state, "--limit", "100")["runs"]
+    return listed
 
 
 @pytest.mark.long
 @pytest.mark.system
-def test_both_processes_perform_and_drain(served: Shell, here: Here) -> None:
-    parent = served.start("worker", "--processes", "2")
+def test_both_processes_execute_runs_and_drain_on_sigterm(server_shell: Shell, cli: Cli) -> None:
+    parent = server_shell.start("worker", "--processes", "2")
     try:
-        dispatch(here, 20, 0.5)
-        wait_for(lambda: len(runs(here, "succeeded")) == 20)
+        dispatch(cli, 20, 0.5)
+        wait_for(lambda: len(runs(cli, "succeeded")) == 20)
         Path("hold").touch()
-        dispatch(here, 6, 1.0)
-        wait_for(lambda: len(runs(here, "running")) == 6)
+        dispatch(cli, 6, 1.0)
+        wait_for(lambda: len(runs(cli, "running")) == 6)
         parent.send_signal(signal.SIGTERM)
         wait_until_stopping(parent)
         Path("hold").unlink()
@@ -76,7 +76,7 @@ def test_both_processes_perform_and_drain(served: Shell, here: Here) -> None:
         parent.kill()
         parent.wait()
     assert parent.returncode == 0, output
-    succeeded = runs(here, "succeeded")
+    succeeded = runs(cli, "succeeded")
     assert len(succeeded) == 26
     assert len({run["result"] for run in succeeded[:6]}) == 2
     assert {run["attempt"] for run in succeeded} == {1}

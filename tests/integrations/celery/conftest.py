@@ -1,4 +1,4 @@
-"""A Celery application in processes of its own, on queues of the test's own."""
+"""Fixtures that run a Celery application in subprocesses, with per-test queues."""
 
 from __future__ import annotations
 
@@ -29,53 +29,56 @@ HEAD = """
 import json, time
 from celery import chain, chord, group
 from shop.tasks import *
-from shop.mails import *
+from shop.emails import *
 sent = {}
 """
 
 
 def kill_all(process: Process) -> None:
-    """Kill it and its children at the same moment, as when a machine dies."""
+    """Kill a process and its children simultaneously, as in a machine failure."""
     pids = [process.pid, *children_of(process.pid)]
-    for number in (signal.SIGSTOP, signal.SIGKILL):
+    for signal_number in (signal.SIGSTOP, signal.SIGKILL):
         for pid in pids:
             with suppress(ProcessLookupError):
-                os.kill(pid, number)
+                os.kill(pid, signal_number)
     process.wait(TIMEOUT_SECONDS)
 
 
 class Shop:
-    """The application in `project`. `queue` is its default queue."""
+    """The application in `project`, whose default queue is `queue`."""
 
-    def __init__(self, url: str, folder: Path, *, is_quorum: bool) -> None:
+    def __init__(self, url: str, directory: Path, *, is_quorum: bool) -> None:
         self.url = url
         self.queue = f"shop-{uuid4().hex[:12]}"
-        self._log = folder / "shop.log"
-        # A trial that is killed leaves its folder in TMPDIR.
+        self._log = directory / "shop.log"
+        # A killed canary leaves its directory in TMPDIR.
         self.environment = os.environ | {
             "SHOP_BROKER": url,
-            "SHOP_RESULTS": url if url.startswith("redis") else f"db+sqlite:///{folder}/results.db",
+            "SHOP_RESULTS": url if url.startswith("redis") else f"db+sqlite:///{directory}/results.db",
             "SHOP_QUEUE": self.queue,
             "SHOP_QUORUM": "yes" if is_quorum else "",
             "SHOP_LOG": str(self._log),
-            "TMPDIR": str(folder),
+            "TMPDIR": str(directory),
             "PYTHONPATH": os.pathsep.join((str(PROJECT), *sys.path[:1], os.environ.get("PYTHONPATH", ""))),
         }
         self.shared: list[str] = []
-        """Queues and exchanges with fixed names, to be deleted at the end. Only one test may use them."""
+        """Fixed-name queues and exchanges to delete afterwards. Only one test may use them."""
         self._started: list[Process] = []
 
     def set_visibility(self, seconds: float) -> None:
-        """On Redis: when processes that start from now on take back what others have not acknowledged. The prefix keeps
-        them away from the messages of other tests. A process that is killed may hold kombu's lock for that, by default
-        for five minutes."""
+        """Set the Redis visibility timeout for processes that start after this call.
+
+        The key prefix keeps them from restoring other tests' messages. The mutex expiry
+        is shortened because a killed process holds it for five minutes by default.
+        """
         options = {"visibility_timeout": seconds, "global_keyprefix": self.queue}
         options |= {"unacked_restore_throttle": 1, "unacked_restore_interval": 1, "unacked_mutex_expire": 5}
         self.environment["SHOP_OPTIONS"] = json.dumps(options)
 
     async def produce(self, code: str) -> dict[str, str]:
-        """Run `code` in a producer. Returns what it puts into `sent`, as texts."""
-        lines = HEAD + textwrap.dedent(code) + "\nprint(json.dumps({name: str(one) for name, one in sent.items()}))"
+        """Run `code` in a producer process and return its `sent` dict as strings."""
+        report = "print(json.dumps({name: str(value) for name, value in sent.items()}))"
+        lines = f"{HEAD}{textwrap.dedent(code)}\n{report}"
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", lines, env=self.environment, stdout=subprocess.PIPE
         )
@@ -85,8 +88,9 @@ class Shop:
         return sent
 
     def start(self, *arguments: str, stdout: Any = None, stderr: Any = None, **variables: str) -> Process:
-        """Start `python -m ...`. It is killed at the end of the test if it still runs then."""
-        command, environment = [sys.executable, "-m", *arguments], self.environment | variables
+        """Start `python -m ...`, and kill it at the end of the test if necessary."""
+        command = [sys.executable, "-m", *arguments]
+        environment = self.environment | variables
         process = subprocess.Popen(command, env=environment, stdout=stdout, stderr=stderr)
         self._started.append(process)
         return process
@@ -97,22 +101,22 @@ class Shop:
         return self.start("celery", "-A", "shop.celery:app", "worker", *options)
 
     def start_bridge(self, store: str, *options: str) -> Process:
-        """Start `actorjobs bridge celery` with the jobs of the tests."""
+        """Start `actorjobs bridge celery` with the jobs in `jobs.py`."""
         command = ("actorjobs", "bridge", "celery", "tests.integrations.celery.jobs:runtime", "-Q", self.queue)
         broker = () if "--app" in options else ("--url", self.url)
         return self.start(*command, *broker, *options, ACTORJOBS_STORE_URL=store)
 
     @property
     def log(self) -> list[str]:
-        """What the tasks have written."""
+        """The lines that the tasks have logged."""
         return self._log.read_text(encoding="utf-8").splitlines() if self._log.exists() else []
 
-    def allow(self, what: str) -> None:
-        """Let what waits for this word go on: see `wait_for_file` in the application."""
-        Path(f"{self._log}.{what}").touch()
+    def allow(self, name: str) -> None:
+        """Unblock `wait_for_file(name)` in the application."""
+        Path(f"{self._log}.{name}").touch()
 
     async def count(self, queue: str) -> int | None:
-        """The number of messages that wait in a queue. None without such a queue."""
+        """Return the number of ready messages, or `None` if the queue does not exist."""
         return await asyncio.to_thread(self._count, queue)
 
     def _count(self, name: str) -> int | None:
@@ -132,10 +136,10 @@ class Shop:
         await asyncio.to_thread(self._delete)
 
     def _delete(self) -> None:
-        names = (self.queue, f"{self.queue}.mails")
+        names = (self.queue, f"{self.queue}.emails")
         with Connection(self.url) as connection:
             channel: Any = connection.default_channel
-            for name in (*names, *(f"{name}.refused" for name in names), *self.shared):
+            for name in (*names, *(f"{name}.rejected" for name in names), *self.shared):
                 channel.queue_delete(name)
             if self.url.startswith("amqp"):
                 for name in (*names, f"{self.queue}.events", *self.shared):
@@ -144,14 +148,16 @@ class Shop:
 
 @pytest.fixture
 def broker() -> str:
-    """The server that has Celery's queues. Tests that run on several say `@pytest.mark.parametrize("broker", ...)`."""
+    """Return the name of Celery's broker. Parametrize `broker` to override it."""
     return "rabbitmq"
 
 
 @pytest.fixture
 def is_quorum() -> bool:
-    """Whether the application has a quorum queue, a topic exchange and so Celery's delayed delivery. A test that wants
-    them says `@pytest.mark.parametrize("is_quorum", [True])`."""
+    """Return whether to use a quorum queue, a topic exchange and delayed delivery.
+
+    Parametrize `is_quorum` to enable them.
+    """
     return False
 
 

@@ -1,4 +1,4 @@
-"""Jobs that have taken over from the tasks of `project`."""
+"""Jobs that replace the Celery tasks in `project`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Order(BaseModel):
 
 
 class Missing(Exception):
-    """An error of the application."""
+    """An application error."""
 
 
 @aj.job("shop.tasks.add", priority=3)
@@ -36,7 +36,7 @@ async def ship(order: Order) -> str:
     return f"{order.number} {order.total!r}"
 
 
-@aj.job("shop.mails.list")
+@aj.job("shop.emails.list")
 async def folders(folder: str | None = None) -> dict[str, int] | None:
     return {"inbox": 3} if folder else None
 
@@ -51,7 +51,7 @@ async def fetch(url: str) -> None:
     raise Missing(url)
 
 
-@aj.job("shop.mails.sendall")
+@aj.job("shop.emails.sendall")
 async def alarm(tags: Any, ctx_text: str = "") -> Any:
     return tags
 

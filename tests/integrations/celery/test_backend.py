@@ -1,4 +1,4 @@
-"""Celery's result backend is made once before threads use it, and hears how a task has ended."""
+"""Creating Celery's result backend safely and reporting task outcomes to it."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ import pytest
 
 from tests.support.waiting import TIMEOUT_SECONDS
 
-# In a process of its own: `call_task` changes Celery for good.
-PROGRAM = """
+# This runs in a subprocess because `call_task` patches Celery permanently.
+SCRIPT = """
 import asyncio, sys, threading
 from celery import Celery
 from celery.backends.base import DisabledBackend
 import actorjobs as aj
 from actorjobs.integrations.celery import call_task
 
-log, another_came = [], threading.Event()
+log, second_started = [], threading.Event()
 
 class Slow(DisabledBackend):
     def __init__(self, *args, **options):
-        log.append("begins")
-        another_came.wait(0.5) if len(log) == 1 else another_came.set()
+        log.append("creating")
+        second_started.wait(0.5) if len(log) == 1 else second_started.set()
         super().__init__(*args, **options)
-        log.append("is made")
+        log.append("created")
 
 app = Celery(backend=Slow)
-together = threading.Barrier(2)
+barrier = threading.Barrier(2)
 
 @app.task
 def task():
@@ -35,7 +35,7 @@ def task():
 
 @aj.job("shop.task")
 def job() -> int:
-    together.wait()
+    barrier.wait()
     return call_task(task)
 
 async def main():
@@ -49,24 +49,24 @@ print(*log[:2], sep=", ")
 
 
 @pytest.mark.long
-def test_no_thread_makes_its_backend_before_the_first_one_is_there(sqlite_url: str) -> None:
-    command = [sys.executable, "-c", PROGRAM, sqlite_url]
-    assert subprocess.check_output(command, text=True, timeout=TIMEOUT_SECONDS) == "begins, is made\n"
+def test_first_backend_is_created_before_other_threads_create_theirs(sqlite_url: str) -> None:
+    command = [sys.executable, "-c", SCRIPT, sqlite_url]
+    assert subprocess.check_output(command, text=True, timeout=TIMEOUT_SECONDS) == "creating, created\n"
 
 
 @pytest.mark.long
-def test_the_observer_imports_the_orm_before_a_store_could_stumble_over_it() -> None:
-    program = """
+def test_observer_imports_the_orm_eagerly() -> None:
+    script = """
 import sys
 from actorjobs.integrations.celery import Celery, CeleryObserver
 app = Celery(backend="db+postgresql://127.0.0.1:1/none")
 print("sqlalchemy.orm" in sys.modules, CeleryObserver(app) and "sqlalchemy.orm" in sys.modules)
 """
-    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False True\n"
+    assert subprocess.check_output([sys.executable, "-c", script], text=True) == "False True\n"
 
 
-def test_a_rejected_task_has_failed(sqlite_url: str) -> None:
-    program = """
+def test_rejected_task_is_reported_as_failed(sqlite_url: str) -> None:
+    script = """
 import asyncio, sys, celery.exceptions, actorjobs as aj
 from actorjobs.integrations.celery import Celery, call_task
 app = Celery(backend="cache+memory://")
@@ -86,4 +86,4 @@ async def main():
 
 asyncio.run(main())
 """
-    assert subprocess.check_output([sys.executable, "-c", program, sqlite_url], text=True) == "dead_lettered FAILURE\n"
+    assert subprocess.check_output([sys.executable, "-c", script, sqlite_url], text=True) == "dead_lettered FAILURE\n"

@@ -1,4 +1,4 @@
-"""What a real Celery producer publishes becomes runs."""
+"""Converting the messages of a real Celery producer into runs."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 @asynccontextmanager
 async def bridged(shop: Shop, store: str, *, jobs: Sequence[Any] = JOBS) -> AsyncGenerator[aj.Runtime]:
     runtime = aj.Runtime(jobs=jobs, store=store)
-    queues = [shop.queue, f"{shop.queue}.mails"]
+    queues = [shop.queue, f"{shop.queue}.emails"]
     async with runtime, CeleryBridge(runtime, queues=queues, url=shop.url):
         yield runtime
 
 
-async def ended(runtime: aj.Runtime, count: int) -> dict[str, aj.Run]:
-    """The runs by the id of their Celery message, once so many are over."""
+async def wait_for_finished(runtime: aj.Runtime, count: int) -> dict[str, aj.Run]:
+    """Wait for `count` runs to finish, then return all runs by Celery task ID."""
     async with asyncio.timeout(TIMEOUT_SECONDS):
         while True:
             runs = (await runtime.runs.list()).runs
@@ -50,24 +50,24 @@ async def test_arguments_become_the_payload(shop: Shop, sqlite_url: str) -> None
         sent["typed"] = charge.delay(UUID("{UUID_TEXT}"), due=datetime(2026, 12, 24, tzinfo=UTC))
         sent["model"] = ship.delay(Order(number=7, total="1.50"))
         sent["fields"] = app.send_task("shop.tasks.ship", kwargs=dict(number=8, total="2"))
-        sent["capitals"] = send_all.delay(["a", "b"])
+        sent["uppercase"] = send_all.delay(["a", "b"])
         sent["compressed"] = add.apply_async((20, 3), compression="gzip")
     """)
     async with bridged(shop, sqlite_url) as runtime:
-        runs = await ended(runtime, 7)
+        runs = await wait_for_finished(runtime, 7)
     assert {name: runs[sent[name]].result for name in sent} == {
         "positional": 5,
         "defaults": 3,
         "typed": "UUID 2026-12-24 00:00:00+00:00",
         "model": "7 Decimal('1.50')",
         "fields": "8 Decimal('2')",
-        "capitals": ["a", "b"],
+        "uppercase": ["a", "b"],
         "compressed": 23,
     }
     assert runs[sent["typed"]].job == "orders:charge"
 
 
-async def test_options_and_headers_are_kept(shop: Shop, sqlite_url: str) -> None:
+async def test_options_and_headers_are_preserved(shop: Shop, sqlite_url: str) -> None:
     sent = await shop.produce(f"""
         headers = {{"customer": 42, "traceparent": "00-{TRACE}-00f067aa0ba902b7-01"}}
         sent["plain"] = add.delay(1)
@@ -76,8 +76,9 @@ async def test_options_and_headers_are_kept(shop: Shop, sqlite_url: str) -> None
         time.sleep(0.1)
     """)
     async with bridged(shop, sqlite_url) as runtime:
-        runs = await ended(runtime, 2)
-    plain, rich = runs[sent["plain"]], runs[sent["rich"]]
+        runs = await wait_for_finished(runtime, 2)
+    plain = runs[sent["plain"]]
+    rich = runs[sent["rich"]]
     assert (plain.priority, plain.timeout, plain.expires_at) == (3, None, None)
     assert (rich.priority, rich.timeout, rich.trace_id) == (7, 30, TRACE)
     assert rich.attempted_at is not None
@@ -88,28 +89,28 @@ async def test_options_and_headers_are_kept(shop: Shop, sqlite_url: str) -> None
     assert {"retries": 0, "root_id": sent["rich"], "parent_id": None}.items() <= rich.meta["celery"].items()
 
 
-async def test_what_follows_a_task_follows_its_run(shop: Shop, sqlite_url: str) -> None:
+async def test_chains_and_links_become_dependent_runs(shop: Shop, sqlite_url: str) -> None:
     await shop.produce("""
         chain(add.s(1, 2), add.s(10), report.s(pages=7)).apply_async()
-        folders = app.tasks["shop.mails.list"]
+        folders = app.tasks["shop.emails.list"]
         folders.apply_async(("a",), link=[report.s(), report.si("immutable")])
         folders.apply_async((), link=send_all.s())
     """)
     async with bridged(shop, sqlite_url) as runtime:
-        await ended(runtime, 8)
+        await wait_for_finished(runtime, 8)
         runs = (await runtime.runs.list()).runs
-    results = sorted(repr(run.result) for run in runs if run.job not in ("shop.tasks.add", "shop.mails.list"))
-    # As in Celery, an object is one argument, and so is None.
+    results = sorted(repr(run.result) for run in runs if run.job not in ("shop.tasks.add", "shop.emails.list"))
+    # As in Celery, a dict or None is passed as a single argument.
     assert results == ["None", "['immutable', 3]", "[13, 7]", "[{'inbox': 3}, 3]"]
 
 
-async def test_errbacks_start_when_the_run_is_given_up(shop: Shop, sqlite_url: str) -> None:
+async def test_errbacks_start_when_the_run_is_dead_lettered(shop: Shop, sqlite_url: str) -> None:
     sent = await shop.produce("""
         sent["fails"] = fetch.apply_async(("x",), link_error=[report.s(), report.si("immutable")])
         sent["works"] = add.apply_async((1,), link_error=send_all.s())
     """)
     async with bridged(shop, sqlite_url) as runtime:
-        await ended(runtime, 4)
+        await wait_for_finished(runtime, 4)
         runs = (await runtime.runs.list()).runs
     assert sorted((run.job, str(run.state), str(run.result)) for run in runs) == [
         ("shop.tasks.add", "succeeded", "2"),
@@ -119,36 +120,41 @@ async def test_errbacks_start_when_the_run_is_given_up(shop: Shop, sqlite_url: s
     ]
 
 
-async def test_an_errback_gets_the_request_the_error_and_its_traceback(
+async def test_errback_receives_the_request_error_and_traceback(
     shop: Shop, sqlite_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     sent = await shop.produce("""
         sent["fails"] = fetch.apply_async(("x",), link_error=report_error.s(severity="low"))
-        sent["performed"] = add.apply_async((1,), link_error=[total.s(), charge.s("never")])
+        sent["succeeds"] = add.apply_async((1,), link_error=[total.s(), charge.s("never")])
     """)
     celery_app = Celery()
-    told: list[Any] = []
+    received: list[Any] = []
 
     @celery_app.task(name="shop.tasks.report_error")
     def report_error(request: Any, exc: Exception, traceback: str, severity: str) -> None:
-        told.extend((request.id, request.args, exc, traceback.splitlines()[0], severity))
+        received.extend((request.id, request.args, exc, traceback.splitlines()[0], severity))
 
     @aj.job("shop.tasks.report_error")
     async def on_error(ctx: aj.JobContext, request: dict[str, Any], severity: str) -> None:
         await call_errback(report_error, ctx, request, severity)
 
     async with bridged(shop, sqlite_url, jobs=[*JOBS, on_error]) as runtime:
-        runs = await ended(runtime, 3)
-    assert runs[sent["performed"]].result == 2
-    assert [told[0], told[1], told[3], told[4]] == [sent["fails"], ["x"], "Traceback (most recent call last):", "low"]
-    assert type(told[2]) is Missing
-    assert str(told[2]) == "x"
-    # These two cannot start, because no job is known, or its arguments do not fit.
+        runs = await wait_for_finished(runtime, 3)
+    assert runs[sent["succeeds"]].result == 2
+    assert [received[0], received[1], received[3], received[4]] == [
+        sent["fails"],
+        ["x"],
+        "Traceback (most recent call last):",
+        "low",
+    ]
+    assert type(received[2]) is Missing
+    assert str(received[2]) == "x"
+    # These errbacks cannot start. The first has no job, and the second has invalid arguments.
     for name in ("shop.tasks.total", "shop.tasks.charge"):
-        assert f"({sent['performed']}) is performed without its errback {name}: " in caplog.text
+        assert f"({sent['succeeds']}) will run without its errback {name}: " in caplog.text
 
 
-async def test_a_value_that_would_become_text_is_refused(
+async def test_rejects_values_that_would_become_strings(
     shop: Shop, sqlite_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     await shop.produce("""
@@ -157,22 +163,22 @@ async def test_a_value_that_would_become_text_is_refused(
         report.delay({"days": [datetime.now(UTC)]}, pages=1)
         fetch.apply_async(("x",), link=report.si(UUID(int=7)))
         chain(add.s(1), send_all.s(Decimal(1))).apply_async()
-        add.apply_async((1,), headers={"compression": "application/x-not-installed"})  # kombu cannot read it at all
+        add.apply_async((1,), headers={"compression": "application/x-not-installed"})  # kombu cannot decode this.
     """)
     async with bridged(shop, sqlite_url) as runtime:
-        await until(lambda: caplog.text.count("was moved to queue") == 5)
+        await until(lambda: caplog.text.count("Moved a rejected message to queue") == 5)
         assert not (await runtime.runs.list()).runs
-    for words in (
-        "payload.form has a value of type Decimal, which would become text: give the parameter 'form' of job "
-        "shop.tasks.report its type, such as Decimal or list[Decimal]",
-        "payload.form has a value of type datetime",
-        "payload.form has a value of type UUID",
+    for message in (
+        "payload.form contains a value of type Decimal, which would become a string. Annotate parameter 'form' of job "
+        "shop.tasks.report with a type such as Decimal or list[Decimal].",
+        "payload.form contains a value of type datetime",
+        "payload.form contains a value of type UUID",
         "payload.ctx_text",
     ):
-        assert words in caplog.text
+        assert message in caplog.text
 
 
-async def test_a_celery_function_makes_its_model_of_text(shop: Shop, sqlite_url: str) -> None:
+async def test_model_fields_are_passed_as_json(shop: Shop, sqlite_url: str) -> None:
     await shop.produce("ship.delay(Order(number=7, total='1.50').model_dump())")
 
     @aj.job("shop.tasks.ship")
@@ -180,13 +186,13 @@ async def test_a_celery_function_makes_its_model_of_text(shop: Shop, sqlite_url:
         return order
 
     async with bridged(shop, sqlite_url, jobs=[ship]) as runtime:
-        [run] = (await ended(runtime, 1)).values()
+        [run] = (await wait_for_finished(runtime, 1)).values()
     assert run.result == {"number": 7, "total": "1.50"}
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 @pytest.mark.parametrize("is_redelivered", [True, False])
-async def test_a_task_id_that_is_used_again_is_told_from_a_message_that_comes_again(
+async def test_reused_task_id_is_distinguished_from_a_redelivery(
     shop: Shop, sqlite_url: str, broker: str, is_redelivered: bool
 ) -> None:
     await shop.produce(f"""
@@ -202,69 +208,70 @@ async def test_a_task_id_that_is_used_again_is_told_from_a_message_that_comes_ag
             queue: Any = Queue(shop.queue, channel=connection.default_channel, no_declare=True)
             for message in [queue.get() for _ in range(7)]:
                 message.requeue()
-    times = 1 if is_redelivered and broker == "rabbitmq" else 3  # there, equal messages have nothing of their own
+    # On RabbitMQ, identical redelivered messages cannot be distinguished.
+    times = 1 if is_redelivered and broker == "rabbitmq" else 3
     async with bridged(shop, sqlite_url) as runtime:
-        await ended(runtime, 4 * times + 1)
+        await wait_for_finished(runtime, 4 * times + 1)
     async with aj.Runtime(jobs=JOBS, store=sqlite_url).client() as runtime:
         jobs = Counter(run.job for run in (await runtime.runs.list()).runs)
     assert jobs == {"shop.tasks.add": times + 1, "shop.tasks.fetch": times, "shop.tasks.report": 2 * times}
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
-async def test_a_lost_connection_loses_and_doubles_nothing(shop: Shop, broker: str, sqlite_url: str) -> None:
+async def test_lost_connection_neither_loses_nor_duplicates_runs(shop: Shop, broker: str, sqlite_url: str) -> None:
     await shop.produce("for number in range(400): add.delay(number)")
     async with aj.Runtime(jobs=JOBS, store=sqlite_url).client() as runtime, Proxy(shop.url) as proxy:
 
-        async def accepted(count: int) -> None:
+        async def wait_for_runs(count: int) -> None:
             while sum((await runtime.runs.count_by_state()).values()) < count:
                 await asyncio.sleep(0.01)
 
         bridge = CeleryBridge(runtime, queues=[shop.queue], url=proxy.url, prefetch=10)
         async with bridge:
             for count in (1, 200):
-                await accepted(count)
+                await wait_for_runs(count)
                 proxy.reset()
-            await accepted(400)
+            await wait_for_runs(400)
         runs = (await runtime.runs.list(limit=1000)).runs
-    assert sorted(run.payload["x"] for run in runs) == [*range(400)]
+    assert sorted(run.payload["x"] for run in runs) == list(range(400))
     assert await shop.count(shop.queue) == (0 if broker == "rabbitmq" else None)  # Redis has no empty lists
 
 
 @pytest.mark.parametrize("broker", ["valkey"])
-async def test_on_redis_what_came_on_a_lost_connection_comes_again_at_once(
+async def test_redis_redelivers_immediately_after_a_lost_connection(
     shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
     await shop.produce("add.delay(1)")
-    taken = list[Any]()
+    received: list[Any] = []
 
     async def take(message: Any) -> None:
-        taken.append(message.headers["id"])
-        await until(lambda: len(taken) > 1)
+        received.append(message.headers["id"])
+        await until(lambda: len(received) > 1)
 
     async with Proxy(shop.url) as proxy:
-        intake = BridgeConsumer(Connection(proxy.url), queues=[shop.queue], take=take, prefetch=10)
-        await intake.open()
-        await until(lambda: taken)
-        proxy.refuse()  # also to kombu, which tries to give the message back when it closes the connection
+        consumer = BridgeConsumer(Connection(proxy.url), queues=[shop.queue], take=take, prefetch=10)
+        await consumer.open()
+        await until(lambda: received)
+        proxy.refuse()  # This also keeps kombu from requeuing the message when it closes the connection.
         proxy.reset()
-        await until(lambda: "does not answer" in caplog.text)
+        await until(lambda: "Celery broker is unavailable" in caplog.text)
         proxy.heal()
-        await until(lambda: len(taken) > 1)
-        await intake.close()
-    assert taken == [taken[0]] * 2
+        await until(lambda: len(received) > 1)
+        await consumer.close()
+    assert received == [received[0]] * 2
 
 
 @aj.job("shop.tasks.total")
 async def total() -> str:
-    return "known by now"
+    return "registered"
 
 
-async def test_what_cannot_be_taken_waits_for_a_person(
+async def test_rejected_messages_are_kept_until_requeued(
     shop: Shop, sqlite_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await shop.produce("""
+    sent = await shop.produce("""
         app.tasks["shop.tasks.total"].apply_async(expires=3600)
-        app.send_task("shop.tasks.add", ("no number",))
+        sent["invalid"] = app.send_task("shop.tasks.add", ("no number",))
         add.apply_async((1,), serializer="pickle")
         app.conf.result_backend = "cache+memory://"
         sent["chord"] = add.apply_async((1,), chord=report.s())
@@ -273,27 +280,27 @@ async def test_what_cannot_be_taken_waits_for_a_person(
         add.apply_async((1,), link=[add.s(1)] * 1000)
     """)
     async with bridged(shop, sqlite_url) as runtime:
-        await until(lambda: caplog.text.count("was moved to queue") == 7)
+        await until(lambda: caplog.text.count("Moved a rejected message to queue") == 7)
         assert not (await runtime.runs.list()).runs
-    assert await shop.count(f"{shop.queue}.refused") == 7
+    assert await shop.count(f"{shop.queue}.rejected") == 7
     assert await shop.count(shop.queue) == 0
-    for words in (
-        "no job is registered for the Celery task 'shop.tasks.total': give one the alias 'shop.tasks.total'",
-        "Celery task shop.tasks.add: payload.x: Input should be a valid integer",
+    for message in (
+        "No job is registered for Celery task 'shop.tasks.total'. Add the alias 'shop.tasks.total' to a job.",
+        f"Celery task shop.tasks.add (ID {sent['invalid']}): payload.x: Input should be a valid integer",
         "untrusted content of type pickle",
-        "what follows shop.tasks.add is a chord, a group or has a delay, which needs Celery: let the job",
-        "the message makes more than 1000 runs",
-        "celery.starmap is a part of Celery, which only its workers perform",
+        "shop.tasks.add is followed by a chord, a group or a delayed task, which requires Celery. Use call_task()",
+        "The message exceeds the limit of 1000 runs",
+        "celery.starmap is a built-in task that only Celery's workers can run",
     ):
-        assert words in caplog.text
+        assert message in caplog.text
     caplog.clear()
     assert await requeue_rejected([shop.queue], url=shop.url) == {shop.queue: 7}
     async with bridged(shop, sqlite_url, jobs=[*JOBS, total]) as runtime:
-        [run] = (await ended(runtime, 1)).values()
-        await until(lambda: caplog.text.count("was moved to queue") == 6)
-    assert run.result == "known by now"
+        [run] = (await wait_for_finished(runtime, 1)).values()
+        await until(lambda: caplog.text.count("Moved a rejected message to queue") == 6)
+    assert run.result == "registered"
     assert run.expires_at is not None
-    assert await shop.count(f"{shop.queue}.refused") == 6
+    assert await shop.count(f"{shop.queue}.rejected") == 6
 
 
 async def test_zero_and_very_long_limits_are_accepted(shop: Shop, sqlite_url: str) -> None:
@@ -304,7 +311,7 @@ async def test_zero_and_very_long_limits_are_accepted(shop: Shop, sqlite_url: st
         sent["chain"] = chain(add.s(1), add.s(1).set(time_limit=0, expires=10**9)).apply_async()
     """)
     async with bridged(shop, sqlite_url) as runtime:
-        runs = await ended(runtime, 5)
+        runs = await wait_for_finished(runtime, 5)
     assert {name: runs[sent[name]].result for name in sent} == {"zero": 2, "long": 2, "eta": 2, "chain": 3}
     assert runs[sent["zero"]].timeout is None
     assert runs[sent["eta"]].expires_at is None
@@ -323,5 +330,5 @@ async def test_msgpack_follows_accept_content(shop: Shop, sqlite_url: str, accep
         app.conf.accept_content = accept
         # With a prefetch of 1 the messages are handled in order, so the JSON run is created last.
         async with runtime, CeleryBridge(runtime, queues=[shop.queue], app=app, prefetch=1):
-            runs = await ended(runtime, len(expected))
+            runs = await wait_for_finished(runtime, len(expected))
     assert {name: run.result for name, run in runs.items()} == expected

@@ -1,4 +1,4 @@
-"""A compressed message is unpacked only up to a limit."""
+"""The size limit for compressed messages."""
 
 from __future__ import annotations
 
@@ -13,40 +13,42 @@ from kombu.compression import compress, encoders
 
 import actorjobs as aj
 from actorjobs.integrations.celery import CeleryBridge, requeue_rejected
-from actorjobs.integrations.celery._transport.compression import MOST_BYTES, unpacked
+from actorjobs.integrations.celery._transport.compression import MAX_BODY_BYTES, decompress
 from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("name", encoders())
-def test_each_compression_of_kombu_is_unpacked_up_to_the_limit(name: str) -> None:
-    def packed(size: int) -> Any:
+def test_every_kombu_codec_is_decompressed_up_to_the_limit(name: str) -> None:
+    def compressed(size: int) -> Any:
         return compress(bytes(size), name)[0]
 
-    assert unpacked(packed(MOST_BYTES), name) == bytes(MOST_BYTES)
-    with pytest.raises(aj.PayloadInvalid, match="more than 2 MiB"):
-        unpacked(packed(MOST_BYTES + 1), name)
-    for corrupt in (packed(1000)[:-2], b"\xff" * 50):
-        with pytest.raises(aj.PayloadInvalid, match="cannot be unpacked"):
-            unpacked(corrupt, name)
+    assert decompress(compressed(MAX_BODY_BYTES), name) == bytes(MAX_BODY_BYTES)
+    with pytest.raises(aj.PayloadInvalid, match="exceeds 2 MiB"):
+        decompress(compressed(MAX_BODY_BYTES + 1), name)
+    for corrupt in (compressed(1000)[:-2], b"\xff" * 50):
+        with pytest.raises(aj.PayloadInvalid, match=f"Cannot decompress the message as {name!r}"):
+            decompress(corrupt, name)
 
 
-def test_an_unknown_compression_is_refused() -> None:
-    with pytest.raises(aj.PayloadInvalid, match="use gzip"):
-        unpacked(b"", "application/x-own")
+def test_rejects_unknown_compression() -> None:
+    with pytest.raises(aj.PayloadInvalid, match="Use gzip"):
+        decompress(b"", "application/x-custom")
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
-async def test_a_message_that_grows_a_thousandfold_is_refused_with_one_line(
+async def test_decompression_bomb_is_rejected_with_one_log_line(
     request: pytest.FixtureRequest, broker: str, sqlite_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    url, name, taken = request.getfixturevalue(f"{broker}_server"), f"packed-{uuid4().hex[:12]}", list[str]()
-    size = 10 * MOST_BYTES
+    url = request.getfixturevalue(f"{broker}_server")
+    name = f"compressed-{uuid4().hex[:12]}"
+    received: list[str] = []
+    size = 10 * MAX_BODY_BYTES
     bodies = [compress(json.dumps([[text], {}, {}]), "gzip")[0] for text in ("0" * size, "small")]
     assert len(bodies[0]) * 1000 < size
 
     @aj.job("shop.take")
     async def take(text: str) -> None:
-        taken.append(text)
+        received.append(text)
 
     def lines() -> list[str]:
         return [record.getMessage() for record in caplog.records if record.name == "actorjobs.broker"]
@@ -62,17 +64,18 @@ async def test_a_message_that_grows_a_thousandfold_is_refused_with_one_line(
                 tracemalloc.start()
                 for body in bodies:
                     headers = {"task": "shop.take", "id": uuid4().hex, "compression": "application/x-gzip"}
-                    kind: dict[str, Any] = {"content_type": "application/json", "content_encoding": "utf-8"}
-                    Producer(channel).publish(body, routing_key=name, headers=headers, **kind)
-                await until(lambda: taken and lines())
+                    properties: dict[str, Any] = {"content_type": "application/json", "content_encoding": "utf-8"}
+                    Producer(channel).publish(body, routing_key=name, headers=headers, **properties)
+                await until(lambda: received and lines())
             assert await requeue_rejected([name], url=url) == {name: 1}
             assert tracemalloc.get_traced_memory()[1] < size / 2
             [line] = lines()
-            assert "more than 2 MiB" in line
-            assert taken == ["small"]
-            back: Any = Queue(name, channel=channel, no_declare=True).get(no_ack=True)  # as Celery's workers read it
-            assert (back.headers["compression"], len(back.payload[0][0])) == ("application/x-gzip", size)
+            assert "exceeds 2 MiB" in line
+            assert received == ["small"]
+            # Read the message the way a Celery worker would.
+            requeued: Any = Queue(name, channel=channel, no_declare=True).get(no_ack=True)
+            assert (requeued.headers["compression"], len(requeued.payload[0][0])) == ("application/x-gzip", size)
         finally:
             tracemalloc.stop()
-            for one in (name, f"{name}.refused"):
-                channel.queue_delete(one)
+            for queue in (name, f"{name}.rejected"):
+                channel.queue_delete(queue)

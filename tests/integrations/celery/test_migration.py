@@ -1,4 +1,4 @@
-"""`actorjobs migrate celery` reads the application in `project`, and what it writes is checked and performed."""
+"""Running `actorjobs migrate celery` on the sample projects, and testing its output."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ Run = Callable[..., str]
 
 @pytest.fixture
 def run(tmp_path: Path, sqlite_url: str) -> Run:
-    """Runs a program of this environment in a copy of the projects, and returns its output."""
+    """Return a function that runs an executable in a copy of the sample projects."""
     for project in (PROJECT, PROJECT.with_name("django_project")):
         shutil.copytree(project, tmp_path, ignore=shutil.ignore_patterns("__pycache__"), dirs_exist_ok=True)
     variables = {"ACTORJOBS_APP": "moved:runtime", "ACTORJOBS_STORE_URL": sqlite_url, "SHOP_LOG": str(tmp_path / "log")}
 
-    def run(program: str, *arguments: str, status: int = 0) -> str:
-        done = subprocess.run(
-            [Path(sys.executable).with_name(program), *arguments],
+    def run(executable: str, *arguments: str, status: int = 0) -> str:
+        process = subprocess.run(
+            [Path(sys.executable).with_name(executable), *arguments],
             cwd=tmp_path,
             env=os.environ | variables,
             capture_output=True,
@@ -37,26 +37,26 @@ def run(tmp_path: Path, sqlite_url: str) -> Run:
             timeout=TIMEOUT_SECONDS,
             check=False,
         )
-        assert done.returncode == status, done.stdout + done.stderr
-        return done.stdout + done.stderr
+        assert process.returncode == status, process.stdout + process.stderr
+        return process.stdout + process.stderr
 
     return run
 
 
 @pytest.mark.long
-def test_the_written_module_works_at_once(run: Run, tmp_path: Path) -> None:
+def test_generated_module_works_without_edits(run: Run, tmp_path: Path) -> None:
     output = run("actorjobs", "migrate", "celery", "shop.celery:app", "--to", "moved.py")
     source = (tmp_path / "moved.py").read_text(encoding="utf-8")
-    for words in (
-        "differs: shop/celery.py:16: close_pool handles the signal worker_process_shutdown, which workers do not send "
-        "here: open and close in context= of the runtime",
-        "differs: shop/celery.py:33: each worker starts all schedules",
-        "differs: type hints are checked",
-        "left out: shop/celery.py:40 (high water): a schedule with times of its own: Tides",
-        "left out: shop/celery.py:41 (payday): Celery wants both",
+    for text in (
+        "differs: shop/celery.py:16: close_pool handles the signal worker_process_shutdown, which actorjobs does not "
+        "send. Move its setup and teardown to the runtime's context= option.",
+        "differs: shop/celery.py:33: Every worker runs all schedules",
+        "differs: Type hints are enforced",
+        "left out: shop/celery.py:40 (high water): The schedule has unsupported timing: Tides",
+        "left out: shop/celery.py:41 (payday): Celery requires both",
     ):
-        assert words in output
-        assert words in source
+        assert text in output
+        assert text in source
     run("ruff", "check", "--isolated", "moved.py")
     run("ruff", "format", "--isolated", "--line-length=120", "--check", "moved.py")
 
@@ -69,8 +69,8 @@ def test_the_written_module_works_at_once(run: Run, tmp_path: Path) -> None:
         "shop.tasks.paint": {},
         "shop.tasks.report": {"form": "pdf"},
         "shop.tasks.ship": {"order": {"number": 7, "total": "1.5"}},
-        "shop.mails.list": {},
-        "shop.mails.sendall": {},
+        "shop.emails.list": {},
+        "shop.emails.sendall": {},
     }
     (tmp_path / "dispatch.py").write_text(
         "import moved\n"
@@ -81,7 +81,7 @@ def test_the_written_module_works_at_once(run: Run, tmp_path: Path) -> None:
     )
     run("python", "dispatch.py")
     run("actorjobs", "worker", "--burst")
-    # A set: meanwhile a schedule may be due.
+    # Compare sets, because a schedule may fire in the meantime.
     assert {*(tmp_path / "log").read_text(encoding="utf-8").splitlines()} == {
         "add 2 1",
         "charge 7d6b9a8e-3c2b-4e0e-9b0a-6f7a0f6b7c11 None",
@@ -95,91 +95,92 @@ def test_the_written_module_works_at_once(run: Run, tmp_path: Path) -> None:
     }
 
 
-def test_options_and_schedules_are_read(run: Run, tmp_path: Path) -> None:
-    source = run("actorjobs", "migrate", "celery", "shop")  # as celery -A finds it
+def test_options_and_schedules_are_migrated(run: Run, tmp_path: Path) -> None:
+    source = run("actorjobs", "migrate", "celery", "shop")  # The short form of `celery -A`.
     (tmp_path / "moved.py").write_text(source, encoding="utf-8")
-    show = """
+    script = """
 import json, moved
 jobs = {name: moved.runtime.definition(name) for name in moved.runtime.job_names}
 options = {
-    name: [one.queue, one.retry.attempts, one.timeout, one.template["priority"]]
-    for name, one in jobs.items()
+    name: [job.queue, job.retry.attempts, job.timeout, job.template["priority"]]
+    for name, job in jobs.items()
 }
 options["limit"] = str(jobs["shop.tasks.report"].limits)
-options["isolated"] = [name for name, one in jobs.items() if one.isolation]
+options["isolated"] = [name for name, job in jobs.items() if job.isolation]
 print(json.dumps(options))
 """
-    found = json.loads(run("python", "-c", show))
-    assert found["shop.mails.list"] == ["celery.mails", 1, None, 4]
-    assert found["shop.tasks.charge"] == ["celery", 1, None, 6]  # the task decides about retries
-    assert found["shop.tasks.report"] == ["celery", 1, 60, 4]
-    assert "limit=30, per=60" in found["limit"]
-    assert found.keys() - found["isolated"] == {"shop.tasks.report_error", "limit", "isolated"}
-    assert 'aj.Schedule(\n            "leap-day",\n            job=label,' in source  # by its old name
+    options = json.loads(run("python", "-c", script))
+    assert options["shop.emails.list"] == ["celery.emails", 1, None, 4]
+    assert options["shop.tasks.charge"] == ["celery", 1, None, 6]  # The task controls retries.
+    assert options["shop.tasks.report"] == ["celery", 1, 60, 4]
+    assert "limit=30, per=60" in options["limit"]
+    assert options.keys() - options["isolated"] == {"shop.tasks.report_error", "limit", "isolated"}
+    assert 'aj.Schedule(\n            "leap-day",\n            job=label,' in source  # The entry uses an alias.
     for line in ('cron="*/20 7 * * mon-fri"', 'tz="Europe/Berlin"', "every=30", 'queue="reports", expires_in=3600'):
         assert line in source
 
 
 @pytest.mark.long
-def test_how_workers_stop_and_renew_their_children_is_carried_over(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shutdown_and_recycling_settings_are_migrated(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOP_SETTINGS", '{"worker_max_tasks_per_child": 3, "worker_max_memory_per_child": 200000}')
     source = run("actorjobs", "migrate", "celery", "shop")
-    for words in ("isolation=aj.Process(recycle_after=3),", "grace=24 * 3600,", "not replaced when it has grown"):
-        assert words in source
+    for text in ("isolation=aj.Process(recycle_after=3),", "grace=24 * 3600,", "not recycled by memory use"):
+        assert text in source
 
 
 @pytest.mark.long
-def test_priorities_on_redis_are_turned_round(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_redis_priorities_are_inverted(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOP_BROKER", "redis://localhost")
-    jobs = {one.split('"')[1]: one for one in run("actorjobs", "migrate", "celery", "shop").split("@aj.job(")[1:]}
+    jobs = {
+        source.split('"')[1]: source for source in run("actorjobs", "migrate", "celery", "shop").split("@aj.job(")[1:]
+    }
     assert "priority=3," in jobs["shop.tasks.charge"]
     assert "priority=9," in jobs["shop.tasks.add"]
 
 
 @pytest.mark.long
-def test_no_file_is_overwritten(run: Run, tmp_path: Path) -> None:
-    (tmp_path / "moved.py").write_text("mine", encoding="utf-8")
+def test_existing_file_is_not_overwritten(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "moved.py").write_text("existing", encoding="utf-8")
     output = run("actorjobs", "migrate", "celery", "shop.celery:app", "--to", "moved.py", status=2)
-    assert output == "actorjobs: moved.py cannot be written: File exists\n"
-    assert (tmp_path / "moved.py").read_text(encoding="utf-8") == "mine"
-    assert "is no Celery application" in run("actorjobs", "migrate", "celery", "shop.celery:queue", status=2)
+    assert output == "actorjobs: Cannot write moved.py: File exists.\n"
+    assert (tmp_path / "moved.py").read_text(encoding="utf-8") == "existing"
+    assert "is not a Celery application" in run("actorjobs", "migrate", "celery", "shop.celery:queue", status=2)
 
 
 @pytest.mark.long
-def test_a_file_elsewhere_a_class_as_scheduler_and_the_jobs_are_named_as_people_would(run: Run, tmp_path: Path) -> None:
+def test_report_describes_custom_scheduler_counts_and_external_module(run: Run, tmp_path: Path) -> None:
     (tmp_path / "tides.py").write_text(
         "from celery import Celery, beat\nclass Tides(beat.PersistentScheduler): ...\n"
         "celery = Celery()\ncelery.conf.beat_scheduler = Tides\n@celery.task\ndef rise(a, b): ...\n"
     )
     output = run("actorjobs", "migrate", "celery", "tides:app", "--to", "moved.py")
-    assert "to do: 2 parameters have no type" in output
-    assert "(jobs: 1, schedules: 0)" in output
-    assert "left out: tides.py:4: schedules that Tides keeps or makes" in output
+    assert "to do: Add type hints to 2 parameters." in output
+    assert "(1 job, 0 schedules)" in output
+    assert "left out: tides.py:4: Schedules managed by Tides are not migrated" in output
     output = run("actorjobs", "migrate", "celery", "store.celery:app", "--to", f"../{tmp_path.name}_jobs.py")
     assert f'"observers": "{tmp_path.name}_jobs.OBSERVERS"' in output
 
 
 @pytest.mark.long
-def test_an_error_of_the_application_is_one_line(run: Run, tmp_path: Path) -> None:
+def test_application_import_error_is_reported_in_one_line(run: Run, tmp_path: Path) -> None:
     source = "from celery import Celery\napp = Celery()\napp.autodiscover_tasks(['tasks'], related_name=None)\n"
     (tmp_path / "broken.py").write_text(f"{source}import logging\nlogging.basicConfig()\n")
     (tmp_path / "tasks.py").write_text("import json\n\njson.loads('{')\n")
     output = run("actorjobs", "migrate", "celery", "broken", status=2)
-    assert output.startswith("actorjobs: importing 'broken' failed: JSONDecodeError: ")
+    assert output.startswith("actorjobs: Failed to import 'broken': JSONDecodeError: ")
     assert output.endswith("tasks.py, line 3)\n")
 
 
 @pytest.mark.long
-def test_a_django_project_gets_a_module_of_its_own_kind(run: Run, tmp_path: Path) -> None:
+def test_django_project_gets_a_django_jobs_module(run: Run, tmp_path: Path) -> None:
     output = run("actorjobs", "migrate", "celery", "store.celery:app", "--to", "orders/jobs.py")
-    places = '"observers": "orders.jobs.OBSERVERS", "schedules": "orders.jobs.SCHEDULES"'
+    paths = '"observers": "orders.jobs.OBSERVERS", "schedules": "orders.jobs.SCHEDULES"'
     queues = '"celery": os.cpu_count() or 1, "reports": os.cpu_count() or 1'
-    added = f'ACTORJOBS = {{{places}, "grace": 24 * 3600, "queues": {{{queues}}}}}'
-    assert f"add to the settings: {added}" in output
-    assert "refuses messages whose serializer is yaml" in output
-    assert (
-        "left out: store/settings.py:12: schedules that django_celery_beat.schedulers:DatabaseScheduler keeps" in output
-    )
+    added = f'ACTORJOBS = {{{paths}, "grace": 24 * 3600, "queues": {{{queues}}}}}'
+    assert f"Add this to your settings: {added}" in output
+    assert "rejects messages serialized with yaml" in output
+    scheduler = "django_celery_beat.schedulers:DatabaseScheduler"
+    assert f"left out: store/settings.py:12: Schedules managed by {scheduler} are not migrated" in output
     run("ruff", "check", "--isolated", "orders/jobs.py")
     run("ruff", "format", "--isolated", "--line-length=120", "--check", "orders/jobs.py")
     with (tmp_path / "store" / "settings.py").open("a", encoding="utf-8") as settings:
@@ -188,12 +189,12 @@ def test_a_django_project_gets_a_module_of_its_own_kind(run: Run, tmp_path: Path
     run("python", "manage.py", "migrate")
     run("python", "manage.py", "shell", "-c", "from orders.jobs import export; export.dispatch_sync(7)")
     run("python", "manage.py", "actorjobs", "worker", "--burst")
-    [done] = json.loads(run("python", "manage.py", "actorjobs", "runs", "list", "--json"))["runs"]
-    assert done["result"] == "orders.Order 7"
+    [finished] = json.loads(run("python", "manage.py", "actorjobs", "runs", "list", "--json"))["runs"]
+    assert finished["result"] == "orders.Order 7"
     assert "orders.tasks.export" in run("python", "manage.py", "actorjobs", "schedules", "list")
 
 
-def test_types_of_actorjobs_are_written_with_public_names() -> None:
+def test_actorjobs_types_are_written_with_public_names() -> None:
     writer = TypeWriter()
     assert writer.name(list[RunState]) == "list[actorjobs.RunState]"
     assert writer.value(RunState.QUEUED) == "actorjobs.RunState.QUEUED"
@@ -227,10 +228,10 @@ def plain(): ...
 def test_worker_extensions_are_noted_and_extreme_limits_are_migrated(run: Run, tmp_path: Path) -> None:
     (tmp_path / "extended.py").write_text(WORKER_EXTENSIONS, encoding="utf-8")
     output = run("actorjobs", "migrate", "celery", "extended:app", "--to", "moved.py")
-    assert "extended.py:8: the worker bootstep extended.Liveness does not run here" in output
-    assert "the consumer bootstep elsewhere.Gossip" in output
-    assert "extended.py:14: the Request class extended.Alerting is not used here" in output
-    assert "the Request class elsewhere.Audited" in output
-    assert output.count("the Request class") == 2
+    assert "extended.py:8: The worker bootstep extended.Liveness will not run" in output
+    assert "The consumer bootstep elsewhere.Gossip" in output
+    assert "extended.py:14: The Request class extended.Alerting is not used" in output
+    assert "The Request class elsewhere.Audited" in output
+    assert output.count("The Request class") == 2
     assert "left out" not in output
     assert "serializer" not in output

@@ -1,4 +1,4 @@
-"""Celery and actorjobs side by side, each in processes of its own."""
+"""Celery and actorjobs running side by side in separate processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import actorjobs as aj
 from actorjobs.integrations.celery import Celery, forward
 from tests.integrations.celery.conftest import Shop
 from tests.integrations.celery.jobs import JOBS
-from tests.integrations.celery.test_bridge import bridged, ended
+from tests.integrations.celery.test_bridge import bridged, wait_for_finished
 from tests.support.waiting import TIMEOUT_SECONDS, becomes, until
 
 pytestmark = pytest.mark.long
@@ -25,11 +25,11 @@ MESSAGES = 500
 
 
 @pytest.mark.parametrize("is_quorum", [False, True], ids=["classic", "quorum"])
-async def test_a_bridge_that_is_killed_loses_nothing_and_doubles_nothing(shop: Shop, sqlite_url: str) -> None:
+async def test_killed_bridge_neither_loses_nor_duplicates_runs(shop: Shop, sqlite_url: str) -> None:
     await shop.produce(f"for number in range({MESSAGES}): add.delay(number)")
     async with aj.Runtime(jobs=JOBS, store=sqlite_url).client() as runtime:
 
-        async def accepted(bridge: subprocess.Popen[bytes], count: int) -> None:
+        async def wait_for_runs(bridge: subprocess.Popen[bytes], count: int) -> None:
             while sum((await runtime.runs.count_by_state()).values()) < count:
                 assert bridge.poll() is None
                 await asyncio.sleep(0.02)
@@ -37,15 +37,15 @@ async def test_a_bridge_that_is_killed_loses_nothing_and_doubles_nothing(shop: S
         async def is_empty() -> bool:
             return not await shop.count(shop.queue)
 
-        bridge = shop.start_bridge(sqlite_url, "--prefetch=10")  # not so fast
-        await accepted(bridge, 1)
+        bridge = shop.start_bridge(sqlite_url, "--prefetch=10")  # Slow enough to interrupt.
+        await wait_for_runs(bridge, 1)
         bridge.kill()
         bridge.wait()
         assert await shop.count(shop.queue)
-        # A message whose run is there already comes again, maybe after all others. A bridge that stops gives it back.
+        # A message that already has a run may be redelivered last, and a stopping bridge requeues it.
         for _ in range(3):
             bridge = shop.start_bridge(sqlite_url)
-            await accepted(bridge, MESSAGES)
+            await wait_for_runs(bridge, MESSAGES)
             await becomes(is_empty)
             bridge.send_signal(signal.SIGTERM)
             assert bridge.wait(TIMEOUT_SECONDS) == 0
@@ -57,32 +57,32 @@ async def test_a_bridge_that_is_killed_loses_nothing_and_doubles_nothing(shop: S
 
 
 @pytest.mark.parametrize("is_quorum", [True])
-async def test_delayed_messages_arrive_although_no_celery_worker_was_ever_there(shop: Shop, sqlite_url: str) -> None:
+async def test_delayed_messages_arrive_without_any_celery_worker(shop: Shop, sqlite_url: str) -> None:
     shop.shared = ["celery_delayed_delivery", *(f"celery_delayed_{level}" for level in range(28))]
     shop.start_bridge(sqlite_url, "--app", "shop.celery:app")
     async with aj.Runtime(jobs=JOBS, store=sqlite_url) as runtime:
-        while await shop.count(f"{shop.queue}.refused") is None:  # it is declared last
+        while await shop.count(f"{shop.queue}.rejected") is None:  # This queue is declared last.
             await asyncio.sleep(0.02)
         sent = await shop.produce("""
             sent["soon"] = add.apply_async((1,), countdown=2)
             time.sleep(0.2)
         """)
-        run = (await ended(runtime, 1))[sent["soon"]]
+        run = (await wait_for_finished(runtime, 1))[sent["soon"]]
     assert run.result == 2
     assert run.meta["celery"]["headers"] == {}
     assert run.attempted_at is not None
     assert run.attempted_at >= run.available_at
 
 
-async def test_a_database_is_a_broker_too(shop: Shop, sqlite_url: str, tmp_path: Path) -> None:
+async def test_bridge_consumes_from_a_database_broker(shop: Shop, sqlite_url: str, tmp_path: Path) -> None:
     shop.environment["SHOP_BROKER"] = f"sqla+sqlite:///{tmp_path}/broker.db"
     sent = await shop.produce("sent['id'] = add.delay(1, 2)")
     shop.start_bridge(sqlite_url, "--app", "shop.celery:app")
     async with aj.Runtime(jobs=JOBS, store=sqlite_url) as runtime:
-        assert (await ended(runtime, 1))[sent["id"]].result == 3
+        assert (await wait_for_finished(runtime, 1))[sent["id"]].result == 3
 
 
-async def test_a_retry_of_a_celery_worker_goes_on_as_a_run(shop: Shop, sqlite_url: str, tmp_path: Path) -> None:
+async def test_celery_worker_retry_continues_as_a_run(shop: Shop, sqlite_url: str, tmp_path: Path) -> None:
     worker = shop.start_worker()
     sent = await shop.produce(f"sent['id'] = fetch.delay('{tmp_path}/missing')")
     await until(lambda: "fetch again" in shop.log)
@@ -91,18 +91,18 @@ async def test_a_retry_of_a_celery_worker_goes_on_as_a_run(shop: Shop, sqlite_ur
     async with bridged(shop, sqlite_url) as runtime:
 
         async def retries() -> list[aj.Run]:
-            # A Celery worker that stops may not acknowledge the first message any more: then that becomes a run too.
+            # A stopping Celery worker may fail to acknowledge the original message, which then becomes a run too.
             return [run for run in (await runtime.runs.list()).runs if run.meta["celery"]["retries"]]
 
         await becomes(retries)
         (run,) = await retries()
     assert (run.meta["celery"]["id"], run.meta["celery"]["retries"]) == (sent["id"], 1)
-    assert run.attempted_at is None  # it keeps its countdown of an hour
+    assert run.attempted_at is None  # The one-hour countdown is preserved.
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "valkey"])
 @pytest.mark.parametrize("worker", ["celery", "actorjobs"])
-async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sqlite_url: str, tmp_path: Path) -> None:
+async def test_tasks_behave_the_same_in_both_workers(shop: Shop, worker: str, sqlite_url: str, tmp_path: Path) -> None:
     if worker == "celery":
         shop.start_worker()
     else:
@@ -130,10 +130,10 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         describe.apply_async((1,), {"b": 2}, **times, priority=3, shadow="other", headers={"who": "ann"})
         count.delay(UUID(int=7))
         count.delay(number=Decimal("1.5"))
-        written(f"lost: {type(vanish.delay().get(propagate=False)).__name__}")
+        log_line(f"lost: {type(vanish.delay().get(propagate=False)).__name__}")
         wake.delay()
         relay.delay(1, 2, args=[3], kwargs={"four": 4})
-        unlock.delay("gate")
+        unlock.delay("shed")
         complain.delay(7, "late", "none")
         chord([twice.s(number) for number in (3, 1, 2)])(label.s())
         chain(weigh.s("g"), group(label.s(), twice.s()), label.s())()
@@ -144,59 +144,58 @@ async def test_a_task_does_the_same_in_both_workers(shop: Shop, worker: str, sql
         *("delivered a with the small van", "delivered b with the big van", "delivered c with the big van"),
         *("label 'e!e!'", "label 'f'", "label 'gg'", "label 'hh'", "label 8", "label [6, 2, 4]"),
         *("label ['ii', 'jj']", "label [None, 'gggg']", "label {'parcel': 'full', 'rest': 1}"),
-        *("left a note at door", "no room for d", "nobody answers at 7", "signed by ann", "success bill", "swept yard"),
+        *("left a note at door", "no room for d", "no response at 7", "signed by ann", "success bill", "swept yard"),
         *("waited too long", "lost: WorkerLostError", "count Decimal('1.5') [] {'number': Decimal('1.5')}"),
         *("woken", "complaint of 7"),
-        *("relay 1 (2,) {'args': [3], 'kwargs': {'four': 4}}", "unlock gate with key"),
+        *("relay 1 (2,) {'args': [3], 'kwargs': {'four': 4}}", "unlock shed with key"),
         *("ring 0 eager=False", "ring 1 eager=False"),
         "request 2020-01-01T00:00:00Z expires (1,) {'b': 2} other",
         *("route True 3, for ann", "its own parent: True, True"),
         f"count {UUID(int=7)!r} [{UUID(int=7)!r}] {{}}",
     ]
-    if worker == "actorjobs":  # Celery's worker does the same, but on a busy machine one of these results may not come
+    # Celery's worker behaves the same, but may lose one of these results on a busy machine.
+    if worker == "actorjobs":
         await shop.produce("""
             from shop.habits import *
             for task in (leave, spoil):
-                written(type(task.delay().get(propagate=False)).__name__)
+                log_line(type(task.delay().get(propagate=False)).__name__)
         """)
         expected += ["WorkerLostError", "spoil", "TaskRevokedError"]
-    await until(lambda: not {*expected} - {*shop.log})
-    # One of the application's schedules sends each half minute, and a slow test takes longer than that.
+    await until(lambda: not set(expected) - set(shop.log))
+    # One schedule fires every 30 seconds, and a slow test takes longer than that.
     assert sorted(line for line in shop.log if not line.startswith("send ")) == sorted(expected)
 
 
-async def test_a_call_that_chooses_a_queue_is_performed_there_and_without_types_as_it_was_sent(
-    shop: Shop, sqlite_url: str, tmp_path: Path
-) -> None:
+async def test_untyped_call_keeps_its_queue_and_arguments(shop: Shop, sqlite_url: str, tmp_path: Path) -> None:
     migration = shop.start("actorjobs", "migrate", "celery", "shop", "--no-types", f"--to={tmp_path}/moved.py")
-    await shop.produce(f"add.apply_async(('1', '2'), queue='{shop.queue}.mails')")
+    await shop.produce(f"add.apply_async(('1', '2'), queue='{shop.queue}.emails')")
     assert migration.wait(TIMEOUT_SECONDS) == 0
-    assert "does not work" not in (tmp_path / "moved.py").read_text(encoding="utf-8")
+    assert "The generated code failed" not in (tmp_path / "moved.py").read_text(encoding="utf-8")
     shop.environment["PYTHONPATH"] += f"{os.pathsep}{tmp_path}"
     shop.environment["ACTORJOBS_STORE_URL"] = sqlite_url
-    shop.start("actorjobs", "worker", "moved:runtime", "-Q", f"{shop.queue}.mails")
-    shop.start("actorjobs", "bridge", "celery", "moved:runtime", "-Q", f"{shop.queue}.mails", "--url", shop.url)
+    shop.start("actorjobs", "worker", "moved:runtime", "-Q", f"{shop.queue}.emails")
+    shop.start("actorjobs", "bridge", "celery", "moved:runtime", "-Q", f"{shop.queue}.emails", "--url", shop.url)
     async with aj.Runtime(store=sqlite_url).client() as runtime:
 
-        async def done() -> list[aj.Run]:
+        async def succeeded_runs() -> list[aj.Run]:
             return [*(await runtime.runs.list(job="shop.tasks.add", state="succeeded")).runs]
 
-        await becomes(done)
-        assert [(run.queue, run.result) for run in await done()] == [(f"{shop.queue}.mails", "12")]
+        await becomes(succeeded_runs)
+        assert [(run.queue, run.result) for run in await succeeded_runs()] == [(f"{shop.queue}.emails", "12")]
 
 
-async def test_a_pool_of_threads_has_no_time_limits(shop: Shop, tmp_path: Path) -> None:
+async def test_thread_pool_has_no_time_limits(shop: Shop, tmp_path: Path) -> None:
     shop.environment["SHOP_SETTINGS"] = '{"worker_pool": "threads"}'
     shop.start("actorjobs", "try", "celery", "shop", "--task=shop.habits.dawdle", "--port=0")
     await shop.produce("from shop.habits import dawdle; dawdle.delay(0.2)")
     await until(lambda: shop.log)
-    [store] = await asyncio.to_thread(lambda: [*tmp_path.glob("*/trial.db")])
+    [store] = await asyncio.to_thread(lambda: [*tmp_path.glob("*/canary.db")])
     async with aj.Runtime(store=f"sqlite:///{store}").client() as runtime:
-        [run] = (await ended(runtime, 1)).values()
+        [run] = (await wait_for_finished(runtime, 1)).values()
     assert (run.state, run.timeout) == (aj.RunState.SUCCEEDED, None)
 
 
-async def test_a_celery_worker_does_the_work_of_a_run(shop: Shop, sqlite_url: str) -> None:
+async def test_run_is_forwarded_to_a_celery_worker(shop: Shop, sqlite_url: str) -> None:
     celery_app = Celery("producer", broker=shop.url)
     celery_app.conf.task_default_queue = shop.queue
 

@@ -1,8 +1,10 @@
-"""Django's own test cases for task backends, with ours in place of theirs. They come with Django's source distribution:
-see `test_django.py`.
+"""Django's task backend tests, run against the actorjobs backend.
 
-`ImmediateBackend` performs a task while it is enqueued. Here `enqueue` waits for a worker. The two cases about
-transactions name Django's backends in the test itself; ours are in `task_cases.py`.
+They ship with Django's source distribution, which `test_django.py` downloads.
+
+`ImmediateBackend` runs a task during `enqueue`, so its replacement waits for a worker.
+The two transaction tests hardcode Django's backends. Their equivalents are in
+`task_cases.py`.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ HERE = __name__
 
 
 class Listing(TaskBackend):
-    """With the two members of `DummyBackend` that only its tests use."""
+    """A backend with the two `DummyBackend` members that only Django's tests use."""
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
@@ -52,7 +54,7 @@ async def delete(run_id: str) -> None:
 
 
 class Waiting(TaskBackend):
-    """Answers when the worker has ended the task."""
+    """A backend whose `enqueue` returns once a worker has finished the task."""
 
     def enqueue(self, *args: Any, **kwargs: Any) -> TaskResult:
         result = super().enqueue(*args, **kwargs)
@@ -64,7 +66,7 @@ class Waiting(TaskBackend):
         return result
 
 
-test_dummy_backend.DummyBackend = test_tasks.DummyBackend = Listing  # what their cases expect an instance of
+test_dummy_backend.DummyBackend = test_tasks.DummyBackend = Listing  # Django's tests assert on this type.
 test_immediate_backend.ImmediateBackend = Waiting
 
 
@@ -72,7 +74,7 @@ test_immediate_backend.ImmediateBackend = Waiting
 class Enqueuing(test_dummy_backend.DummyBackendTestCase):
     databases = ("default",)
 
-    # They change a result in the memory of DummyBackend. `Waiting` refreshes real ones.
+    # These tests modify a result in DummyBackend's memory. `Waiting` covers real refreshes.
     test_refresh_result = test_refresh_result_async = None
 
 
@@ -91,9 +93,9 @@ class Tasks(test_tasks.TaskTestCase):
 class Performing(test_immediate_backend.ImmediateBackendTestCase):
     databases = ("default",)
 
-    # What ImmediateBackend cannot do, and ours can.
+    # These tests assert limitations that only ImmediateBackend has.
     test_cannot_get_result = test_cannot_refresh_result = test_cannot_pass_run_after = None
-    # A handler that raises KeyboardInterrupt ends its attempt, not the worker, let alone the process that enqueued it.
+    # KeyboardInterrupt in a handler fails the attempt and never reaches the enqueuing process.
     test_throws_keyboard_interrupt = None
 
     @classmethod

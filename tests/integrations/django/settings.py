@@ -1,4 +1,4 @@
-"""A Django project on the database in DATABASE_URL: `shop` has jobs of actorjobs, `errands` has Django's tasks."""
+"""Settings for a project on DATABASE_URL. `shop` has jobs and `errands` has Django tasks."""
 
 import os
 from urllib.parse import unquote, urlsplit
@@ -6,30 +6,31 @@ from urllib.parse import unquote, urlsplit
 import django
 import pymysql
 
-# Django asks for mysqlclient, which has to be compiled. PyMySQL does the same, but counts its versions otherwise.
+# Django requires mysqlclient, which needs a compiler. PyMySQL is compatible but numbers its versions differently.
 pymysql.version_info = (2, 2, 1, "final", 0)
 pymysql.install_as_MySQLdb()
 
-found = urlsplit(os.environ["DATABASE_URL"])
+url = urlsplit(os.environ["DATABASE_URL"])
 FILE = {
     "ENGINE": "django.db.backends.sqlite3",
-    "NAME": found.path[1:],
+    "NAME": url.path[1:],
     "OPTIONS": {"transaction_mode": "IMMEDIATE"},
 }
 SERVER = {
-    "ENGINE": f"django.db.backends.{found.scheme}",
-    "NAME": found.path[1:],
-    "USER": unquote(found.username or ""),
-    "PASSWORD": unquote(found.password or ""),
-    "HOST": found.hostname,
-    "PORT": found.port,
+    "ENGINE": f"django.db.backends.{url.scheme}",
+    "NAME": url.path[1:],
+    "USER": unquote(url.username or ""),
+    "PASSWORD": unquote(url.password or ""),
+    "HOST": url.hostname,
+    "PORT": url.port,
 }
-DATABASES = {"default": FILE if found.scheme == "sqlite" else SERVER}
-DATABASES["default"]["TEST"] = {"NAME": DATABASES["default"]["NAME"]}  # child processes do not know another one
+DATABASES = {"default": FILE if url.scheme == "sqlite" else SERVER}
+# Child processes would not know the name of a separate test database.
+DATABASES["default"]["TEST"] = {"NAME": DATABASES["default"]["NAME"]}
 
 INSTALLED_APPS = ["actorjobs.integrations.django", "tests.integrations.django.shop"]
-ACTORJOBS = {"schedules": "tests.integrations.django.shop.jobs.SCHEDULES", "queues": {"mails": 3}}
-ACTORJOBS |= dict.fromkeys(os.environ.get("MISTAKE", "").split())
+ACTORJOBS = {"schedules": "tests.integrations.django.shop.jobs.SCHEDULES", "queues": {"emails": 3}}
+ACTORJOBS |= dict.fromkeys(os.environ.get("EXTRA_SETTINGS", "").split())
 if django.VERSION >= (6, 0):
     INSTALLED_APPS += ["tests.integrations.django.errands", *os.environ.get("MORE_APPS", "").split()]
     TASKS = {

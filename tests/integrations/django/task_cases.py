@@ -1,4 +1,4 @@
-"""Test cases for Django's runner: `django.tasks` with our backend, where Django's own cases do not look."""
+"""Cases for Django's test runner that cover what its own task backend tests omit."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.integrations.django.errands.tasks import (
     export_everything,
     fail,
     give_up,
-    has_begun,
+    has_started,
     linger,
     number,
     process_id,
@@ -40,7 +40,7 @@ from tests.integrations.django.shop.jobs import double
 
 @task
 def elsewhere(n: int) -> int:
-    """No worker imports this module by itself."""
+    """Negate a number. Workers do not discover this module."""
     return -n
 
 
@@ -49,8 +49,8 @@ def elsewhere(n: int) -> int:
 def misplaced() -> None: ...
 
 
-def performed(*results: TaskResult) -> None:
-    """Have a worker perform them."""
+def perform(*results: TaskResult) -> None:
+    """Run a worker until the tasks have finished, and refresh their results."""
     with start_blocking_portal() as portal, portal.wrap_async_context_manager(runtime):
         for result in results:
             portal.call(runtime.runs.wait, result.id, 20)
@@ -58,78 +58,81 @@ def performed(*results: TaskResult) -> None:
 
 
 class Tasks(TransactionTestCase):
-    def test_a_task_exists_if_the_block_commits(self) -> None:
+    def test_task_exists_only_if_the_block_commits(self) -> None:
         with pytest.raises(ZeroDivisionError), transaction.atomic():
             lost = add.enqueue(1, 2)
             raise ZeroDivisionError
         with pytest.raises(TaskResultDoesNotExist):
             add.get_result(lost.id)
 
-    def test_a_result_that_cannot_be_stored_fails_the_task(self) -> None:
+    def test_unstorable_result_fails_the_task(self) -> None:
         result = export_everything.enqueue()
         with self.assertLogs("actorjobs"):
-            performed(result)
+            perform(result)
         assert (result.status, result.attempts) == (TaskResultStatus.FAILED, 1)
         assert [error.exception_class for error in result.errors] == [aj.ResultInvalid]
 
-    def test_what_a_worker_makes_of_them(self) -> None:
-        added, numbered, failed, found = add.enqueue(1, b=2), number.enqueue(), fail.enqueue(), elsewhere.enqueue(7)
+    def test_worker_records_results_and_errors(self) -> None:
+        added = add.enqueue(1, b=2)
+        numbered = number.enqueue()
+        failed = fail.enqueue()
+        undiscovered = elsewhere.enqueue(7)
         with self.assertLogs("actorjobs"):
-            performed(added, numbered, failed, found)
-        assert [added.return_value, numbered.return_value, found.return_value] == [3, 1, -7]
+            perform(added, numbered, failed, undiscovered)
+        assert [added.return_value, numbered.return_value, undiscovered.return_value] == [3, 1, -7]
         assert (failed.status, failed.attempts) == (TaskResultStatus.FAILED, 2)
         assert [error.exception_class for error in failed.errors] == [Declined] * 2
-        jobs = [runtime.sync_client.read(result.id)[0].job for result in (added, found)]
+        jobs = [runtime.sync_client.read(result.id)[0].job for result in (added, undiscovered)]
         assert jobs == [add.module_path, ANY_TASK]
 
-    def test_the_signal_comes_when_the_run_is_over(self) -> None:
+    def test_finished_signal_is_sent_only_for_finished_runs(self) -> None:
         finished: list[TaskResult] = []
 
-        def note(task_result: TaskResult, **_: object) -> None:
+        def record(task_result: TaskResult, **_: object) -> None:
             finished.append(task_result)
 
-        task_finished.connect(note)
-        self.addCleanup(task_finished.disconnect, note)
+        task_finished.connect(record)
+        self.addCleanup(task_finished.disconnect, record)
         results = [snooze_once.enqueue(), fail.enqueue(), give_up.enqueue()]
         linger.enqueue()
         with self.assertLogs("actorjobs"), start_blocking_portal() as portal:
             portal.call(runtime.open)
             for result in results:
                 portal.call(runtime.runs.wait, result.id, 300)
-            assert has_begun.wait(300)
-            portal.call(runtime.force_stop)  # a deploy
+            assert has_started.wait(300)
+            portal.call(runtime.force_stop)  # Simulate a deployment.
             portal.call(runtime.close)
-        statuses = sorted((one.task.name, one.status) for one in finished)
+        statuses = sorted((result.task.name, result.status) for result in finished)
         assert statuses == [("fail", "FAILED"), ("give_up", "FAILED"), ("snooze_once", "SUCCESSFUL")]
-        assert [one.return_value for one in finished if one.status == "SUCCESSFUL"] == ["awake"]
+        assert [result.return_value for result in finished if result.status == "SUCCESSFUL"] == ["awake"]
 
-    def test_a_child_process(self) -> None:
+    def test_task_runs_in_a_child_process(self) -> None:
         result = process_id.enqueue()
-        performed(result)
+        perform(result)
         assert result.return_value not in (None, os.getpid())
 
-    def test_priority_queue_and_time(self) -> None:
+    def test_priority_queue_and_run_after_are_mapped(self) -> None:
         later = timezone.now() + timedelta(hours=1)
         result = add.using(priority=-30, queue_name="queue_1", run_after=later).enqueue(1, 2)
         run, _ = runtime.sync_client.read(result.id)
         assert (run.priority, run.queue, run.available_at) == (2, "queue_1", later)
         assert add.get_result(result.id).task == result.task
         priorities = [
-            runtime.sync_client.read(add.using(priority=wanted).enqueue(1, 2).id)[0].priority
-            for wanted in (-100, -1, 0, 1, 100)
+            runtime.sync_client.read(add.using(priority=priority).enqueue(1, 2).id)[0].priority
+            for priority in (-100, -1, 0, 1, 100)
         ]
         assert priorities == [0, 3, 4, 5, 9]
 
-    def test_times_without_a_zone(self) -> None:
-        self.addCleanup(connection.close)  # a connection keeps the zone that it was opened with
+    def test_naive_datetimes_use_the_current_time_zone(self) -> None:
+        self.addCleanup(connection.close)  # A connection keeps its initial time zone.
         with override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo"):
             connection.close()
             before = timezone.now()
             later = add.using(run_after=before + timedelta(days=1)).enqueue(1, 2)
             assert runtime.sync_client.read(later.id)[0].available_at == timezone.make_aware(later.task.run_after)
             result = add.enqueue(1, 2)
-            performed(result)
-            slack = timedelta(hours=1)  # the database has its own clock; the zone would make it nine hours
+            perform(result)
+            slack = timedelta(hours=1)  # Allow for clock skew. A time zone bug would be off by nine hours.
             assert before - slack < result.enqueued_at <= result.started_at <= result.finished_at < before + slack
 
     def test_unique_compares_arguments_by_name(self) -> None:
@@ -140,16 +143,18 @@ class Tasks(TransactionTestCase):
         assert reminder.id == remind.enqueue(customer_id=1).id != remind.enqueue(2).id
         with pytest.raises(PayloadInvalid, match="missing a required argument"):
             remind.enqueue()
-        performed(reminder)
+        perform(reminder)
         assert reminder.return_value == 1
 
-    def test_limits_count_by_arguments(self) -> None:
-        first, second, other = bill.enqueue(1), bill.enqueue(customer_id=1), bill.enqueue(2)
-        performed(first, other)
+    def test_limits_are_keyed_by_arguments(self) -> None:
+        first = bill.enqueue(1)
+        second = bill.enqueue(customer_id=1)
+        other = bill.enqueue(2)
+        perform(first, other)
         second.refresh()
         assert (first.status, second.status, other.status) == ("SUCCESSFUL", "READY", "SUCCESSFUL")
 
-    def test_with_keys_only_what_is_named_is_readable(self) -> None:
+    def test_encryption_leaves_only_plaintext_fields_readable(self) -> None:
         bill.enqueue(1042)
         with connection.cursor() as cursor:
             cursor.execute("SELECT payload FROM actorjobs_runs")
@@ -157,38 +162,38 @@ class Tasks(TransactionTestCase):
         assert '"kwargs":{"customer_id":1042}' in payload
         assert ("errands" in payload) != ("ACTORJOBS_ENCRYPTION_KEYS" in os.environ)
 
-    def test_options_that_cannot_work_are_refused_at_import(self) -> None:
+    def test_unsupported_options_are_rejected_at_import(self) -> None:
         for options, advice in (
             ({"queue": "queue_1"}, "queue_name="),
             ({"priority": 9}, "priority="),
-            ({"unique": aj.Unique(by=["n"])}, "the task has a, b"),
-            ({"limits": aj.Concurrency(1, by="n")}, "the task has a, b"),
+            ({"unique": aj.Unique(by=["n"])}, "The task's parameters are: a, b"),
+            ({"limits": aj.Concurrency(1, by="n")}, "The task's parameters are: a, b"),
             ({"limits": aj.Concurrency(1, by=("tenant", "a"))}, "not both"),
         ):
             with pytest.raises(InvalidOption, match=advice):
                 job_options(**options)(add.func)
 
-    def test_a_task_in_a_schedule(self) -> None:
+    def test_task_can_be_scheduled(self) -> None:
         schedule = aj.Schedule("sums", job=add.using(priority=100), payload={"a": 1, "b": 2}, every=3600)
         [accepted] = runtime.sync_client.accept(
             [envelope_for_tick(timezone.now(), schedule.name, schedule.timing, schedule.envelope)]
         )
         result = add.get_result(accepted.run_id)
-        performed(result)
+        perform(result)
         assert (result.return_value, result.task.priority) == (3, 100)
         with pytest.raises(PayloadInvalid, match="missing a required argument"):
             aj.Schedule("sums", job=add, every=3600)
-        with pytest.raises(InvalidOption, match="move it"):
+        with pytest.raises(InvalidOption, match="Move it to its app's `tasks` module"):
             aj.Schedule("sums", job=elsewhere, payload={"n": 1}, every=3600)
 
-    def test_options_that_no_worker_would_find(self) -> None:
-        with pytest.raises(InvalidOption, match="move it"):
+    def test_rejects_options_on_an_undiscoverable_task(self) -> None:
+        with pytest.raises(InvalidOption, match="Move it to its app's `tasks` module"):
             misplaced.enqueue()
 
-    def test_options_above_the_task(self) -> None:
+    def test_rejects_job_options_above_the_task_decorator(self) -> None:
         with pytest.raises(InvalidOption, match="below @task"):
             job_options(timeout=5)(add)
 
-    def test_other_runs_are_no_tasks(self) -> None:
+    def test_job_runs_are_not_task_results(self) -> None:
         with pytest.raises(TaskResultDoesNotExist):
             add.get_result(double.dispatch_sync(1).id)

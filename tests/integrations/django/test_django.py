@@ -1,4 +1,4 @@
-"""actorjobs in a Django project. Settings are those of a whole process: each test starts one."""
+"""The Django integration. Settings are process-wide, so each test starts a subprocess."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ def server_url(any_server: str) -> Iterator[str]:
 
 
 @pytest.fixture(scope="session")
-def djangos_tests(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The tests that Django's source distribution has, of the installed version."""
-    folder = tmp_path_factory.mktemp("django")
-    release = f"django=={django.get_version()}"
-    download = [sys.executable, "-m", "pip", "download", "-q", "--no-deps", "--no-binary", "django", release]
-    subprocess.run(download, cwd=folder, check=True, timeout=500)
-    [archive] = folder.glob("*.tar.gz")
-    with tarfile.open(archive) as packed:
-        packed.extractall(folder, filter="data")
-    return folder / archive.name.removesuffix(".tar.gz") / "tests"
+def upstream_tests(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Download the installed Django version's source and return its test directory."""
+    directory = tmp_path_factory.mktemp("django")
+    requirement = f"django=={django.get_version()}"
+    download = [sys.executable, "-m", "pip", "download", "-q", "--no-deps", "--no-binary", "django", requirement]
+    subprocess.run(download, cwd=directory, check=True, timeout=500)
+    [archive] = directory.glob("*.tar.gz")
+    with tarfile.open(archive) as tar:
+        tar.extractall(directory, filter="data")
+    return directory / archive.name.removesuffix(".tar.gz") / "tests"
 
 
 def manage(url: str, *arguments: str, path: Path = ROOT, **environment: str) -> str:
-    """What `manage.py` prints. Fails if it does."""
+    """Run a management command, assert that it succeeds and return its output."""
     settings = {
         "DATABASE_URL": url,
         "DJANGO_SETTINGS_MODULE": f"{HERE}.settings",
@@ -51,11 +51,11 @@ def manage(url: str, *arguments: str, path: Path = ROOT, **environment: str) -> 
         "PYTHONWARNINGS": "error::DeprecationWarning:actorjobs",
     }
     command = [sys.executable, "-m", "django", *arguments]
-    done = subprocess.run(
+    process = subprocess.run(
         command, env=os.environ | settings | environment, capture_output=True, text=True, timeout=500, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert process.returncode == 0, process.stdout + process.stderr
+    return process.stdout
 
 
 def run_cases(url: str, *modules: str, **environment: str) -> None:
@@ -63,17 +63,17 @@ def run_cases(url: str, *modules: str, **environment: str) -> None:
 
 
 @pytest.mark.long
-def test_an_option_that_is_none_is_unset() -> None:
+def test_database_options_set_to_none_are_ignored() -> None:
     code = """
 from django.conf import settings
 DATABASE = {"ENGINE": "django.db.backends.postgresql", "NAME": "shop", "HOST": "db", "USER": "ann", "PASSWORD": "x"}
 options = {"sslmode": "require", "sslcert": None, "service": None}
 settings.configure(DATABASES={"default": {**DATABASE, "OPTIONS": options}})
-from actorjobs.integrations.django._database import address_of
-print(address_of("default"))
+from actorjobs.integrations.django._database import database_url
+print(database_url("default"))
 """
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    assert done.stdout == "postgresql://ann:x@db/shop?sslmode=require\n"
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    assert process.stdout == "postgresql://ann:x@db/shop?sslmode=require\n"
 
 
 def test_jobs(tmp_path: Path) -> None:
@@ -87,14 +87,14 @@ def test_jobs_on_a_server(server_url: str) -> None:
 
 @needs_tasks
 @pytest.mark.long
-def test_djangos_own_cases(tmp_path: Path, djangos_tests: Path) -> None:
-    # They call the backend's plain methods in async tests, too, where Django forbids the use of its databases.
-    run_own = {"MORE_APPS": "tasks", "DJANGO_ALLOW_ASYNC_UNSAFE": "1"}
+def test_upstream_task_backend_tests(tmp_path: Path, upstream_tests: Path) -> None:
+    # Django's async tests call the backend's sync methods, where database access is normally forbidden.
+    environment = {"MORE_APPS": "tasks", "DJANGO_ALLOW_ASYNC_UNSAFE": "1"}
     manage(
         f"sqlite:///{tmp_path}/django.db",
         *("test", "--keepdb", "--noinput", f"{HERE}.own_cases"),
-        path=djangos_tests,
-        **run_own,
+        path=upstream_tests,
+        **environment,
     )
 
 
@@ -110,23 +110,25 @@ def test_tasks_with_encryption(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_mistakes_in_settings_are_named(tmp_path: Path) -> None:
+def test_unknown_setting_is_reported_with_a_suggestion(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/django.db"
-    with pytest.raises(AssertionError, match="unknown setting 'quees': did you mean 'queues'"):
-        manage(url, "shell", "-c", f"import {HERE}.shop.jobs as jobs; jobs.double.dispatch_sync(1)", MISTAKE="quees")
+    with pytest.raises(AssertionError, match=r"Unknown setting 'quees' in ACTORJOBS\. Did you mean 'queues'"):
+        manage(
+            url, "shell", "-c", f"import {HERE}.shop.jobs as jobs; jobs.double.dispatch_sync(1)", EXTRA_SETTINGS="quees"
+        )
 
 
 @pytest.mark.long
-def test_the_command(tmp_path: Path) -> None:
+def test_management_command(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/django.db"
     manage(url, "migrate")
     manage(url, "shell", "-c", f"from {HERE}.shop.jobs import double; double.dispatch_sync(4)")
     manage(url, "actorjobs", "worker", f"--settings={HERE}.settings", "--burst")
-    called = """
+    script = """
 import io
 from django.core.management import call_command
 call_command("actorjobs", "runs", "list", "--json", stdout=(out := io.StringIO()))
 print("listed", out.getvalue())
 """
-    listed = json.loads(manage(url, "shell", "-c", called).partition("listed")[2])
+    listed = json.loads(manage(url, "shell", "-c", script).partition("listed")[2])
     assert [(run["job"], run["state"]) for run in listed["runs"]] == [("shop:double", "succeeded")]

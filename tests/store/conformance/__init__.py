@@ -1,9 +1,12 @@
-"""The conformance suite of stores: the tests that every store must pass.
+"""The conformance suite that every store must pass.
 
-`tests/store/test_conformance.py` runs `StoreSuite` on each database. A subclass gives the fixture `open_store` and the
-methods `limit`, `write_schedule` and `transactions`: see `StoreSetting`. All stores of one test use one database;
-several may share a namespace, as processes do. A second class with `virtual_time=False` and a fixture `clock` that
-gives a `SystemClock` runs the tests that need no time to pass, on the database's own clock.
+`tests/store/test_conformance.py` runs `StoreSuite` on each database. A subclass
+provides the `open_store` fixture and the methods `limit`, `write_schedule` and
+`transactions` (see `StoreFixtures`). All stores in a test use the same database, and
+several may share a namespace, as processes do.
+
+A subclass with `virtual_time=False` and a `clock` fixture that returns a `SystemClock`
+uses the database's clock and omits the tests that advance time.
 """
 
 from tests.store.conformance.backlog import Counting
@@ -13,12 +16,12 @@ from tests.store.conformance.features.limits import Limiting
 from tests.store.conformance.features.schedules import Scheduling
 from tests.store.conformance.features.uniqueness import Uniqueness
 from tests.store.conformance.insert import Accepting
-from tests.store.conformance.leases import Owning
+from tests.store.conformance.leases import Leasing
 from tests.store.conformance.manage import Managing
-from tests.store.conformance.queue_control import Wishing
+from tests.store.conformance.queue_control import ControllingQueues
 from tests.store.conformance.read import Reading
 from tests.store.conformance.retention import Sweeping
-from tests.store.conformance.search import Insight
+from tests.store.conformance.search import Searching
 from tests.store.conformance.settle import Settling
 from tests.store.conformance.support import OpenStore, OpenTransaction
 from tests.store.conformance.transactions import Transactions
@@ -30,18 +33,18 @@ class StoreSuite(
     Transactions,
     Delivering,
     Settling,
-    Owning,
-    Wishing,
+    Leasing,
+    ControllingQueues,
     Counting,
     Sweeping,
     Reading,
     Managing,
     Scheduling,
     Waiting,
-    Insight,
+    Searching,
     Limiting,
 ):
-    """Everything that a store must do."""
+    """All conformance tests."""
 
 
 __all__ = ["OpenStore", "OpenTransaction", "StoreSuite"]

@@ -1,4 +1,4 @@
-"""The backlog: what waits, what is stuck, and for how long."""
+"""Conformance tests for backlog counts and ages."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from actorjobs._store import Store
 from actorjobs._store.records import Backlog, QueueCounts
 from tests.store.conformance.support import (
     QUEUE,
-    StoreSetting,
+    StoreFixtures,
     Travel,
     accepted,
     brought_to,
@@ -17,13 +17,13 @@ from tests.store.conformance.support import (
 )
 
 
-class Counting(StoreSetting):
-    async def test_an_empty_store_has_no_backlog(self, store: Store, foreign: Store) -> None:
+class Counting(StoreFixtures):
+    async def test_empty_store_has_no_backlog(self, store: Store, foreign: Store) -> None:
         await accepted(foreign, envelope())
         assert await store.queues.backlog() == Backlog()
 
     @pytest.mark.core
-    async def test_a_backlog_has_every_queue_and_what_is_where(self, store: Store, travel: Travel) -> None:
+    async def test_backlog_counts_runs_by_queue_and_state(self, store: Store, travel: Travel) -> None:
         await store.queues.declare(["idle"])
         for state in RunState:
             await brought_to(store, state, queue=f"of-{state}")
@@ -41,7 +41,7 @@ class Counting(StoreSetting):
         }
 
     @pytest.mark.core
-    async def test_due_runs_are_counted_in_every_queue_priority_and_lane(self, store: Store, foreign: Store) -> None:
+    async def test_ready_count_covers_all_queues_priorities_and_partitions(self, store: Store, foreign: Store) -> None:
         await store.queues.declare(["idle", QUEUE])
         await accepted(foreign, envelope())
         for state in RunState:
@@ -51,7 +51,7 @@ class Counting(StoreSetting):
         await self.limit(store, runs[2].id, "customer=7")
         assert await store.queues.ready() == {"of-queued": 1, QUEUE: 3}
 
-    async def test_what_is_due_is_ready_and_its_age_counts_from_then(self, store: Store, travel: Travel) -> None:
+    async def test_backlog_age_counts_from_due_time(self, store: Store, travel: Travel) -> None:
         await accepted(store, envelope(delay=30))
         retrying = await brought_to(store, RunState.RETRYING)  # due in a minute
         await travel(70.0)

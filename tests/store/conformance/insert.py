@@ -1,4 +1,4 @@
-"""Accepting: insert and insert_all."""
+"""Conformance tests for `insert` and `insert_all`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.store.conformance.support import (
     JOB,
     NASTY,
     QUEUE,
-    StoreSetting,
+    StoreFixtures,
     Travel,
     accepted,
     brought_to,
@@ -32,84 +32,92 @@ from tests.store.conformance.support import (
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
-class Accepting(StoreSetting):
+class Accepting(StoreFixtures):
     @pytest.mark.core
-    async def test_answers_come_in_order_and_say_what_existed(self, store: Store) -> None:
-        first, second, third = envelope(), envelope(), envelope()
+    async def test_insert_results_are_ordered_and_flag_existing_runs(self, store: Store) -> None:
+        first = envelope()
+        second = envelope()
+        third = envelope()
         await accepted(store, second)
-        answers = await store.dispatches.insert([first, second, third])
-        assert answers == [
+        results = await store.dispatches.insert([first, second, third])
+        assert results == [
             Accepted(run_id=first.id, existing=False),
             Accepted(run_id=second.id, existing=True),
             Accepted(run_id=third.id, existing=False),
         ]
 
-    async def test_nothing_to_insert_is_nothing(self, store: Store) -> None:
+    async def test_empty_insert_returns_no_results(self, store: Store) -> None:
         assert list(await store.dispatches.insert([])) == []
         assert list(await store.dispatches.insert_all([])) == []
 
-    async def test_one_envelope_twice_in_a_group_is_one_run(self, store: Store) -> None:
-        one, other = envelope(), envelope()
-        answers = await store.dispatches.insert([one, other, one])
-        assert answers[0] == Accepted(run_id=one.id, existing=False)
-        assert answers[2] == Accepted(run_id=one.id, existing=True)
+    async def test_repeated_envelope_in_group_creates_one_run(self, store: Store) -> None:
+        repeated = envelope()
+        other = envelope()
+        results = await store.dispatches.insert([repeated, other, repeated])
+        assert results[0] == Accepted(run_id=repeated.id, existing=False)
+        assert results[2] == Accepted(run_id=repeated.id, existing=True)
         assert len(await store.runs.list(EVERYTHING, limit=10, cursor=None)) == 2
 
-    async def test_an_envelope_dispatched_again_changes_nothing(self, store: Store, twin: Store) -> None:
-        one = envelope(payload={"n": 1})
-        await accepted(store, one)
-        before = await store.runs.get(one.id)
-        again = await twin.dispatches.insert([one.model_copy(update={"payload": {"n": 2}, "priority": 9})])
-        assert again == [Accepted(run_id=one.id, existing=True)]
-        assert await store.runs.get(one.id) == before
+    async def test_redispatched_envelope_changes_nothing(self, store: Store, peer: Store) -> None:
+        sent = envelope(payload={"n": 1})
+        await accepted(store, sent)
+        before = await store.runs.get(sent.id)
+        again = await peer.dispatches.insert([sent.model_copy(update={"payload": {"n": 2}, "priority": 9})])
+        assert again == [Accepted(run_id=sent.id, existing=True)]
+        assert await store.runs.get(sent.id) == before
 
-    async def test_runs_that_are_alike_keep_what_is_their_own(self, store: Store, twin: Store) -> None:
-        some = Envelopes(envelope(tags=("import",)), [(new_id(), f'{{"n":{n}}}', new_traceparent()) for n in range(3)])
-        ids = [run_id for run_id, _, _ in some.own]
-        assert await store.dispatches.insert_all(some) == [Accepted(run_id=one, existing=False) for one in ids]
-        runs = [await store.runs.get(one) for one in ids]
-        assert [(run.payload, run.traceparent, run.tags, run.state) for run in runs] == [
-            ({"n": n}, traceparent, ("import",), RunState.QUEUED) for n, (_, _, traceparent) in enumerate(some.own)
+    async def test_bulk_envelopes_keep_their_own_payloads_and_traces(self, store: Store, peer: Store) -> None:
+        bulk = Envelopes(envelope(tags=("import",)), [(new_id(), f'{{"n":{n}}}', new_traceparent()) for n in range(3)])
+        ids = [run_id for run_id, _, _ in bulk.entries]
+        assert await store.dispatches.insert_all(bulk) == [
+            Accepted(run_id=new_run_id, existing=False) for new_run_id in ids
         ]
-        assert await twin.dispatches.insert_all(some) == [Accepted(run_id=one, existing=True) for one in ids]
+        runs = [await store.runs.get(new_run_id) for new_run_id in ids]
+        assert [(run.payload, run.traceparent, run.tags, run.state) for run in runs] == [
+            ({"n": n}, traceparent, ("import",), RunState.QUEUED) for n, (_, _, traceparent) in enumerate(bulk.entries)
+        ]
+        assert await peer.dispatches.insert_all(bulk) == [
+            Accepted(run_id=new_run_id, existing=True) for new_run_id in ids
+        ]
 
-    async def test_the_id_of_another_namespace_is_refused_alone(self, store: Store, foreign: Store) -> None:
-        theirs, ours = envelope(), envelope()
-        await accepted(foreign, theirs)
-        refusal, answer = await store.dispatches.insert([theirs, ours])
-        assert isinstance(refusal, InvalidOption)
-        assert answer == Accepted(run_id=ours.id, existing=False)
-        assert (await foreign.runs.get(theirs.id)).id == theirs.id
+    async def test_id_from_another_namespace_rejects_only_that_envelope(self, store: Store, foreign: Store) -> None:
+        conflicting = envelope()
+        valid = envelope()
+        await accepted(foreign, conflicting)
+        error, result = await store.dispatches.insert([conflicting, valid])
+        assert isinstance(error, InvalidOption)
+        assert result == Accepted(run_id=valid.id, existing=False)
+        assert (await foreign.runs.get(conflicting.id)).id == conflicting.id
 
-    # idempotency keys
+    # Idempotency keys
 
     @pytest.mark.core
-    async def test_a_key_names_one_run(self, store: Store, twin: Store) -> None:
+    async def test_idempotency_key_identifies_one_run(self, store: Store, peer: Store) -> None:
         [first] = await accepted(store, envelope(idempotency_key="k", payload={"a": 1, "b": 2}))
         same = envelope(idempotency_key="k", payload={"b": 2, "a": 1})
-        assert await twin.dispatches.insert([same]) == [Accepted(run_id=first, existing=True)]
+        assert await peer.dispatches.insert([same]) == [Accepted(run_id=first, existing=True)]
         assert len(await store.runs.list(EVERYTHING, limit=10, cursor=None)) == 1
 
-    async def test_a_key_used_for_something_else_is_a_conflict_that_names_the_run(self, store: Store) -> None:
+    async def test_reusing_key_with_different_input_is_a_conflict(self, store: Store) -> None:
         [first] = await accepted(store, envelope(idempotency_key="k", payload={"a": 1}))
         other_payload = envelope(idempotency_key="k", payload={"a": 2})
         other_arguments = envelope(idempotency_key="k", payload={"a": 1}, constructor_args={"locale": "de"})
         unkeyed = envelope(payload={"a": 2})
-        *conflicts, answer = await store.dispatches.insert([other_payload, other_arguments, unkeyed])
+        *conflicts, result = await store.dispatches.insert([other_payload, other_arguments, unkeyed])
         for conflict in conflicts:
             assert isinstance(conflict, IdempotencyConflict)
             assert conflict.run_id == first
-        assert answer == Accepted(run_id=unkeyed.id, existing=False)
+        assert result == Accepted(run_id=unkeyed.id, existing=False)
 
-    async def test_one_key_twice_in_a_group_is_one_run(self, store: Store) -> None:
-        one, same, other = (envelope(idempotency_key="k", payload={"n": n}) for n in (1, 1, 2))
-        answers = await store.dispatches.insert([one, same, other])
-        winner = one.id
-        assert answers[:2] == [Accepted(run_id=winner, existing=False), Accepted(run_id=winner, existing=True)]
-        assert isinstance(answers[2], IdempotencyConflict)
-        assert answers[2].run_id == winner
+    async def test_repeated_key_in_group_creates_one_run(self, store: Store) -> None:
+        first, same, other = (envelope(idempotency_key="k", payload={"n": n}) for n in (1, 1, 2))
+        results = await store.dispatches.insert([first, same, other])
+        winner = first.id
+        assert results[:2] == [Accepted(run_id=winner, existing=False), Accepted(run_id=winner, existing=True)]
+        assert isinstance(results[2], IdempotencyConflict)
+        assert results[2].run_id == winner
 
-    async def test_a_key_belongs_to_namespace_tenant_and_job(self, store: Store, foreign: Store) -> None:
+    async def test_key_is_scoped_to_namespace_tenant_and_job(self, store: Store, foreign: Store) -> None:
         scopes: list[dict[str, Any]] = [{}, {"tenant": "acme"}, {"tenant": "Acme"}, {"job": "suite:other"}]
         await accepted(store, *(envelope(idempotency_key="k", payload=scope, **scope) for scope in scopes))
         await accepted(foreign, envelope(idempotency_key="k", payload="foreign"))
@@ -118,11 +126,11 @@ class Accepting(StoreSetting):
         keys = ["k", "K", "k ", " k", "é", "e\u0301", "🦆", "%", "_", "''", "\\", "k" * 255, "ß", "ss"]
         await accepted(store, *(envelope(idempotency_key=key, payload=key) for key in keys))
         for key in keys:
-            [answer] = await store.dispatches.insert([envelope(idempotency_key=key, payload=key)])
-            assert isinstance(answer, Accepted)
-            assert (await store.runs.get(answer.run_id)).idempotency_key == key
+            [result] = await store.dispatches.insert([envelope(idempotency_key=key, payload=key)])
+            assert isinstance(result, Accepted)
+            assert (await store.runs.get(result.run_id)).idempotency_key == key
 
-    async def test_a_key_may_hold_for_a_time(self, store: Store, travel: Travel) -> None:
+    async def test_idempotency_key_can_expire(self, store: Store, travel: Travel) -> None:
         [first] = await accepted(store, envelope(idempotency_key="k", key_expires_in=60, payload=1))
         await travel(59)
         [again] = await store.dispatches.insert([envelope(idempotency_key="k", payload=1)])
@@ -133,23 +141,23 @@ class Accepting(StoreSetting):
         [again] = await store.dispatches.insert([envelope(idempotency_key="k", payload=2)])
         assert again == Accepted(run_id=second, existing=True)
 
-    async def test_of_many_at_once_one_gets_a_key_whose_time_is_over(
-        self, store: Store, twin: Store, travel: Travel
+    async def test_only_one_concurrent_dispatch_takes_expired_key(
+        self, store: Store, peer: Store, travel: Travel
     ) -> None:
         [first] = await accepted(store, envelope(idempotency_key="k", key_expires_in=1, payload=1))
         await travel(2)
         groups = await asyncio.gather(
             *(
-                through.dispatches.insert([envelope(idempotency_key="k", payload=2)])
-                for through in (store, twin)
+                client.dispatches.insert([envelope(idempotency_key="k", payload=2)])
+                for client in (store, peer)
                 for _ in range(10)
             )
         )
-        ids = {answer.run_id for [answer] in groups if isinstance(answer, Accepted)}
+        ids = {result.run_id for [result] in groups if isinstance(result, Accepted)}
         assert len(ids) == 1
         assert ids != {first}
 
-    async def test_a_key_is_taken_as_long_as_its_run_exists(self, store: Store) -> None:
+    async def test_key_is_held_while_its_run_exists(self, store: Store) -> None:
         for state in RunState:
             run = await brought_to(store, state, idempotency_key=state)
             again = envelope(idempotency_key=state, on_failed_key="return")
@@ -159,16 +167,16 @@ class Accepting(StoreSetting):
                 assert await store.dispatches.insert([again]) == [Accepted(run_id=again.id, existing=False)]
 
     @pytest.mark.parametrize("state", [RunState.DEAD_LETTERED, RunState.CANCELED, RunState.EXPIRED])
-    async def test_the_key_of_a_run_that_failed_goes_to_the_next(self, store: Store, state: RunState) -> None:
+    async def test_key_of_failed_run_passes_to_next_dispatch(self, store: Store, state: RunState) -> None:
         failed = await brought_to(store, state, idempotency_key="k")
         again = envelope(idempotency_key="k", payload="better")
         assert await store.dispatches.insert([again]) == [Accepted(run_id=again.id, existing=False)]
-        with pytest.raises(DuplicateRun, match="does its work now: retry that one"):
+        with pytest.raises(DuplicateRun, match=rf"was replaced by run {again.id}\. Retry the newer run"):
             await store.runs.reopen(failed.id, None, None)
         old = await store.runs.get(failed.id)
         assert (old.state, old.replayed_as) == (state, again.id)
 
-    async def test_a_key_protects_what_a_replay_does(self, store: Store) -> None:
+    async def test_key_deduplicates_against_replay(self, store: Store) -> None:
         failed = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k", payload=1)
         replay = (await store.runs.envelope(failed.id)).model_copy(update={"payload": 1})
         await accepted(store, replay)
@@ -178,14 +186,15 @@ class Accepting(StoreSetting):
         assert await store.dispatches.insert([again]) == [Accepted(run_id=again.id, existing=False)]
 
     @pytest.mark.parametrize("order", [1, -1])
-    async def test_a_key_protects_a_replay_of_the_same_group(self, store: Store, order: int) -> None:
+    async def test_key_deduplicates_against_replay_in_same_group(self, store: Store, order: int) -> None:
         failed = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key="k", payload=1)
-        replay, again = await store.runs.envelope(failed.id), envelope(idempotency_key="k", payload=1)
-        answers = await store.dispatches.insert([replay, again][::order])
-        assert answers[::order] == [Accepted(run_id=replay.id, existing=is_so) for is_so in (False, True)]
+        replay = await store.runs.envelope(failed.id)
+        again = envelope(idempotency_key="k", payload=1)
+        results = await store.dispatches.insert([replay, again][::order])
+        assert results[::order] == [Accepted(run_id=replay.id, existing=existing) for existing in (False, True)]
 
     @pytest.mark.core
-    async def test_a_replay_marks_the_run_and_has_its_key_for_receivers(self, store: Store) -> None:
+    async def test_replay_marks_original_and_keeps_deduplication_key(self, store: Store) -> None:
         for key in (None, "k"):
             first = await brought_to(store, RunState.DEAD_LETTERED, idempotency_key=key)
             assert not (await store.runs.get(first.id)).replayed_as
@@ -197,20 +206,20 @@ class Accepting(StoreSetting):
             assert claim.deduplication_key == (key or first.id)
 
     @pytest.mark.core
-    async def test_of_many_at_once_one_gets_the_key(self, store: Store, twin: Store) -> None:
+    async def test_only_one_concurrent_dispatch_takes_each_key(self, store: Store, peer: Store) -> None:
         envelopes = [envelope(idempotency_key=f"k{n % 5}", payload=n % 5) for n in range(40)]
         groups = [envelopes[start : start + 8] for start in range(0, 40, 8)]
-        answered = await asyncio.gather(
-            *((store, twin)[turn % 2].dispatches.insert(group) for turn, group in enumerate(groups))
+        grouped_results = await asyncio.gather(
+            *((store, peer)[index % 2].dispatches.insert(group) for index, group in enumerate(groups))
         )
-        answers = [answer for group in answered for answer in group]
-        assert all(isinstance(answer, Accepted) for answer in answers), answers
-        assert sum(isinstance(answer, Accepted) and not answer.existing for answer in answers) == 5
+        results = [result for group in grouped_results for result in group]
+        assert all(isinstance(result, Accepted) for result in results), results
+        assert sum(isinstance(result, Accepted) and not result.existing for result in results) == 5
         assert len(await store.runs.list(EVERYTHING, limit=100, cursor=None)) == 5
 
-    # when it may start
+    # Due times
 
-    async def test_a_run_without_delay_is_queued(self, store: Store, clock: Clock) -> None:
+    async def test_run_without_delay_is_queued(self, store: Store, clock: Clock) -> None:
         [new] = await accepted(store, envelope())
         run = await store.runs.get(new)
         assert (run.state, run.attempt, run.expires_at) == (RunState.QUEUED, 0, None)
@@ -218,7 +227,7 @@ class Accepting(StoreSetting):
         assert abs(run.inserted_at - clock.now()) < timedelta(0 if clock.is_virtual else 1, 1)
         assert run.inserted_at.utcoffset() == timedelta(0)
 
-    async def test_a_delay_counts_from_acceptance_to_the_microsecond(self, store: Store) -> None:
+    async def test_delay_counts_from_acceptance_to_the_microsecond(self, store: Store) -> None:
         delays = (0.001, 2.3, 4.35, 60, 86400 * 365)
         new = await accepted(store, *(envelope(delay=delay) for delay in delays))
         for id, delay in zip(new, delays, strict=True):
@@ -233,7 +242,7 @@ class Accepting(StoreSetting):
             run = await store.runs.get(new)
             assert (run.state, run.available_at) == (RunState.SCHEDULED, at)
 
-    async def test_a_run_at_that_has_passed_means_now(self, store: Store) -> None:
+    async def test_run_at_in_the_past_means_now(self, store: Store) -> None:
         passed = (datetime(1969, 7, 20, tzinfo=UTC), datetime(1970, 1, 1, tzinfo=UTC), datetime(2001, 1, 1, tzinfo=UTC))
         for id in await accepted(store, *(envelope(run_at=at) for at in passed)):
             run = await store.runs.get(id)
@@ -245,12 +254,13 @@ class Accepting(StoreSetting):
         run = await store.runs.get(new)
         assert run.expires_at == later(run.inserted_at, 2.5)
 
-    # what is kept
+    # Stored values
 
     @pytest.mark.core
-    async def test_every_field_is_kept(self, store: Store, namespace: str) -> None:
-        parent, origin = run_id(), run_id()
-        asked = envelope(
+    async def test_every_field_is_stored(self, store: Store, namespace: str) -> None:
+        parent = run_id()
+        origin = run_id()
+        sent = envelope(
             version=3,
             payload={"list": [1, None, True], "text": NASTY},
             constructor_args={"locale": "de"},
@@ -272,10 +282,10 @@ class Accepting(StoreSetting):
             meta={"origin": {"page": 2}},
             script="app.jobs:send",
         )
-        await accepted(store, asked)
-        run = await store.runs.get(asked.id)
+        await accepted(store, sent)
+        run = await store.runs.get(sent.id)
         assert run == Run(
-            id=asked.id,
+            id=sent.id,
             namespace=namespace,
             job=JOB,
             version=3,
@@ -319,11 +329,11 @@ class Accepting(StoreSetting):
         )
 
     @pytest.mark.core
-    async def test_any_text_is_kept_as_it_is(self, store: Store) -> None:
+    async def test_any_text_is_stored_unchanged(self, store: Store) -> None:
         texts = dict.fromkeys(("job", "queue", "tenant", "idempotency_key", "script"), NASTY[:100])
-        asked = envelope(**texts, payload=[NASTY], constructor_args={NASTY: NASTY}, tags=(NASTY,), meta={NASTY: NASTY})
-        await accepted(store, asked)
-        run = await store.runs.get(asked.id)
+        sent = envelope(**texts, payload=[NASTY], constructor_args={NASTY: NASTY}, tags=(NASTY,), meta={NASTY: NASTY})
+        await accepted(store, sent)
+        run = await store.runs.get(sent.id)
         for name, text in texts.items():
             assert getattr(run, name) == text
         assert (run.payload, run.tags) == ([NASTY], (NASTY,))
@@ -331,7 +341,7 @@ class Accepting(StoreSetting):
         [claim] = await take(store, queue=texts["queue"], jobs={texts["job"]: 1})
         assert (claim.job, claim.queue, claim.tenant) == (run.job, run.queue, run.tenant)
 
-    async def test_payloads_come_back_as_they_were(self, store: Store) -> None:
+    async def test_payloads_round_trip_unchanged(self, store: Store) -> None:
         payloads: tuple[Any, ...] = (
             *(None, "", 0, False, [], {}, {"": None}, {"z": 1, "a": 2, "ä": 3}, "\u2028\u2029\ufeff\uffff"),
             [2**31, -(2**31) - 1, 2**53 + 1, 2**63 - 1, -(2**63), 2**64 - 1],
@@ -343,21 +353,21 @@ class Accepting(StoreSetting):
             assert repr(run.payload) == repr(payload)
             assert repr(run.meta["kept"]) == repr(payload)
 
-    async def test_a_big_payload_is_kept(self, store: Store) -> None:
+    async def test_large_payload_is_stored(self, store: Store) -> None:
         payload = {"noise": os.urandom(100_000).hex(), "ducks": "🦆" * 10_000}
         [new] = await accepted(store, envelope(payload=payload))
         assert (await store.runs.get(new)).payload == payload
 
-    async def test_a_big_group_is_one_answer_each(self, store: Store) -> None:
+    async def test_large_group_returns_one_result_per_envelope(self, store: Store) -> None:
         envelopes = [envelope(payload=n) for n in range(600)]
         await accepted(store, *envelopes)
         page = await store.runs.list(EVERYTHING, limit=1000, cursor=None)
         assert [run.payload for run in page] == list(range(599, -1, -1))
 
-    # what cannot be kept
+    # Invalid values
 
-    async def test_what_cannot_be_kept_is_refused_alone(self, store: Store) -> None:
-        refused: list[tuple[type[Exception], dict[str, Any]]] = [
+    async def test_invalid_envelope_does_not_reject_rest_of_group(self, store: Store) -> None:
+        cases: list[tuple[type[Exception], dict[str, Any]]] = [
             *((InvalidOption, {"tenant": tenant}) for tenant in ("a\x00b", "\ud800", "t" * 129)),
             *((InvalidOption, {"idempotency_key": key}) for key in ("\x00", "\ud800", "k" * 256)),
             *((InvalidOption, {"id": id}) for id in ("", "garbage", "'; DROP TABLE actorjobs_runs; --", "x" * 36)),
@@ -369,36 +379,36 @@ class Accepting(StoreSetting):
             *((PayloadInvalid, {"payload": payload}) for payload in (object(), {1: 2}, b"bytes", {"set": {1}})),
             *((PayloadInvalid, {"tags": (tag,)}) for tag in ("\x00", "\ud800")),
         ]
-        sound = [envelope(payload=n) for n in range(len(refused))]
-        bad = [envelope().model_copy(update=fields) for _, fields in refused]
-        answers = await store.dispatches.insert([one for pair in zip(sound, bad, strict=True) for one in pair])
-        assert list(answers[::2]) == [Accepted(run_id=one.id, existing=False) for one in sound]
-        for answer, (error, fields) in zip(answers[1::2], refused, strict=True):
-            assert isinstance(answer, error), fields
-        for one, (error, _) in zip(bad, refused, strict=True):
+        valid = [envelope(payload=n) for n in range(len(cases))]
+        invalid = [envelope().model_copy(update=fields) for _, fields in cases]
+        results = await store.dispatches.insert([item for pair in zip(valid, invalid, strict=True) for item in pair])
+        assert list(results[::2]) == [Accepted(run_id=item.id, existing=False) for item in valid]
+        for result, (error, fields) in zip(results[1::2], cases, strict=True):
+            assert isinstance(result, error), fields
+        for item, (error, _) in zip(invalid, cases, strict=True):
             with pytest.raises(error):
-                await store.dispatches.insert_all([envelope(), one])
-        assert len(await store.runs.list(EVERYTHING, limit=100, cursor=None)) == len(sound)
+                await store.dispatches.insert_all([envelope(), item])
+        assert len(await store.runs.list(EVERYTHING, limit=100, cursor=None)) == len(valid)
 
-    # all or none
+    # Atomic inserts
 
-    async def test_insert_all_takes_all(self, store: Store) -> None:
+    async def test_insert_all_accepts_every_envelope(self, store: Store) -> None:
         old = envelope(idempotency_key="k")
         await accepted(store, old)
         new = envelope()
-        answers = await store.dispatches.insert_all([new, envelope(idempotency_key="k"), old])
-        assert answers == [
+        results = await store.dispatches.insert_all([new, envelope(idempotency_key="k"), old])
+        assert results == [
             Accepted(run_id=new.id, existing=False),
             Accepted(run_id=old.id, existing=True),
             Accepted(run_id=old.id, existing=True),
         ]
 
     @pytest.mark.core
-    async def test_insert_all_takes_none_if_one_is_refused_and_says_which(self, store: Store) -> None:
+    async def test_insert_all_is_atomic_and_names_rejected_envelope(self, store: Store) -> None:
         [holder] = await accepted(store, envelope(idempotency_key="k", payload=1))
         group = [envelope(), envelope(), envelope(idempotency_key="k", payload=2), envelope()]
-        with pytest.raises(IdempotencyConflict, match=r"^envelope 2: ") as refusal:
+        with pytest.raises(IdempotencyConflict, match=r"^Envelope 2: ") as raised:
             await store.dispatches.insert_all(group)
-        assert refusal.value.run_id == holder
+        assert raised.value.run_id == holder
         page = await store.runs.list(EVERYTHING, limit=10, cursor=None)
         assert [run.id for run in page] == [holder]

@@ -1,4 +1,4 @@
-"""Leases: who works, who died, and whose runs are lost with them."""
+"""Conformance tests for worker leases and lost runs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from actorjobs._worker.maintenance.rescue import lost_settlement
 from tests.store.conformance.support import (
     NASTY,
     OWNER,
-    StoreSetting,
+    StoreFixtures,
     Travel,
     accepted,
     end,
@@ -31,20 +31,20 @@ from tests.store.conformance.support import (
 )
 
 
-class Owning(StoreSetting):
-    async def test_a_worker_that_joins_is_listed(self, store: Store, twin: Store, foreign: Store, clock: Clock) -> None:
-        joined = await store.workers.register(
+class Leasing(StoreFixtures):
+    async def test_registered_worker_is_listed(self, store: Store, peer: Store, foreign: Store, clock: Clock) -> None:
+        registered_at = await store.workers.register(
             worker(host=NASTY, boot_id="b" * 36, pid=2**31 - 1, lock_path=f"/tmp/{NASTY}")
         )
-        assert abs(joined - clock.now()) < timedelta(0 if clock.is_virtual else 1, 1)
-        [listed] = await twin.workers.list()
+        assert abs(registered_at - clock.now()) < timedelta(0 if clock.is_virtual else 1, 1)
+        [listed] = await peer.workers.list()
         assert listed == worker(
             host=NASTY,
             boot_id="b" * 36,
             pid=2**31 - 1,
             lock_path=f"/tmp/{NASTY}",
-            started_at=joined,
-            last_heartbeat_at=joined,
+            started_at=registered_at,
+            last_heartbeat_at=registered_at,
         )
         assert await foreign.workers.list() == []
 
@@ -52,59 +52,59 @@ class Owning(StoreSetting):
         for owner in ("c", "a", "b"):
             await store.workers.register(worker(owner))
             await travel(1)
-        assert [one.id for one in await store.workers.list()] == ["c", "a", "b"]
+        assert [info.id for info in await store.workers.list()] == ["c", "a", "b"]
 
     @pytest.mark.core
-    async def test_a_beat_renews_the_lease(self, store: Store, travel: Travel, clock: Clock) -> None:
-        joined = await store.workers.register(worker())
+    async def test_heartbeat_renews_lease(self, store: Store, travel: Travel, clock: Clock) -> None:
+        registered_at = await store.workers.register(worker())
         await travel(5)
         assert await store.workers.heartbeat(OWNER) == 0
         [listed] = await store.workers.list()
-        assert (listed.started_at, listed.last_heartbeat_at, listed.loop_lag) == (joined, clock.now(), 0)
+        assert (listed.started_at, listed.last_heartbeat_at, listed.loop_lag) == (registered_at, clock.now(), 0)
 
-    async def test_a_beat_tells_how_late_the_event_loop_was(self, store: Store) -> None:
+    async def test_heartbeat_records_event_loop_lag(self, store: Store) -> None:
         await store.workers.register(worker())
         for lag in (1.25, 0.0):
             await store.workers.heartbeat(OWNER, loop_lag=lag)
-            assert [one.loop_lag for one in await store.workers.list()] == [lag]
+            assert [info.loop_lag for info in await store.workers.list()] == [lag]
 
-    async def test_nobody_beats_for_a_stranger(self, store: Store) -> None:
-        assert await store.workers.heartbeat("nobody") is None
+    async def test_heartbeat_of_unknown_worker_is_rejected(self, store: Store) -> None:
+        assert await store.workers.heartbeat("unknown") is None
         assert await store.workers.list() == []
 
-    async def test_a_worker_that_leaves_is_gone(self, store: Store) -> None:
+    async def test_unregistered_worker_is_removed(self, store: Store) -> None:
         await store.workers.register(worker())
         await store.workers.register(worker("worker-2"))
         await store.workers.unregister(OWNER)
-        await store.workers.unregister("nobody")
-        assert [one.id for one in await store.workers.list()] == ["worker-2"]
+        await store.workers.unregister("unknown")
+        assert [info.id for info in await store.workers.list()] == ["worker-2"]
         assert await store.workers.heartbeat(OWNER) is None
 
-    async def test_every_beat_is_another_one_even_if_the_clock_stands_still(self, store: Store) -> None:
+    async def test_heartbeat_time_changes_even_if_clock_does_not(self, store: Store) -> None:
         await store.workers.register(worker())
-        beats = [(await store.workers.list())[0].last_heartbeat_at]
+        heartbeats = [(await store.workers.list())[0].last_heartbeat_at]
         for _ in range(4):
             await store.workers.heartbeat(OWNER)
-            beats.append((await store.workers.list())[0].last_heartbeat_at)
-        assert all(before != after for before, after in itertools.pairwise(beats))
+            heartbeats.append((await store.workers.list())[0].last_heartbeat_at)
+        assert all(before != after for before, after in itertools.pairwise(heartbeats))
 
     @pytest.mark.core
-    async def test_who_has_not_beaten_since_is_declared_dead_once(self, store: Store, twin: Store) -> None:
-        for owner in ("silent", "beating", "also-silent", "not-asked-for"):
+    async def test_worker_without_new_heartbeat_is_declared_dead_once(self, store: Store, peer: Store) -> None:
+        for owner in ("silent", "beating", "also-silent", "not-checked"):
             await store.workers.register(worker(owner))
-        seen = [one for one in await twin.workers.list() if one.id != "not-asked-for"]
+        seen = [info for info in await peer.workers.list() if info.id != "not-checked"]
         await store.workers.heartbeat("beating")
-        assert list(await twin.workers.declare_dead(seen)) == ["also-silent", "silent"]
+        assert list(await peer.workers.declare_dead(seen)) == ["also-silent", "silent"]
         assert list(await store.workers.declare_dead(seen)) == []
         assert list(await store.workers.declare_dead([])) == []
-        assert {one.id: one.is_dead for one in await store.workers.list()} == {
+        assert {info.id: info.is_dead for info in await store.workers.list()} == {
             "silent": True,
             "beating": False,
             "also-silent": True,
-            "not-asked-for": False,
+            "not-checked": False,
         }
 
-    async def test_the_oldest_living_workers_know_that(self, store: Store, foreign: Store, travel: Travel) -> None:
+    async def test_heartbeat_ranks_oldest_active_workers(self, store: Store, foreign: Store, travel: Travel) -> None:
         await foreign.workers.register(worker("theirs"))
         for owner in "edcba":
             await store.workers.register(worker(owner))
@@ -116,32 +116,30 @@ class Owning(StoreSetting):
         assert await rank("edcba") == [0, 1, 2, 3, 3]
         await store.workers.heartbeat("d", loop_lag=60)
         assert await rank("ecba") == [0, 1, 2, 3]
-        await store.workers.declare_dead([one for one in await store.workers.list() if one.id == "e"])
+        await store.workers.declare_dead([info for info in await store.workers.list() if info.id == "e"])
         assert await rank("ecba") == [None, 0, 1, 2]
         await travel(30)
         assert await rank("abc") == [0, 0, 0]
 
-    async def test_the_dead_do_not_beat_again(self, store: Store) -> None:
+    async def test_heartbeat_of_dead_worker_is_rejected(self, store: Store) -> None:
         await store.workers.register(worker())
         await store.workers.declare_dead(await store.workers.list())
         assert await store.workers.heartbeat(OWNER) is None
-        assert [one.is_dead for one in await store.workers.list()] == [True]
+        assert [info.is_dead for info in await store.workers.list()] == [True]
 
-    async def test_another_namespaces_workers_are_not_ours_to_declare(self, store: Store, foreign: Store) -> None:
+    async def test_cannot_declare_workers_of_another_namespace_dead(self, store: Store, foreign: Store) -> None:
         await foreign.workers.register(worker("theirs"))
-        assert list(await store.workers.declare_dead([*await foreign.workers.list(), worker("nobody")])) == []
+        assert list(await store.workers.declare_dead([*await foreign.workers.list(), worker("unknown")])) == []
         assert await foreign.workers.heartbeat("theirs") is not None
 
-    async def test_two_that_declare_at_once_declare_once(self, store: Store, twin: Store) -> None:
+    async def test_concurrent_calls_declare_each_worker_dead_once(self, store: Store, peer: Store) -> None:
         for number in range(10):
             await store.workers.register(worker(f"worker-{number}"))
         seen = await store.workers.list()
-        declared = await asyncio.gather(*(one.workers.declare_dead(seen) for one in (store, twin, store, twin)))
+        declared = await asyncio.gather(*(client.workers.declare_dead(seen) for client in (store, peer, store, peer)))
         assert sorted(owner for owners in declared for owner in owners) == sorted(f"worker-{n}" for n in range(10))
 
-    async def test_the_dead_are_forgotten_after_a_while_unless_they_still_own_runs(
-        self, store: Store, travel: Travel
-    ) -> None:
+    async def test_dead_workers_are_purged_unless_they_own_runs(self, store: Store, travel: Travel) -> None:
         await taken(store, "owner-of-a-run")
         for owner in ("owner-of-a-run", "owner-of-nothing"):
             await store.workers.register(worker(owner))
@@ -152,23 +150,23 @@ class Owning(StoreSetting):
         assert len(await store.workers.list()) == 3
         await travel(86400 * 0.2)
         await store.retention.purge({}, 10)
-        assert {one.id for one in await store.workers.list()} == {"owner-of-a-run", "alive"}
+        assert {info.id for info in await store.workers.list()} == {"owner-of-a-run", "alive"}
 
-    async def test_blame_is_shown(self, store: Store, twin: Store) -> None:
+    async def test_blocking_run_is_listed(self, store: Store, peer: Store) -> None:
         await store.workers.register(worker())
         await store.workers.register(worker("worker-2"))
         claim = await taken(store)
         await store.workers.set_blocking_run(OWNER, claim.run_id)
-        await store.workers.set_blocking_run("nobody", claim.run_id)
-        assert {one.id: one.blocking_run_id for one in await twin.workers.list()} == {
+        await store.workers.set_blocking_run("unknown", claim.run_id)
+        assert {info.id: info.blocking_run_id for info in await peer.workers.list()} == {
             OWNER: claim.run_id,
             "worker-2": None,
         }
 
-    # lost runs
+    # Lost runs
 
     @pytest.mark.core
-    async def test_runs_of_the_dead_are_lost(self, store: Store, twin: Store, foreign: Store) -> None:
+    async def test_runs_of_dead_workers_are_lost(self, store: Store, peer: Store, foreign: Store) -> None:
         await store.workers.register(worker())
         await store.workers.register(worker("worker-2"))
         await foreign.workers.register(worker("theirs"))
@@ -177,21 +175,21 @@ class Owning(StoreSetting):
         await taken(foreign, "theirs")
         finished = await taken(store)
         await end(store, finished)
-        assert list(await twin.attempts.lost(10)) == []
-        await store.workers.declare_dead([one for one in await store.workers.list() if one.id == OWNER])
-        assert list(await twin.attempts.lost(10)) == [replace(lost, payload="null")]
+        assert list(await peer.attempts.lost(10)) == []
+        await store.workers.declare_dead([info for info in await store.workers.list() if info.id == OWNER])
+        assert list(await peer.attempts.lost(10)) == [replace(lost, payload="null")]
 
-    async def test_runs_of_those_who_left_are_lost(self, store: Store) -> None:
+    async def test_runs_of_unregistered_workers_are_lost(self, store: Store) -> None:
         await store.workers.register(worker())
         claim = await taken(store)
         await store.workers.unregister(OWNER)
         assert [run.fence for run in await store.attempts.lost(10)] == [claim.fence]
 
-    async def test_runs_of_those_who_never_joined_are_lost(self, store: Store) -> None:
-        claim = await taken(store, "unheard-of")
+    async def test_runs_of_unknown_workers_are_lost(self, store: Store) -> None:
+        claim = await taken(store, "unknown")
         assert [run.fence for run in await store.attempts.lost(10)] == [claim.fence]
 
-    async def test_the_oldest_claims_come_first(self, store: Store, travel: Travel) -> None:
+    async def test_lost_runs_are_listed_oldest_first(self, store: Store, travel: Travel) -> None:
         claims: list[Claim] = []
         for number in (3, 1, 2):
             claims.append(await taken(store, f"worker-{number}"))
@@ -199,7 +197,7 @@ class Owning(StoreSetting):
         assert [run.fence for run in await store.attempts.lost(2)] == [claim.fence for claim in claims[:2]]
         assert len(await store.attempts.lost(10)) == 3
 
-    async def test_a_lost_run_has_the_figures_that_decide(self, store: Store) -> None:
+    async def test_lost_run_includes_attempt_counters(self, store: Store) -> None:
         await accepted(store, envelope(max_attempts=7, queue="q"))
         for outcome in (Outcome.FAILED, Outcome.LOST):
             [claim] = await take(store, queue="q")
@@ -209,14 +207,14 @@ class Owning(StoreSetting):
         assert (claim.failures, claim.lost_attempts, claim.max_attempts) == (1, 1, 7)
 
     @pytest.mark.core
-    async def test_two_that_rescue_at_once_rescue_once(self, store: Store, twin: Store) -> None:
+    async def test_concurrent_rescues_rescue_each_run_once(self, store: Store, peer: Store) -> None:
         claims = [await taken(store, "gone") for _ in range(8)]
 
-        async def rescue(one: Store) -> list[RunState | None]:
-            return list(await settle(one, *map(lost_settlement, await one.attempts.lost(100))))
+        async def rescue(client: Store) -> list[RunState | None]:
+            return list(await settle(client, *map(lost_settlement, await client.attempts.lost(100))))
 
-        answers = await asyncio.gather(*(rescue(one) for one in (store, twin, store, twin)))
-        assert {state for states in answers for state in states} == {RunState.RETRYING}
+        results = await asyncio.gather(*(rescue(client) for client in (store, peer, store, peer)))
+        assert {state for states in results for state in states} == {RunState.RETRYING}
         for claim in claims:
             run = await store.runs.get(claim.run_id)
             assert (run.state, run.lost_attempts, run.attempt) == (RunState.RETRYING, 1, 1)
@@ -224,9 +222,9 @@ class Owning(StoreSetting):
         assert list(await store.attempts.lost(100)) == []
 
     @pytest.mark.core
-    async def test_a_zombie_is_refused_after_its_rescue(self, store: Store, twin: Store) -> None:
+    async def test_zombie_is_rejected_after_rescue(self, store: Store, peer: Store) -> None:
         claim = await taken(store, "gone")
-        await settle(twin, *map(lost_settlement, await twin.attempts.lost(100)))
+        await settle(peer, *map(lost_settlement, await peer.attempts.lost(100)))
         assert list(await settle(store, ending(claim))) == [None]
         assert not await noted(store, claim.fence, "progress", "{}")
         assert (await store.runs.get(claim.run_id)).state is RunState.RETRYING

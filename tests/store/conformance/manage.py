@@ -1,4 +1,4 @@
-"""Managing: cancel, reopen, reschedule, delete; and that runs move as the table says, never otherwise."""
+"""Conformance tests for state transitions and for managing runs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from actorjobs.errors import DuplicateRun, RunStateConflict
 from tests.store.conformance.support import (
     NASTY,
     OWNER,
-    StoreSetting,
+    StoreFixtures,
     Travel,
     accepted,
     brought_to,
@@ -37,7 +37,7 @@ from tests.store.conformance.support import (
     taken,
 )
 
-ENDINGS = {
+OUTCOMES = {
     Transition.SUCCEED: Outcome.SUCCEEDED,
     Transition.RETRY: Outcome.TIMED_OUT,
     Transition.SNOOZE: Outcome.SNOOZED,
@@ -45,21 +45,21 @@ ENDINGS = {
     Transition.RESCUE: Outcome.LOST,
     Transition.DEAD_LETTER: Outcome.TIMED_OUT,
 }
-"""Outcomes by which a transition happens; none that the runs of these tests have on record already."""
+"""The outcome that causes each transition. No run in these tests has recorded one yet."""
 
 
-def refused(is_possible: bool) -> AbstractContextManager[Any]:
+def expect_conflict_unless(is_possible: bool) -> AbstractContextManager[Any]:
     return nullcontext() if is_possible else pytest.raises(RunStateConflict)
 
 
 def attempts_after(run: Run) -> int:
-    """How many attempts a run has after it was reopened: those that were left, or one more."""
+    """Return `max_attempts` after reopening, which allows at least one more attempt."""
     return max(run.max_attempts, run.failures + 1)
 
 
-class Managing(StoreSetting):
+class Managing(StoreFixtures):
     @pytest.mark.parametrize("transition", list(Transition))
-    async def test_runs_move_as_the_table_says_and_never_otherwise(
+    async def test_runs_change_state_only_as_transition_table_allows(
         self, store: Store, travel: Travel, transition: Transition
     ) -> None:
         for state in RunState:
@@ -93,39 +93,39 @@ class Managing(StoreSetting):
                 if run.state is RunState.RUNNING:
                     await self._settle(store, run, Transition.RELEASE)
             case Transition.REOPEN:
-                with refused(is_possible):
+                with expect_conflict_unless(is_possible):
                     await store.runs.reopen(run.id, None, None)
             case Transition.RESCHEDULE:
-                with refused(is_possible):
+                with expect_conflict_unless(is_possible):
                     await store.runs.reschedule(run.id, later(run.available_at, 60), None)
             case Transition.REPLACE:
-                [answer] = await store.dispatches.insert([envelope(payload=run.payload, unique=run.uniqueness_config)])
-                assert isinstance(answer, Accepted)
-                assert answer.replaced == is_possible
+                [result] = await store.dispatches.insert([envelope(payload=run.payload, unique=run.uniqueness_config)])
+                assert isinstance(result, Accepted)
+                assert result.replaced == is_possible
             case _ if is_possible:
                 assert await self._settle(store, run, transition) is TABLE[run.state, transition]
             case _:
-                # None, or what is on record already: then it is a settlement sent twice.
+                # A settlement that matches the recorded outcome is treated as a repeat.
                 assert await self._settle(store, run, transition) in (None, run.state)
 
     async def _settle(self, store: Store, run: Run, transition: Transition) -> RunState | None:
         target = TABLE[RunState.RUNNING, transition]
         decision = Decision(transition=transition, state=target, delay=1.0, failures=run.failures, lost_attempts=0)
         claim = row_to_claim(run.id, attempt=run.attempt, owner=run.claimed_by or OWNER)
-        settlement = Settlement(claim=claim, outcome=ENDINGS[transition], decision=decision)
+        settlement = Settlement(claim=claim, outcome=OUTCOMES[transition], decision=decision)
         [state] = await settle(store, settlement)
         return state
 
-    # cancel
+    # Cancel
 
     @pytest.mark.parametrize("state", sorted(WAITING))
-    async def test_a_waiting_run_is_canceled_at_once(
-        self, store: Store, twin: Store, travel: Travel, clock: Clock, state: RunState
+    async def test_waiting_run_is_canceled_immediately(
+        self, store: Store, peer: Store, travel: Travel, clock: Clock, state: RunState
     ) -> None:
         run = await brought_to(store, state)
         await travel(1)
         canceled = await store.runs.cancel(run.id, NASTY, "ann")
-        assert canceled == await twin.runs.get(run.id)
+        assert canceled == await peer.runs.get(run.id)
         assert canceled == replace(run, state=RunState.CANCELED, canceled_at=clock.now(), reason=NASTY)
         last = (await store.runs.history(run.id))[-1]
         assert (last.event, dict(last.detail)) == ("canceled", {"reason": NASTY, "by": "ann"})
@@ -133,15 +133,15 @@ class Managing(StoreSetting):
         assert await take(store, queue=run.queue) == []
 
     @pytest.mark.core
-    async def test_a_running_run_is_asked_to_end_once(
-        self, store: Store, twin: Store, travel: Travel, clock: Clock
+    async def test_cancellation_of_running_run_is_requested_once(
+        self, store: Store, peer: Store, travel: Travel, clock: Clock
     ) -> None:
         run = await brought_to(store, RunState.RUNNING)
         await travel(1)
-        asked = await store.runs.cancel(run.id, "first", "ann")
-        assert asked == replace(run, cancel_requested_at=clock.now(), reason="first")
+        requested = await store.runs.cancel(run.id, "first", "ann")
+        assert requested == replace(run, cancel_requested_at=clock.now(), reason="first")
         await travel(1)
-        assert await twin.runs.cancel(run.id, "second", "bob") == asked
+        assert await peer.runs.cancel(run.id, "second", "bob") == requested
         assert [entry.event for entry in await store.runs.history(run.id)] == [
             "accepted",
             "started",
@@ -149,43 +149,43 @@ class Managing(StoreSetting):
         ]
 
     @pytest.mark.parametrize("state", sorted(TERMINAL))
-    async def test_a_run_that_is_over_stays_as_it_is(self, store: Store, travel: Travel, state: RunState) -> None:
+    async def test_canceling_finished_run_changes_nothing(self, store: Store, travel: Travel, state: RunState) -> None:
         run = await brought_to(store, state)
         history = await store.runs.history(run.id)
         await travel(1)
         assert await store.runs.cancel(run.id, "too late", "ann") == run
         assert await store.runs.history(run.id) == history
 
-    async def test_words_of_operators_are_kept_readable(self, store: Store) -> None:
-        for reason, kept in ((None, None), ("", ""), ("a\x00b", "a\ufffdb"), ("\ud800", "\ufffd")):
+    async def test_cancel_reason_and_principal_are_sanitized(self, store: Store) -> None:
+        for reason, stored in ((None, None), ("", ""), ("a\x00b", "a\ufffdb"), ("\ud800", "\ufffd")):
             run = await brought_to(store, RunState.QUEUED)
-            assert (await store.runs.cancel(run.id, reason, reason)).reason == kept
-            wanted = {} if kept is None else {"reason": kept, "by": kept}
-            assert dict((await store.runs.history(run.id))[-1].detail) == wanted
+            assert (await store.runs.cancel(run.id, reason, reason)).reason == stored
+            expected = {} if stored is None else {"reason": stored, "by": stored}
+            assert dict((await store.runs.history(run.id))[-1].detail) == expected
         run = await brought_to(store, RunState.QUEUED)
         assert len((await store.runs.cancel(run.id, "x" * 1_000_000, None)).reason or "") < 10_000
 
-    async def test_a_cancel_and_a_claim_at_once_never_lose_the_request(self, store: Store, twin: Store) -> None:
+    async def test_cancel_racing_with_claim_is_not_lost(self, store: Store, peer: Store) -> None:
         for _ in range(10):
             run = await brought_to(store, RunState.QUEUED)
             claims, canceled = await asyncio.gather(
-                take(store, queue=run.queue), twin.runs.cancel(run.id, "stop", None)
+                take(store, queue=run.queue), peer.runs.cancel(run.id, "stop", None)
             )
             if claims:
                 assert canceled.cancel_requested_at is not None
                 assert list(await settle(store, ending(claims[0], Outcome.FAILED))) == [RunState.CANCELED]
             assert (await store.runs.get(run.id)).state is RunState.CANCELED
 
-    # reopen
+    # Reopen
 
     @pytest.mark.parametrize("state", sorted(REOPENABLE))
-    async def test_a_reopened_run_gets_another_attempt(
-        self, store: Store, twin: Store, travel: Travel, clock: Clock, state: RunState
+    async def test_reopened_run_gets_another_attempt(
+        self, store: Store, peer: Store, travel: Travel, clock: Clock, state: RunState
     ) -> None:
         run = await brought_to(store, state, max_attempts=5)
         await travel(100)
         reopened = await store.runs.reopen(run.id, "fixed", "ann")
-        assert reopened == await twin.runs.get(run.id)
+        assert reopened == await peer.runs.get(run.id)
         assert reopened == replace(
             run,
             state=RunState.QUEUED,
@@ -212,7 +212,7 @@ class Managing(StoreSetting):
             run.failures + 1,
         )
 
-    async def test_reopening_clears_cancel_request_losses_and_hold(self, store: Store) -> None:
+    async def test_reopening_clears_cancel_request_lost_attempts_and_limits(self, store: Store) -> None:
         claim = await taken(store, queue="q")
         await store.runs.cancel(claim.run_id, "stop", None)
         assert (await end(store, claim, Outcome.LOST)).lost_attempts == 1
@@ -222,7 +222,7 @@ class Managing(StoreSetting):
         [again] = await take(store, queue="q")
         assert (await end(store, again)).state is RunState.SUCCEEDED
 
-    async def test_a_checkpoint_survives_the_reopening(self, store: Store) -> None:
+    async def test_checkpoint_survives_reopening(self, store: Store) -> None:
         claim = await taken(store, queue="q")
         await noted(store, claim.fence, "checkpoint", '{"page":7}')
         await end(store, claim, Outcome.FAILED, permanent=True)
@@ -230,26 +230,26 @@ class Managing(StoreSetting):
         [again] = await take(store, queue="q")
         assert again.checkpoint == '{"page":7}'
 
-    async def test_of_two_reopenings_at_once_one_happens(self, store: Store, twin: Store) -> None:
+    async def test_only_one_concurrent_reopen_succeeds(self, store: Store, peer: Store) -> None:
         run = await brought_to(store, RunState.CANCELED)
-        answers = await asyncio.gather(
-            *(one.runs.reopen(run.id, None, None) for one in (store, twin)), return_exceptions=True
+        results = await asyncio.gather(
+            *(client.runs.reopen(run.id, None, None) for client in (store, peer)), return_exceptions=True
         )
-        assert sorted(type(answer).__name__ for answer in answers) == ["Run", "RunStateConflict"]
+        assert sorted(type(result).__name__ for result in results) == ["Run", "RunStateConflict"]
 
-    # groups
+    # Bulk operations
 
-    async def test_a_group_is_canceled_like_one_by_one(self, store: Store, twin: Store, clock: Clock) -> None:
+    async def test_cancel_many_behaves_like_cancel(self, store: Store, peer: Store, clock: Clock) -> None:
         before = [await brought_to(store, state) for state in RunState]
         ids = [run.id for run in before]
         [canceled_twice] = await store.runs.cancel_many([ids[0]], "stop", "ann")
         assert canceled_twice is not None
-        answers = await store.runs.cancel_many([*ids, run_id()], "stop", "ann")
-        changed = {run.state for run, answer in zip(before, answers, strict=False) if answer is not None}
+        results = await store.runs.cancel_many([*ids, run_id()], "stop", "ann")
+        changed = {run.state for run, result in zip(before, results, strict=False) if result is not None}
         assert changed == {RunState.QUEUED, RunState.RETRYING, RunState.RUNNING}
-        for run, answer in zip(before, answers, strict=False):
-            now = await twin.runs.get(run.id)
-            assert now == (run if answer is None and run.id != ids[0] else answer or canceled_twice)
+        for run, result in zip(before, results, strict=False):
+            now = await peer.runs.get(run.id)
+            assert now == (run if result is None and run.id != ids[0] else result or canceled_twice)
             if run.state in WAITING:
                 assert (now.state, now.reason) == (RunState.CANCELED, "stop")
                 last = (await store.runs.history(run.id))[-1]
@@ -260,28 +260,28 @@ class Managing(StoreSetting):
         assert list(await store.runs.cancel_many([], None, None)) == []
 
     @pytest.mark.core
-    async def test_a_group_is_reopened_like_one_by_one(self, store: Store, twin: Store) -> None:
+    async def test_reopen_many_behaves_like_reopen(self, store: Store, peer: Store) -> None:
         before = [await brought_to(store, state, max_attempts=3) for state in RunState]
-        answers = await store.runs.reopen_many([*(run.id for run in before), run_id(), "garbage"], "fixed", "ann")
-        assert list(answers[-2:]) == [None, None]
-        for run, answer in zip(before, answers, strict=False):
-            now = await twin.runs.get(run.id)
+        results = await store.runs.reopen_many([*(run.id for run in before), run_id(), "garbage"], "fixed", "ann")
+        assert list(results[-2:]) == [None, None]
+        for run, result in zip(before, results, strict=False):
+            now = await peer.runs.get(run.id)
             if run.state in REOPENABLE:
-                assert now == answer
+                assert now == result
                 assert (now.state, now.max_attempts) == (RunState.QUEUED, attempts_after(run))
                 assert (await store.runs.history(run.id))[-1].event == "reopened"
                 assert len(await take(store, queue=run.queue)) == 1
             else:
-                assert (now, answer) == (run, None)
+                assert (now, result) == (run, None)
 
-    async def test_of_a_group_only_the_run_whose_place_is_taken_is_refused(self, store: Store) -> None:
+    async def test_reopen_many_rejects_only_run_with_held_unique_key(self, store: Store) -> None:
         unique: dict[str, Any] = {"unique": Unique().to_json(), "queue": "q"}
         first = await brought_to(store, RunState.CANCELED, **unique)
         other = await brought_to(store, RunState.CANCELED, queue="q")
         [holder] = await accepted(store, envelope(**unique))
-        refused, reopened = await store.runs.reopen_many([first.id, other.id], None, None)
-        assert isinstance(refused, DuplicateRun)
-        assert refused.run_id == holder
+        rejected, reopened = await store.runs.reopen_many([first.id, other.id], None, None)
+        assert isinstance(rejected, DuplicateRun)
+        assert rejected.run_id == holder
         assert isinstance(reopened, Run)
         assert (await store.runs.get(first.id)) == first
         await store.runs.cancel(holder, None, None)
@@ -289,35 +289,36 @@ class Managing(StoreSetting):
         assert isinstance(reopened, Run)
         assert reopened.unique_digest is not None
 
-    async def test_a_group_leaves_other_namespaces_alone(self, store: Store, foreign: Store) -> None:
-        waiting, over = await brought_to(foreign, RunState.QUEUED), await brought_to(foreign, RunState.CANCELED)
+    async def test_bulk_operations_ignore_other_namespaces(self, store: Store, foreign: Store) -> None:
+        waiting = await brought_to(foreign, RunState.QUEUED)
+        finished = await brought_to(foreign, RunState.CANCELED)
         assert list(await store.runs.cancel_many([waiting.id], None, None)) == [None]
-        assert list(await store.runs.reopen_many([over.id], None, None)) == [None]
-        assert (await foreign.runs.get(waiting.id), await foreign.runs.get(over.id)) == (waiting, over)
+        assert list(await store.runs.reopen_many([finished.id], None, None)) == [None]
+        assert (await foreign.runs.get(waiting.id), await foreign.runs.get(finished.id)) == (waiting, finished)
 
-    async def test_two_groups_at_once_cancel_each_run_once(self, store: Store, twin: Store) -> None:
+    async def test_concurrent_cancel_many_cancels_each_run_once(self, store: Store, peer: Store) -> None:
         ids = await accepted(store, *(envelope() for _ in range(20)))
-        one, two = await asyncio.gather(
-            store.runs.cancel_many(ids, None, None), twin.runs.cancel_many(list(reversed(ids)), None, None)
+        first, second = await asyncio.gather(
+            store.runs.cancel_many(ids, None, None), peer.runs.cancel_many(list(reversed(ids)), None, None)
         )
-        assert sorted(run.id for run in [*one, *two] if run is not None) == sorted(ids)
+        assert sorted(run.id for run in [*first, *second] if run is not None) == sorted(ids)
 
-    # reschedule
+    # Reschedule
 
     @pytest.mark.parametrize("state", sorted(WAITING))
-    async def test_a_waiting_run_is_moved(self, store: Store, twin: Store, travel: Travel, state: RunState) -> None:
+    async def test_waiting_run_is_rescheduled(self, store: Store, peer: Store, travel: Travel, state: RunState) -> None:
         run = await brought_to(store, state)
         due = later(run.inserted_at, 90.000_001)
         moved = await store.runs.reschedule(run.id, due.astimezone(UTC), "ann")
-        assert moved == await twin.runs.get(run.id)
-        wanted = RunState.RETRYING if state is RunState.RETRYING else RunState.SCHEDULED
-        assert moved == replace(run, state=wanted, available_at=due)
+        assert moved == await peer.runs.get(run.id)
+        expected = RunState.RETRYING if state is RunState.RETRYING else RunState.SCHEDULED
+        assert moved == replace(run, state=expected, available_at=due)
         await travel(90)
         assert await take(store, queue=run.queue) == []
         await travel(0.000_001)
         assert len(await take(store, queue=run.queue)) == 1
 
-    async def test_a_moment_that_has_passed_means_now(self, store: Store, travel: Travel, clock: Clock) -> None:
+    async def test_rescheduling_into_the_past_means_now(self, store: Store, travel: Travel, clock: Clock) -> None:
         run = await brought_to(store, RunState.SCHEDULED)
         await travel(1)
         moved = await store.runs.reschedule(run.id, datetime(2001, 1, 1, tzinfo=UTC), None)
@@ -325,37 +326,38 @@ class Managing(StoreSetting):
         assert len(await take(store, queue=run.queue)) == 1
 
     @pytest.mark.core
-    async def test_a_group_is_moved_like_one_by_one(self, store: Store, travel: Travel) -> None:
+    async def test_reschedule_many_behaves_like_reschedule(self, store: Store, travel: Travel) -> None:
         before = [await brought_to(store, state) for state in RunState]
-        [held] = await accepted(store, envelope(after=(After(id=before[0].id),)))
-        answers = await store.runs.reschedule_many([*(run.id for run in before), held, run_id()], None, "ann")
-        assert list(answers[-2:]) == [None, None]
-        for run, answer in zip(before, answers, strict=False):
+        [blocked] = await accepted(store, envelope(after=(After(id=before[0].id),)))
+        results = await store.runs.reschedule_many([*(run.id for run in before), blocked, run_id()], None, "ann")
+        assert list(results[-2:]) == [None, None]
+        for run, result in zip(before, results, strict=False):
             if run.state not in WAITING:
-                assert (answer, await store.runs.get(run.id)) == (None, run)
+                assert (result, await store.runs.get(run.id)) == (None, run)
                 continue
-            assert answer == await store.runs.get(run.id)
+            assert result == await store.runs.get(run.id)
             last = (await store.runs.history(run.id))[-1]
             assert (last.event, last.detail["by"]) == ("rescheduled", "ann")
             assert len(await take(store, queue=run.queue)) == 1
-        assert (await store.runs.get(held)).is_blocked
+        assert (await store.runs.get(blocked)).is_blocked
 
-    async def test_a_unique_run_keeps_its_place_when_it_is_moved(self, store: Store) -> None:
+    async def test_rescheduled_run_keeps_unique_key(self, store: Store) -> None:
         unique: dict[str, Any] = {"unique": Unique().to_json(), "queue": "q"}
         run = await brought_to(store, RunState.RETRYING, **unique)
         [moved] = await store.runs.reschedule_many([run.id], None, None)
         assert isinstance(moved, Run)
         assert await store.dispatches.insert([envelope(**unique)]) == [Accepted(run_id=run.id, existing=True)]
 
-    # delete
+    # Delete
 
-    async def test_any_run_but_a_running_one_is_deleted(self, store: Store, twin: Store) -> None:
+    async def test_run_can_be_deleted_unless_running(self, store: Store, peer: Store) -> None:
         for state in RunState:
-            run, other = await brought_to(store, state), await brought_to(store, state)
-            with refused(state is not RunState.RUNNING):
+            run = await brought_to(store, state)
+            other = await brought_to(store, state)
+            with expect_conflict_unless(state is not RunState.RUNNING):
                 await store.runs.delete(run.id)
-            left = {run.id: state, other.id: state} if state is RunState.RUNNING else {other.id: state}
-            assert await twin.runs.states([run.id, other.id]) == left
+            remaining = {run.id: state, other.id: state} if state is RunState.RUNNING else {other.id: state}
+            assert await peer.runs.states([run.id, other.id]) == remaining
             assert len(await store.runs.attempts(other.id)) == (other.attempt > 0)
             assert await store.runs.get(other.id) == other
             if state is not RunState.RUNNING:

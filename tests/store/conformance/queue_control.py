@@ -1,4 +1,4 @@
-"""What operators want: queues, and what is to be canceled; and noticing what others did."""
+"""Conformance tests for queue settings, polling and notifications."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.store.conformance.support import (
     NASTY,
     OWNER,
     QUEUE,
-    StoreSetting,
+    StoreFixtures,
     accepted,
     brought_to,
     end,
@@ -26,22 +26,22 @@ from tests.store.conformance.support import (
 )
 
 
-class Wishing(StoreSetting):
-    async def test_queues_are_declared_once(self, store: Store, twin: Store, foreign: Store) -> None:
+class ControllingQueues(StoreFixtures):
+    async def test_queues_are_declared_once(self, store: Store, peer: Store, foreign: Store) -> None:
         await store.queues.declare(["b", "a"])
-        await asyncio.gather(*(one.queues.declare(["c", "b"]) for one in (store, twin, store, twin)))
+        await asyncio.gather(*(client.queues.declare(["c", "b"]) for client in (store, peer, store, peer)))
         await store.queues.declare([])
-        assert list(await twin.queues.list()) == [QueueInfo(name=name) for name in ("a", "b", "c")]
+        assert list(await peer.queues.list()) == [QueueInfo(name=name) for name in ("a", "b", "c")]
         assert list(await foreign.queues.list()) == []
 
-    async def test_declaring_a_queue_again_changes_nothing(self, store: Store, twin: Store) -> None:
+    async def test_declaring_a_queue_again_changes_nothing(self, store: Store, peer: Store) -> None:
         await store.queues.set("a", is_paused=True, concurrency=3, reason="maintenance")
-        await twin.queues.declare(["a"])
-        assert list(await twin.queues.list()) == [
+        await peer.queues.declare(["a"])
+        assert list(await peer.queues.list()) == [
             QueueInfo(name="a", is_paused=True, concurrency=3, reason="maintenance")
         ]
 
-    async def test_pausing_scaling_and_resuming_leave_each_other_alone(self, store: Store) -> None:
+    async def test_pause_and_concurrency_settings_are_independent(self, store: Store) -> None:
         assert await store.queues.set("a", is_paused=True, reason=NASTY) == QueueInfo(
             name="a", is_paused=True, reason=NASTY
         )
@@ -52,7 +52,7 @@ class Wishing(StoreSetting):
         assert await store.queues.set("a") == QueueInfo(name="a", concurrency=7)
         assert list(await store.queues.list()) == [QueueInfo(name="a", concurrency=7)]
 
-    async def test_queues_show_what_waits_and_runs(self, store: Store, foreign: Store) -> None:
+    async def test_queue_list_counts_waiting_and_running_runs(self, store: Store, foreign: Store) -> None:
         await store.queues.declare(["idle"])
         for state in RunState:
             await brought_to(store, state, queue=f"of-{state}")
@@ -70,29 +70,33 @@ class Wishing(StoreSetting):
         assert [queue.name for queue in await store.queues.list()] == sorted(counts)
 
     @pytest.mark.core
-    async def test_wishes_tell_a_process_what_is_wanted_of_it(self, store: Store, twin: Store, foreign: Store) -> None:
-        await twin.queues.set("a", is_paused=True, reason="maintenance")
-        await twin.queues.set("b", concurrency=4)
+    async def test_poll_returns_queue_settings_and_cancel_requests(
+        self, store: Store, peer: Store, foreign: Store
+    ) -> None:
+        await peer.queues.set("a", is_paused=True, reason="maintenance")
+        await peer.queues.set("b", concurrency=4)
         await foreign.queues.set("theirs", is_paused=True)
-        mine, left, other = await taken(store), await taken(store), await taken(store, "worker-2")
-        for claim in (mine, other):
-            await twin.runs.cancel(claim.run_id, NASTY, "ann")
-        look = await store.queues.poll(OWNER, [])
-        assert dict(look.queues) == {
+        first = await taken(store)
+        second = await taken(store)
+        other = await taken(store, "worker-2")
+        for claim in (first, other):
+            await peer.runs.cancel(claim.run_id, NASTY, "ann")
+        poll = await store.queues.poll(OWNER, [])
+        assert dict(poll.queues) == {
             "a": QueueInfo(name="a", is_paused=True, reason="maintenance"),
             "b": QueueInfo(name="b", concurrency=4),
         }
-        assert dict(look.cancel) == {mine.run_id: NASTY}
-        await store.runs.cancel(left.run_id, None, None)
-        assert dict((await store.queues.poll(OWNER, [])).cancel) == {mine.run_id: NASTY, left.run_id: None}
-        await end(store, mine)
-        assert dict((await store.queues.poll(OWNER, [])).cancel) == {left.run_id: None}
+        assert dict(poll.cancel) == {first.run_id: NASTY}
+        await store.runs.cancel(second.run_id, None, None)
+        assert dict((await store.queues.poll(OWNER, [])).cancel) == {first.run_id: NASTY, second.run_id: None}
+        await end(store, first)
+        assert dict((await store.queues.poll(OWNER, [])).cancel) == {second.run_id: None}
 
-    async def test_a_look_tells_what_its_queues_have(self, store: Store) -> None:
+    async def test_poll_reports_due_times_and_needed_sweeps(self, store: Store) -> None:
         queues = [QUEUE, "later", "empty"]
         await store.queues.declare([*queues, "other"])
-        look = await store.queues.poll(OWNER, queues)
-        assert (look.due, look.limited, look.sweeps) == ({}, set(), set())
+        poll = await store.queues.poll(OWNER, queues)
+        assert (poll.due, poll.limited, poll.sweeps) == ({}, set(), set())
         later, due, *_ = await accepted(
             store,
             envelope(queue="later", delay=3600),
@@ -100,45 +104,45 @@ class Wishing(StoreSetting):
             envelope(delay=1800, priority=9),
             envelope(queue="other"),
         )
-        look = await store.queues.poll(OWNER, queues)
-        assert {queue: round(seconds / 600) for queue, seconds in look.due.items()} == {QUEUE: 0, "later": 6}
+        poll = await store.queues.poll(OWNER, queues)
+        assert {queue: round(seconds / 600) for queue, seconds in poll.due.items()} == {QUEUE: 0, "later": 6}
         [claim] = await take(store)
         assert claim.run_id == due
         await store.runs.cancel(later, None, None)
         await accepted(store, envelope(queue="other", expires_in=0))
-        look = await store.queues.poll(OWNER, queues)
-        assert ([*look.due], look.sweeps) == ([QUEUE], {"expiry", "reconcile"})
+        poll = await store.queues.poll(OWNER, queues)
+        assert (list(poll.due), poll.sweeps) == ([QUEUE], {"expiry", "reconcile"})
 
-    async def test_others_are_noticed(self, store: Store, twin: Store) -> None:
+    async def test_listener_receives_notifications_from_other_stores(self, store: Store, peer: Store) -> None:
         if store.url.startswith(mysql.BACKEND.schemes):
-            pytest.skip("these servers tell nobody: workers look at their queues")
-        noticed = asyncio.Event()
-        async with store.listen(lambda _: noticed.set()):
-            await asyncio.sleep(0.2)  # some are woken once to begin with
-            noticed.clear()
-            await accepted(twin, envelope())
-            twin.notify("default")
-            await asyncio.wait_for(noticed.wait(), 60)
-        noticed.clear()
-        await accepted(twin, envelope())
-        twin.notify("default")
+            pytest.skip("MySQL and MariaDB have no notifications, so workers poll.")
+        notified = asyncio.Event()
+        async with store.listen(lambda _: notified.set()):
+            await asyncio.sleep(0.2)  # Some listeners are notified once on startup.
+            notified.clear()
+            await accepted(peer, envelope())
+            peer.notify("default")
+            await asyncio.wait_for(notified.wait(), 60)
+        notified.clear()
+        await accepted(peer, envelope())
+        peer.notify("default")
         await asyncio.sleep(0.1)
-        assert not noticed.is_set()
+        assert not notified.is_set()
 
-    async def test_open_and_close_may_be_repeated(self, store: Store) -> None:
+    async def test_open_and_close_are_idempotent(self, store: Store) -> None:
         await store.open()
         await accepted(store, envelope())
         await store.close()
         await store.close()
 
-    async def test_the_address_shows_no_password(self, store: Store) -> None:
+    async def test_url_contains_no_password(self, store: Store) -> None:
         assert store.url
         assert "password" not in store.url
 
-    async def test_workers_tell_what_they_serve(self, store: Store, twin: Store) -> None:
+    async def test_worker_metadata_is_listed(self, store: Store, peer: Store) -> None:
         await store.workers.register(worker())
         metadata = WorkerMetadata(
             jobs={JOB: 3, "suite:new": 1}, queues={"q": 1}, unavailable_queues={"q": "no connection"}
         )
         await store.workers.update_metadata(OWNER, metadata)
-        assert [one.metadata for one in await twin.workers.list()] == [metadata]
+        assert [info.metadata for info in await peer.workers.list()] == [metadata]

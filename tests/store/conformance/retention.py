@@ -1,4 +1,4 @@
-"""Sweeps: expiry and retention."""
+"""Conformance tests for expiry and retention."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound
 from tests.store.conformance.support import (
     EVERYTHING,
-    StoreSetting,
+    StoreFixtures,
     Travel,
     accepted,
     brought_to,
@@ -26,12 +26,12 @@ from tests.store.conformance.support import (
     taken,
 )
 
-NOT_BEGUN = (RunState.SCHEDULED, RunState.QUEUED)
+NOT_STARTED = (RunState.SCHEDULED, RunState.QUEUED)
 KEEP_NOTHING: dict[RunState, float | None] = dict.fromkeys(TERMINAL, 0.0)
 
 
 async def purge(store: Store, keep: Mapping[RunState, float | None], limit: int = 100) -> int:
-    """Purge to the end; how many were deleted."""
+    """Purge until nothing is left, and return the number of deleted records."""
     deleted = 0
     for _ in range(100):
         purged = await store.retention.purge(keep, limit)
@@ -39,14 +39,14 @@ async def purge(store: Store, keep: Mapping[RunState, float | None], limit: int 
         deleted += purged.deleted
         if not purged.has_more:
             return deleted
-    raise AssertionError("a purge must come to an end")
+    raise AssertionError("The purge did not finish.")
 
 
-class Sweeping(StoreSetting):
-    # expiry
+class Sweeping(StoreFixtures):
+    # Expiry
 
     @pytest.mark.parametrize("state", list(RunState))
-    async def test_only_runs_that_have_not_begun_expire(
+    async def test_only_unstarted_runs_expire(
         self, store: Store, travel: Travel, clock: Clock, state: RunState
     ) -> None:
         if state is RunState.EXPIRED:
@@ -56,9 +56,9 @@ class Sweeping(StoreSetting):
         await travel(3599.999_999)
         assert await expire(store, 10) == []
         await travel(0.000_001)
-        assert await expire(store, 10) == ([run.id] if state in NOT_BEGUN else [])
+        assert await expire(store, 10) == ([run.id] if state in NOT_STARTED else [])
         after = await store.runs.get(run.id)
-        if state in NOT_BEGUN:
+        if state in NOT_STARTED:
             assert (after.state, after.expired_at) == (RunState.EXPIRED, clock.now())
             assert after.reason == "expired before it could start"
             assert await take(store, queue=run.queue) == []
@@ -68,7 +68,7 @@ class Sweeping(StoreSetting):
 
     @pytest.mark.core
     @pytest.mark.parametrize("outcome", [Outcome.FAILED, Outcome.TIMED_OUT, Outcome.SNOOZED, Outcome.LOST])
-    async def test_what_has_begun_does_not_expire(self, store: Store, travel: Travel, outcome: Outcome) -> None:
+    async def test_started_run_does_not_expire(self, store: Store, travel: Travel, outcome: Outcome) -> None:
         claim = await taken(store, expires_in=60)
         await end(store, claim, outcome, delay=3600)
         await travel(3600)
@@ -76,26 +76,26 @@ class Sweeping(StoreSetting):
         [again] = await take(store, queue=claim.queue)
         assert again.run_id == claim.run_id
 
-    async def test_what_was_only_claimed_may_expire(self, store: Store, travel: Travel) -> None:
+    async def test_released_claim_can_expire(self, store: Store, travel: Travel) -> None:
         claim = await taken(store, expires_in=60)
         await store.attempts.settle([release_claim(claim)])
         await travel(60)
         assert await expire(store, 10) == [claim.run_id]
 
     @pytest.mark.core
-    async def test_expiry_goes_by_portions(self, store: Store, twin: Store, travel: Travel, foreign: Store) -> None:
+    async def test_expiry_respects_limit(self, store: Store, peer: Store, travel: Travel, foreign: Store) -> None:
         new = await accepted(store, *(envelope(expires_in=1) for _ in range(5)), envelope(expires_in=3), envelope())
         await accepted(foreign, envelope(expires_in=1))
         await travel(2)
         first = await expire(store, 2)
         assert len(first) == 2
-        rest = await asyncio.gather(expire(store), expire(twin))
+        rest = await asyncio.gather(expire(store), expire(peer))
         assert sorted([*first, *rest[0], *rest[1]]) == sorted(new[:5])
 
-    # retention
+    # Retention
 
     @pytest.mark.parametrize("state", list(RunState))
-    async def test_a_run_is_deleted_when_its_state_was_kept_long_enough(
+    async def test_finished_run_is_deleted_after_retention_period(
         self, store: Store, travel: Travel, state: RunState
     ) -> None:
         run = await brought_to(store, state)
@@ -105,22 +105,24 @@ class Sweeping(StoreSetting):
         await travel(0.000_001)
         assert await purge(store, keep) == (1 if state in TERMINAL else 0)
         if state in TERMINAL:
-            await self._is_gone(store, run.id)
+            await self._assert_deleted(store, run.id)
         else:
             assert await store.runs.get(run.id) == run
 
-    async def _is_gone(self, store: Store, run_id: str) -> None:
+    async def _assert_deleted(self, store: Store, run_id: str) -> None:
         for read in (store.runs.get, store.runs.attempts, store.runs.history, store.runs.envelope):
             with pytest.raises(RunNotFound):
                 await read(run_id)
-        # Nothing of the old life comes back with its id.
+        # A new run with the same ID inherits nothing from the deleted run.
         await accepted(store, envelope(id=run_id, delay=1))
         assert list(await store.runs.attempts(run_id)) == []
         assert [entry.event for entry in await store.runs.history(run_id)] == ["accepted"]
         assert (await store.runs.get(run_id)).errors == ()
 
     @pytest.mark.parametrize("state", sorted(TERMINAL))
-    async def test_a_kind_that_is_kept_for_ever_stays(self, store: Store, travel: Travel, state: RunState) -> None:
+    async def test_state_without_retention_period_is_kept_forever(
+        self, store: Store, travel: Travel, state: RunState
+    ) -> None:
         run = await brought_to(store, state)
         await travel(1e8)
         assert await purge(store, KEEP_NOTHING | {state: None}) == 0
@@ -128,22 +130,22 @@ class Sweeping(StoreSetting):
         assert await store.runs.get(run.id) == run
 
     @pytest.mark.parametrize("keep", [None, 1.0, 1000.0])
-    async def test_a_runs_own_retention_wins(self, store: Store, travel: Travel, keep: float | None) -> None:
+    async def test_retention_of_run_overrides_default(self, store: Store, travel: Travel, keep: float | None) -> None:
         run = await brought_to(store, RunState.SUCCEEDED, retention=100)
         await travel(100)
         assert await purge(store, dict.fromkeys(TERMINAL, keep)) == 0
         await travel(1)
         assert await purge(store, dict.fromkeys(TERMINAL, keep)) == 1
-        await self._is_gone(store, run.id)
+        await self._assert_deleted(store, run.id)
 
-    async def test_a_reopened_run_stays(self, store: Store, travel: Travel) -> None:
+    async def test_reopened_run_is_not_purged(self, store: Store, travel: Travel) -> None:
         run = await brought_to(store, RunState.DEAD_LETTERED)
         await travel(10)
         await store.runs.reopen(run.id, None, None)
         assert await purge(store, KEEP_NOTHING) == 0
 
     @pytest.mark.parametrize("limit", [1, 7, 100])
-    async def test_a_purge_goes_by_portions_and_comes_to_an_end(self, store: Store, travel: Travel, limit: int) -> None:
+    async def test_purge_respects_limit_and_finishes(self, store: Store, travel: Travel, limit: int) -> None:
         kept: list[str] = []
         old: list[str] = []
         for state in (*RunState, *RunState):
@@ -153,7 +155,7 @@ class Sweeping(StoreSetting):
         assert await purge(store, KEEP_NOTHING, limit) == len(old)
         page = await store.runs.list(EVERYTHING, limit=100, cursor=None)
         assert sorted(run.id for run in page) == sorted(kept)
-        # It begins again: what ended meanwhile goes in the next round.
+        # The next purge starts over, so it deletes the runs that finished in between.
         for run_id in kept:
             await store.runs.cancel(run_id, None, None)
         await travel(1)
@@ -161,16 +163,16 @@ class Sweeping(StoreSetting):
         assert await purge(store, KEEP_NOTHING, limit) == canceled > 0
 
     @pytest.mark.core
-    async def test_a_purge_leaves_other_namespaces_alone(self, store: Store, foreign: Store, travel: Travel) -> None:
+    async def test_purge_ignores_other_namespaces(self, store: Store, foreign: Store, travel: Travel) -> None:
         run = await brought_to(foreign, RunState.SUCCEEDED)
         await travel(10)
         assert await purge(store, KEEP_NOTHING) == 0
         assert await foreign.runs.get(run.id) == run
 
-    async def test_two_purges_at_once_delete_once(self, store: Store, twin: Store, travel: Travel) -> None:
+    async def test_concurrent_purges_delete_every_run(self, store: Store, peer: Store, travel: Travel) -> None:
         for _ in range(20):
             await brought_to(store, RunState.CANCELED)
         await travel(1)
-        deleted = await asyncio.gather(*(purge(one, KEEP_NOTHING, 7) for one in (store, twin)))
+        deleted = await asyncio.gather(*(purge(client, KEEP_NOTHING, 7) for client in (store, peer)))
         assert sum(deleted) >= 20
         assert len(await store.runs.list(EVERYTHING, limit=10, cursor=None)) == 0

@@ -1,4 +1,4 @@
-"""Settling: how attempts end, and that only the valid one ends its run."""
+"""Conformance tests for settling attempts and for fencing."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.store.conformance.support import (
     NASTY,
     OWNER,
     QUEUE,
-    StoreSetting,
+    StoreFixtures,
     Travel,
     accepted,
     brought_to,
@@ -32,7 +32,7 @@ from tests.store.conformance.support import (
     taken,
 )
 
-ENDED = [outcome for outcome in Outcome if outcome is not Outcome.RUNNING]
+FINAL_OUTCOMES = [outcome for outcome in Outcome if outcome is not Outcome.RUNNING]
 
 FINISHED_AT = {
     RunState.SUCCEEDED: "completed_at",
@@ -43,14 +43,14 @@ FINISHED_AT = {
 
 
 def finish_times(run: Run) -> dict[str, Any]:
-    """The times of its end that a run shows."""
+    """Return the finish timestamps that are set on the run."""
     return {name: getattr(run, name) for name in FINISHED_AT.values() if getattr(run, name) is not None}
 
 
-class Settling(StoreSetting):
+class Settling(StoreFixtures):
     @pytest.mark.core
     @pytest.mark.parametrize(
-        ("outcome", "how", "state", "failures", "reason"),
+        ("outcome", "options", "state", "failures", "reason"),
         [
             (Outcome.SUCCEEDED, {}, RunState.SUCCEEDED, 0, None),
             (Outcome.FAILED, {"delay": 7.5}, RunState.RETRYING, 1, None),
@@ -63,13 +63,13 @@ class Settling(StoreSetting):
         ],
         ids=str,
     )
-    async def test_an_outcome_leads_to_its_state(
+    async def test_outcome_determines_next_state(
         self,
         store: Store,
         travel: Travel,
         clock: Clock,
         outcome: Outcome,
-        how: dict[str, Any],
+        options: dict[str, Any],
         state: RunState,
         failures: int,
         reason: str | None,
@@ -77,7 +77,7 @@ class Settling(StoreSetting):
         claim = await taken(store)
         before = await store.runs.get(claim.run_id)
         await travel(3)
-        assert list(await settle(store, ending(claim, outcome, started_after=0.25, **how))) == [state]
+        assert list(await settle(store, ending(claim, outcome, started_after=0.25, **options))) == [state]
         run = await store.runs.get(claim.run_id)
         assert (run.state, run.failures, run.reason) == (state, failures, reason)
         assert run.lost_attempts == (1 if outcome is Outcome.LOST else 0)
@@ -88,9 +88,9 @@ class Settling(StoreSetting):
             assert run.available_at == before.available_at
         else:
             assert finish_times(run) == {}
-            assert run.available_at == later(clock.now(), how.get("delay", 0))
+            assert run.available_at == later(clock.now(), options.get("delay", 0))
 
-    async def test_the_last_failure_is_exhausted(self, store: Store) -> None:
+    async def test_last_failure_dead_letters_run_as_exhausted(self, store: Store) -> None:
         await accepted(store, envelope(max_attempts=2))
         [claim] = await take(store)
         assert (await end(store, claim, Outcome.FAILED)).state is RunState.RETRYING
@@ -99,7 +99,7 @@ class Settling(StoreSetting):
         run = await end(store, claim, Outcome.TIMED_OUT)
         assert (run.state, run.failures, run.reason) == (RunState.DEAD_LETTERED, 2, "exhausted")
 
-    async def test_losses_in_a_row_are_counted_and_backed_off_and_end_as_poison(
+    async def test_consecutive_lost_attempts_back_off_and_end_as_poison(
         self, store: Store, travel: Travel, clock: Clock
     ) -> None:
         [new] = await accepted(store, envelope())
@@ -114,7 +114,7 @@ class Settling(StoreSetting):
         run = await end(store, claim, Outcome.LOST)
         assert (run.id, run.state, run.reason) == (new, RunState.DEAD_LETTERED, "poison")
 
-    async def test_any_other_outcome_ends_the_row_of_losses(self, store: Store) -> None:
+    async def test_other_outcome_resets_lost_attempts(self, store: Store) -> None:
         await accepted(store, envelope())
         [claim] = await take(store)
         await end(store, claim, Outcome.LOST)
@@ -122,39 +122,39 @@ class Settling(StoreSetting):
         assert claim.lost_attempts == 1
         assert (await end(store, claim, Outcome.INTERRUPTED)).lost_attempts == 0
 
-    async def test_a_loss_that_does_not_count_costs_nothing(self, store: Store) -> None:
+    async def test_uncounted_lost_attempt_does_not_increase_counter(self, store: Store) -> None:
         claim = await taken(store)
         run = await end(store, claim, Outcome.LOST, counts=False)
         assert (run.state, run.lost_attempts) == (RunState.RETRYING, 0)
 
-    async def test_a_result_is_kept(self, store: Store) -> None:
+    async def test_result_is_stored(self, store: Store) -> None:
         for result in (None, "null", "{}", '["🦆", 9007199254740993]', '"' + "x" * 200_000 + '"'):
             run = await end(store, await taken(store), result=result)
             assert run.result == (None if result is None else json.loads(result))
 
     @pytest.mark.core
-    async def test_errors_are_kept_with_their_attempts(self, store: Store, travel: Travel) -> None:
+    async def test_errors_are_stored_with_their_attempts(self, store: Store, travel: Travel) -> None:
         await accepted(store, envelope(max_attempts=9))
-        kept: list[ErrorInfo] = []
+        errors: list[ErrorInfo] = []
         for number, name in enumerate(("ValueError", NASTY, "lib.Timeout"), start=1):
             await travel(1)
             [claim] = await take(store, f"worker-{number}")
             error = ErrorInfo(name=name, message=NASTY * 50, stack="Traceback\n" + NASTY)
             await end(store, claim, Outcome.FAILED, error=error, started_after=0.5)
             started_at = later(claim.claimed_at, 0.5)
-            kept.append(replace(error, attempt=number, attempt_by=f"worker-{number}", attempted_at=started_at))
+            errors.append(replace(error, attempt=number, attempt_by=f"worker-{number}", attempted_at=started_at))
         [claim] = await take(store)
         run = await end(store, claim, result="1")
-        assert run.errors == tuple(kept)
+        assert run.errors == tuple(errors)
         [listed] = await store.runs.list(RunFilter(queue=QUEUE), limit=5, cursor=None)
         assert listed == run
-        assert [attempt.error for attempt in await store.runs.attempts(run.id)] == [*kept, None]
+        assert [attempt.error for attempt in await store.runs.attempts(run.id)] == [*errors, None]
 
-    async def test_an_attempt_is_kept_as_it_was(self, store: Store, travel: Travel, clock: Clock) -> None:
+    async def test_attempt_details_are_recorded(self, store: Store, travel: Travel, clock: Clock) -> None:
         trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
         claim = await taken(store, traceparent=trace)
         [running] = await store.runs.attempts(claim.run_id)
-        wanted = Attempt(
+        expected = Attempt(
             run_id=claim.run_id,
             number=1,
             outcome=Outcome.RUNNING,
@@ -166,12 +166,12 @@ class Settling(StoreSetting):
             trace_id="0af7651916cd43dd8448eb211c80319c",
             span_id=None,
         )
-        assert running == wanted
+        assert running == expected
         await travel(2)
         await end(store, claim, actor="emails[3]", span_id="b7ad6b7169203331", started_after=0.125)
         [ended] = await store.runs.attempts(claim.run_id)
         assert ended == replace(
-            wanted,
+            expected,
             outcome=Outcome.SUCCEEDED,
             started_at=later(claim.claimed_at, 0.125),
             ended_at=clock.now(),
@@ -179,37 +179,39 @@ class Settling(StoreSetting):
             span_id="b7ad6b7169203331",
         )
 
-    async def test_an_attempt_may_be_in_a_trace_of_its_own(self, store: Store) -> None:
-        of_run, own = "0af7651916cd43dd8448eb211c80319c", "4bf92f3577b34da6a3ce929d0e0e4736"
-        claim = await taken(store, traceparent=f"00-{of_run}-b7ad6b7169203331-01")
-        await end(store, claim, Outcome.SNOOZED, trace_id=own)
+    async def test_attempt_can_have_its_own_trace(self, store: Store) -> None:
+        run_trace = "0af7651916cd43dd8448eb211c80319c"
+        attempt_trace = "4bf92f3577b34da6a3ce929d0e0e4736"
+        claim = await taken(store, traceparent=f"00-{run_trace}-b7ad6b7169203331-01")
+        await end(store, claim, Outcome.SNOOZED, trace_id=attempt_trace)
         await end(store, (await take(store, queue=claim.queue))[0])
-        assert [attempt.trace_id for attempt in await store.runs.attempts(claim.run_id)] == [own, of_run]
+        assert [attempt.trace_id for attempt in await store.runs.attempts(claim.run_id)] == [attempt_trace, run_trace]
 
-    # fencing
+    # Fencing
 
     @pytest.mark.core
-    async def test_an_older_attempt_loses(self, store: Store, twin: Store) -> None:
+    async def test_stale_attempt_cannot_settle(self, store: Store, peer: Store) -> None:
         old = await taken(store, queue=QUEUE)
-        await end(twin, old, Outcome.LOST)
-        [new] = await take(twin, "worker-2")
-        await self._is_refused(store, new, ending(old, result='"zombie"'))
-        assert (await end(twin, new, result='"good"')).result == "good"
+        await end(peer, old, Outcome.LOST)
+        [new] = await take(peer, "worker-2")
+        await self._assert_rejected(store, new, ending(old, result='"zombie"'))
+        assert (await end(peer, new, result='"good"')).result == "good"
 
-    async def test_only_the_fence_of_the_claim_settles(self, store: Store) -> None:
+    async def test_settlement_requires_matching_fencing_token(self, store: Store) -> None:
         claim = await taken(store)
         others: list[dict[str, Any]] = [{"attempt": 2}, {"owner": "worker-2"}, {"owner": ""}]
         others += [{"run_id": unknown} for unknown in (run_id(), "garbage", "'")]
         for other in others:
-            await self._is_refused(store, claim, ending(replace(claim, **other)))
+            await self._assert_rejected(store, claim, ending(replace(claim, **other)))
 
-    async def _is_refused(self, store: Store, claim: Claim, settlement: Any) -> None:
-        before, attempts = await store.runs.get(claim.run_id), await store.runs.attempts(claim.run_id)
+    async def _assert_rejected(self, store: Store, claim: Claim, settlement: Any) -> None:
+        before = await store.runs.get(claim.run_id)
+        attempts = await store.runs.attempts(claim.run_id)
         assert list(await settle(store, settlement)) == [None]
         assert await store.runs.get(claim.run_id) == before
         assert await store.runs.attempts(claim.run_id) == attempts
 
-    async def test_what_is_not_running_does_not_end(self, store: Store) -> None:
+    async def test_only_running_run_can_be_settled(self, store: Store) -> None:
         other = await taken(store)
         for state in RunState:
             if state is RunState.RUNNING:
@@ -217,13 +219,13 @@ class Settling(StoreSetting):
             run = await brought_to(store, state)
             claim = replace(other, run_id=run.id, attempt=run.attempt, owner=run.claimed_by or OWNER)
             before = await store.runs.attempts(run.id)
-            # With an outcome that was not recorded: this one is not a settlement sent twice.
+            # Use an outcome that was never recorded, so this is not treated as a repeat.
             assert list(await settle(store, ending(claim, Outcome.TIMED_OUT))) == [None]
             assert await store.runs.get(run.id) == run
             assert await store.runs.attempts(run.id) == before
 
     @pytest.mark.core
-    async def test_in_a_group_each_stands_for_itself(self, store: Store) -> None:
+    async def test_grouped_settlements_are_independent(self, store: Store) -> None:
         claims = [await taken(store) for _ in range(5)]
         await end(store, claims[1], Outcome.FAILED)
         states = await settle(
@@ -235,8 +237,8 @@ class Settling(StoreSetting):
             ending(claims[4], result='"four"'),
         )
         assert list(states) == [RunState.SCHEDULED, None, RunState.RETRYING, None, RunState.SUCCEEDED]
-        found = [(run.state, run.result) for run in [await store.runs.get(claim.run_id) for claim in claims]]
-        assert found == [
+        actual = [(run.state, run.result) for run in [await store.runs.get(claim.run_id) for claim in claims]]
+        assert actual == [
             (RunState.RETRYING, None),
             (RunState.RETRYING, None),
             (RunState.RUNNING, None),
@@ -245,9 +247,7 @@ class Settling(StoreSetting):
         ]
 
     @pytest.mark.parametrize("is_first", [True, False])
-    async def test_a_zombie_in_the_group_of_the_valid_attempt_changes_nothing(
-        self, store: Store, is_first: bool
-    ) -> None:
+    async def test_zombie_grouped_with_current_attempt_changes_nothing(self, store: Store, is_first: bool) -> None:
         old = await taken(store, queue=QUEUE)
         await end(store, old, Outcome.LOST)
         [new] = await take(store, "worker-2")
@@ -260,42 +260,47 @@ class Settling(StoreSetting):
         assert (run.result, run.failures, run.lost_attempts) == ("new", 0, 0)
         assert [attempt.number for attempt in await store.runs.attempts(run.id)] == [1, 2]
 
-    async def test_of_two_ends_of_an_attempt_in_one_group_the_first_counts(self, store: Store) -> None:
+    async def test_first_of_two_grouped_settlements_wins(self, store: Store) -> None:
         claim = await taken(store)
-        first, second = ending(claim, result='"first"'), ending(claim, Outcome.FAILED)
+        first = ending(claim, result='"first"')
+        second = ending(claim, Outcome.FAILED)
         assert list(await settle(store, first, second)) == [RunState.SUCCEEDED, None]
         assert (await store.runs.get(claim.run_id)).result == "first"
         assert len(await store.runs.attempts(claim.run_id)) == 1
 
     @pytest.mark.core
-    async def test_of_two_ends_at_once_one_counts(self, store: Store, twin: Store) -> None:
+    async def test_only_one_concurrent_settlement_wins(self, store: Store, peer: Store) -> None:
         for _ in range(5):
             claim = await taken(store)
             outcomes = (Outcome.SUCCEEDED, Outcome.FAILED)
-            answers = await asyncio.gather(
-                *(settle(one, ending(claim, outcome)) for one, outcome in zip((store, twin), outcomes, strict=True))
+            results = await asyncio.gather(
+                *(
+                    settle(client, ending(claim, outcome))
+                    for client, outcome in zip((store, peer), outcomes, strict=True)
+                )
             )
-            states = [state for [state] in answers]
+            states = [state for [state] in results]
             assert sorted(map(str, states)) in (["None", "retrying"], ["None", "succeeded"])
             [attempt] = await store.runs.attempts(claim.run_id)
             assert attempt.outcome is (Outcome.SUCCEEDED if states[0] else Outcome.FAILED)
 
-    # commits whose answer was lost
+    # Settlements repeated after a lost commit response
 
-    @pytest.mark.parametrize("outcome", ENDED)
-    async def test_the_same_settlement_again_is_answered_as_recorded(
-        self, store: Store, twin: Store, travel: Travel, outcome: Outcome
+    @pytest.mark.parametrize("outcome", FINAL_OUTCOMES)
+    async def test_repeated_settlement_returns_recorded_state(
+        self, store: Store, peer: Store, travel: Travel, outcome: Outcome
     ) -> None:
-        claim, other = await taken(store, max_attempts=9), await taken(store)
+        claim = await taken(store, max_attempts=9)
+        other = await taken(store)
         settlement = ending(claim, outcome, error=ErrorInfo(name="E", message="m"), delay=1)
         [state] = await settle(store, settlement)
         before = await store.runs.get(claim.run_id)
         await travel(10)
-        assert list(await settle(twin, ending(other), settlement)) == [RunState.SUCCEEDED, state]
+        assert list(await settle(peer, ending(other), settlement)) == [RunState.SUCCEEDED, state]
         assert await store.runs.get(claim.run_id) == before
         assert len(await store.runs.attempts(claim.run_id)) == 1
 
-    async def test_it_is_so_even_while_the_next_attempt_runs(self, store: Store) -> None:
+    async def test_settlement_can_be_repeated_during_next_attempt(self, store: Store) -> None:
         claim = await taken(store, queue=QUEUE)
         settlement = ending(claim, Outcome.FAILED)
         await settle(store, settlement)
@@ -304,31 +309,29 @@ class Settling(StoreSetting):
         assert list(await settle(store, ending(claim))) == [None]
         assert (await store.runs.get(again.run_id)).state is RunState.RUNNING
 
-    # cancel requests
+    # Cancel requests
 
-    @pytest.mark.parametrize("outcome", ENDED)
-    async def test_only_a_success_wins_over_a_cancel_request(
-        self, store: Store, clock: Clock, outcome: Outcome
-    ) -> None:
+    @pytest.mark.parametrize("outcome", FINAL_OUTCOMES)
+    async def test_only_success_overrides_cancel_request(self, store: Store, clock: Clock, outcome: Outcome) -> None:
         claim = await taken(store)
         await store.runs.cancel(claim.run_id, "user left", "ann")
         error = ErrorInfo(name="E", message="m")
-        wanted = RunState.SUCCEEDED if outcome is Outcome.SUCCEEDED else RunState.CANCELED
-        assert list(await settle(store, ending(claim, outcome, delay=60, error=error))) == [wanted]
+        expected = RunState.SUCCEEDED if outcome is Outcome.SUCCEEDED else RunState.CANCELED
+        assert list(await settle(store, ending(claim, outcome, delay=60, error=error))) == [expected]
         run = await store.runs.get(claim.run_id)
-        assert run.state is wanted
-        assert run.reason == ("user left" if wanted is RunState.CANCELED else None)
-        assert set(finish_times(run)) == {FINISHED_AT[wanted]}
+        assert run.state is expected
+        assert run.reason == ("user left" if expected is RunState.CANCELED else None)
+        assert set(finish_times(run)) == {FINISHED_AT[expected]}
         [attempt] = await store.runs.attempts(claim.run_id)
         assert attempt.outcome is outcome
 
-    async def test_a_cancel_request_wins_over_dead_lettering(self, store: Store) -> None:
+    async def test_cancel_request_overrides_dead_lettering(self, store: Store) -> None:
         claim = await taken(store)
         await store.runs.cancel(claim.run_id, "user left", None)
         run = await end(store, claim, Outcome.FAILED, permanent=True)
         assert (run.state, run.reason, run.failures) == (RunState.CANCELED, "user left", 1)
 
-    async def test_one_cancel_request_in_a_group_concerns_one_run(self, store: Store) -> None:
+    async def test_cancel_request_affects_only_its_run_in_group(self, store: Store) -> None:
         claims = [await taken(store) for _ in range(3)]
         await store.runs.cancel(claims[1].run_id, "this one", None)
         states = await settle(store, *(ending(claim, Outcome.FAILED) for claim in claims))
@@ -336,5 +339,5 @@ class Settling(StoreSetting):
         reasons = [(await store.runs.get(claim.run_id)).reason for claim in claims]
         assert reasons == [None, "this one", None]
 
-    async def test_nothing_to_settle_is_nothing(self, store: Store) -> None:
+    async def test_empty_settlement_returns_no_results(self, store: Store) -> None:
         assert list(await store.attempts.settle([])) == []

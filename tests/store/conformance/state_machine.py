@@ -1,7 +1,7 @@
-"""Random work, done by the store under test and by one on SQLite: every answer must be the same.
+"""Run random operations on the store under test and on SQLite, and compare results.
 
-A sequence is fixed by its seed. No two runs of a sequence fall due in the same microsecond, since nothing says which of
-them goes first.
+The seed determines the sequence. No two runs become due in the same microsecond,
+because their claim order would be unspecified.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.store.conformance.support import (
     EVERYTHING,
     NASTY,
     OpenStore,
-    StoreSetting,
+    StoreFixtures,
     Travel,
     ending,
     envelope,
@@ -37,64 +37,66 @@ from tests.store.databases import opening
 
 Openers: TypeAlias = tuple[OpenStore, OpenStore]
 
-JOBS, QUEUES, TENANTS = ("suite:one", "suite:two", "suite:three"), ("fast", "slow"), (None, "acme", "other")
+JOBS = ("suite:one", "suite:two", "suite:three")
+QUEUES = ("fast", "slow")
+TENANTS = (None, "acme", "other")
 OWNERS = ("worker-1", "worker-2", "worker-3")
 UNIQUE = [
     Unique(while_=while_, on_conflict=on_conflict).to_json()
     for while_ in ("active", "queued")
     for on_conflict in ("return", "raise", "replace")
 ]
-ENDED = [outcome for outcome in Outcome if outcome is not Outcome.RUNNING]
+FINAL_OUTCOMES = [outcome for outcome in Outcome if outcome is not Outcome.RUNNING]
 SHOWN_STEPS = 25
 
 
 @dataclass(frozen=True)
-class Verb:
-    """One call of a store, such as `runs.get`."""
+class Call:
+    """A call of a store method, such as `runs.get`."""
 
     name: str
     arguments: tuple[Any, ...] = ()
     options: Mapping[str, Any] | None = None
 
-    async def on(self, store: Store) -> Any:
-        """The answer, in a form that can be compared; an error is an answer too."""
-        call = attrgetter(self.name)(store)
+    async def apply(self, store: Store) -> Any:
+        """Call the method and return its result or the exception that it raised."""
+        method = attrgetter(self.name)(store)
         try:
-            answer = await call(*self.arguments, **(self.options or {}))
+            result = await method(*self.arguments, **(self.options or {}))
         except Exception as error:
             return error
-        return answer
+        return result
 
     def __str__(self) -> str:
         options = [f"{name}={value!r}" for name, value in (self.options or {}).items()]
         return f"{self.name}({', '.join([*map(repr, self.arguments), *options])})"
 
 
-def verb(name: str, *arguments: Any, **options: Any) -> Verb:
-    return Verb(name, arguments, options)
+def call(name: str, *arguments: Any, **options: Any) -> Call:
+    return Call(name, arguments, options)
 
 
-def comparable(answer: Any) -> Any:
-    """The answer without what may differ between two stores that do the same."""
-    match answer:
+def comparable(result: Any) -> Any:
+    """Normalize the parts of a result that may differ between equivalent stores."""
+    match result:
         case Exception():
-            return (type(answer).__name__, str(answer))
+            return (type(result).__name__, str(result))
         case Envelope():
-            return answer.model_copy(update={"id": "new"})
+            return result.model_copy(update={"id": "new"})
         case ClaimResult(next_due=float(seconds)):
-            return comparable(replace(answer, next_due=None)), round(seconds, 5)
+            return comparable(replace(result, next_due=None)), round(seconds, 5)
         case ClaimResult() | RunPage():
-            return [comparable(getattr(answer, name)) for name in answer.__dataclass_fields__]
+            return [comparable(getattr(result, name)) for name in result.__dataclass_fields__]
         case str():
-            return answer
+            return result
         case Sequence():
-            return [comparable(item) for item in answer]  # pyright: ignore[reportUnknownVariableType]
+            return [comparable(item) for item in result]  # pyright: ignore[reportUnknownVariableType]
         case _:
-            return answer
+            return result
 
 
 class StoreMachine:
-    """Thinks of something to do, has it done by each pair of stores' one and other, and holds the answers together."""
+    """A generator of random calls that compares their results on pairs of stores."""
 
     def __init__(self, *, pairs: Sequence[tuple[Store, Store]], clock: VirtualClock, seed: int) -> None:
         self._pairs = pairs
@@ -109,7 +111,7 @@ class StoreMachine:
         self._workers: list[WorkerInfo] = []
         self._cursor: str | None = None
         self._microseconds = 0
-        self._thoughts: dict[Callable[[], Verb], int] = {
+        self._weights: dict[Callable[[], Call], int] = {
             self._insert: 12,
             self._insert_again: 2,
             self._insert_unique: 10,
@@ -118,24 +120,24 @@ class StoreMachine:
             self._settle: 20,
             self._rescue: 3,
             self._save: 4,
-            self._look_after_workers: 10,
+            self._manage_workers: 10,
             self._sweep: 4,
-            self._look_after_queues: 6,
+            self._manage_queues: 6,
             self._manage: 10,
             self._read: 10,
             self._list: 6,
         }
 
     async def work(self, steps: int) -> None:
-        """Do so many things, then compare everything that is left."""
+        """Make `steps` random calls, then compare the final state."""
         for _ in range(steps):
-            think = self._random.choices(list(self._thoughts), list(self._thoughts.values()))[0]
-            what = think()
-            answer = await self._do(self._random.choice([*self._pairs, *self._pairs[:2]]), what)
-            if what.name == "attempts.lost":
-                self._lost += answer
+            generate = self._random.choices(list(self._weights), list(self._weights.values()))[0]
+            operation = generate()
+            result = await self._compare(self._random.choice([*self._pairs, *self._pairs[:2]]), operation)
+            if operation.name == "attempts.lost":
+                self._lost += result
             else:
-                self._learn(answer)
+                self._remember(result)
             pause = self._random.choice([0.001, 0.01, 0.7, 3, 11])
             await self._clock.advance(pause + self._random.randrange(99) / 1000)
         for pair in self._pairs:
@@ -143,25 +145,25 @@ class StoreMachine:
 
     async def _compare_all(self, pair: tuple[Store, Store]) -> None:
         for name in ("queues.list", "workers.list"):
-            await self._do(pair, verb(name))
-        await self._do(pair, verb("runs.count_by_state", EVERYTHING))
-        await self._do(pair, verb("runs.list", EVERYTHING, limit=1000, cursor=None))
-        for one in self._envelopes:
+            await self._compare(pair, call(name))
+        await self._compare(pair, call("runs.count_by_state", EVERYTHING))
+        await self._compare(pair, call("runs.list", EVERYTHING, limit=1000, cursor=None))
+        for item in self._envelopes:
             for name in ("runs.get", "runs.attempts", "runs.history"):
-                await self._do(pair, verb(name, one.id))
+                await self._compare(pair, call(name, item.id))
 
-    async def _do(self, pair: tuple[Store, Store], what: Verb) -> Any:
-        self._log.append(f"{self._clock.now():%H:%M:%S.%f} {what}")
-        answers = [await what.on(store) for store in pair]
-        if what.name == "attempts.running":  # in any order
-            answers = [sorted(answer, key=lambda one: one.run_id) for answer in answers]
-        ours, theirs = map(comparable, answers)
+    async def _compare(self, pair: tuple[Store, Store], operation: Call) -> Any:
+        self._log.append(f"{self._clock.now():%H:%M:%S.%f} {operation}")
+        results = [await operation.apply(store) for store in pair]
+        if operation.name == "attempts.running":  # The order is unspecified.
+            results = [sorted(result, key=lambda item: item.run_id) for result in results]
+        expected, actual = map(comparable, results)
         steps = "\n".join(self._log[-SHOWN_STEPS:])
-        assert ours == theirs, f"seed {self._seed}, step {len(self._log)}: the answers differ after\n{steps}"
-        return answers[0]
+        assert expected == actual, f"seed {self._seed}, step {len(self._log)}: the results differ after\n{steps}"
+        return results[0]
 
-    def _learn(self, answer: Any) -> None:
-        items = cast("Sequence[object]", answer if isinstance(answer, list | tuple) else [answer])
+    def _remember(self, result: Any) -> None:
+        items = cast("Sequence[object]", result if isinstance(result, list | tuple) else [result])
         for item in items:
             match item:
                 case ClaimResult():
@@ -177,20 +179,20 @@ class StoreMachine:
                 case _:
                     pass
 
-    # what to do
+    # Call generators
 
-    def _some_id(self) -> str:
-        ids = [one.id for one in self._envelopes[-12:]] + [claim.run_id for claim in self._claims[-6:]]
+    def _pick_id(self) -> str:
+        ids = [item.id for item in self._envelopes[-12:]] + [claim.run_id for claim in self._claims[-6:]]
         return self._random.choice([*ids, run_id()])
 
     def _delay(self, seconds: float) -> float:
-        """About so many seconds, and never twice the same."""
+        """Return a distinct delay of slightly more than `seconds`."""
         self._microseconds += 1
         return seconds + self._microseconds / 1_000_000
 
-    def _new(self, *, is_first: bool) -> Envelope:
+    def _new_envelope(self, *, is_first: bool) -> Envelope:
         random = self._random
-        one = envelope(
+        item = envelope(
             job=random.choice(JOBS),
             queue=random.choice(QUEUES),
             tenant=random.choice(TENANTS),
@@ -203,30 +205,32 @@ class StoreMachine:
             idempotency_key=random.choice([None, None, "a", "b"]),
             tags=random.choice([(), ("red",), ("red", "blue")]),
         )
-        self._envelopes.append(one)
-        return one
+        self._envelopes.append(item)
+        return item
 
     def _group(self) -> list[Envelope]:
-        return [self._new(is_first=number == 0) for number in range(self._random.choice([0, 1, 1, 2, 5]))]
+        return [self._new_envelope(is_first=number == 0) for number in range(self._random.choice([0, 1, 1, 2, 5]))]
 
-    def _insert(self) -> Verb:
-        return verb("dispatches.insert", self._group())
+    def _insert(self) -> Call:
+        return call("dispatches.insert", self._group())
 
-    def _insert_again(self) -> Verb:
-        return verb("dispatches.insert", [self._random.choice(self._envelopes)] if self._envelopes else [])
+    def _insert_again(self) -> Call:
+        return call("dispatches.insert", [self._random.choice(self._envelopes)] if self._envelopes else [])
 
-    def _insert_unique(self) -> Verb:
-        """A run that has the same place as all others of its kind."""
+    def _insert_unique(self) -> Call:
+        """Insert a run whose unique key is likely to conflict."""
         same = {"job": JOBS[0], "tenant": None, "payload": None, "idempotency_key": None}
         unique = self._random.choice(UNIQUE)
-        return verb("dispatches.insert", [self._new(is_first=True).model_copy(update=same | {"unique": unique})])
+        return call(
+            "dispatches.insert", [self._new_envelope(is_first=True).model_copy(update=same | {"unique": unique})]
+        )
 
-    def _insert_all(self) -> Verb:
-        return verb("dispatches.insert_all", self._group())
+    def _insert_all(self) -> Call:
+        return call("dispatches.insert_all", self._group())
 
-    def _claim_due(self) -> Verb:
+    def _claim_due(self) -> Call:
         random = self._random
-        demands = [
+        requests = [
             ClaimRequest(
                 queue=queue,
                 jobs=dict.fromkeys(random.sample(JOBS, random.choice([1, 2, 3, 3, 3])), 1),
@@ -235,25 +239,26 @@ class StoreMachine:
             )
             for queue in random.sample(QUEUES, random.randint(1, 2))
         ]
-        return verb("attempts.claim_due", demands, random.choice(OWNERS))
+        return call("attempts.claim_due", requests, random.choice(OWNERS))
 
-    def _settle(self) -> Verb:
+    def _settle(self) -> Call:
         random = self._random
         if not self._claims or random.random() < 0.1:
-            return verb("attempts.settle", self._settled[-1:])
+            return call("attempts.settle", self._settled[-1:])
         claims = random.sample(self._claims, min(len(self._claims), random.choice([1, 1, 2, 4])))
         if random.random() < 0.8:
             self._claims = [claim for claim in self._claims if claim not in claims]
-        ends = [self._end(claim, is_first=number == 0) for number, claim in enumerate(claims)]
-        self._settled += ends
-        return verb("attempts.settle", ends)
+        settlements = [self._settlement(claim, is_first=number == 0) for number, claim in enumerate(claims)]
+        self._settled += settlements
+        return call("attempts.settle", settlements)
 
-    def _end(self, claim: Claim, *, is_first: bool) -> Settlement:
+    def _settlement(self, claim: Claim, *, is_first: bool) -> Settlement:
         random = self._random
         delayed = [Outcome.SUCCEEDED, Outcome.FAILED, Outcome.TIMED_OUT, Outcome.SNOOZED, Outcome.CANCELED]
-        outcome = random.choice([*ENDED, Outcome.LOST, Outcome.LOST] if is_first else delayed)
+        outcome = random.choice([*FINAL_OUTCOMES, Outcome.LOST, Outcome.LOST] if is_first else delayed)
         if random.random() < 0.1:
-            newer, stolen = replace(claim, attempt=claim.attempt + 1), replace(claim, owner="stranger")
+            newer = replace(claim, attempt=claim.attempt + 1)
+            stolen = replace(claim, owner="stranger")
             claim = random.choice([newer, stolen, replace(claim, run_id=run_id())])
         return ending(
             claim,
@@ -266,77 +271,79 @@ class StoreMachine:
             started_after=random.choice([0.0, 0.0005]),
         )
 
-    def _rescue(self) -> Verb:
+    def _rescue(self) -> Call:
         if not self._lost:
-            return verb("attempts.lost", self._random.choice([1, 3, 100]))
+            return call("attempts.lost", self._random.choice([1, 3, 100]))
         lost = self._lost.pop()
-        return verb("attempts.settle", [lost_settlement(lost, counts=self._random.random() < 0.8)])
+        return call("attempts.settle", [lost_settlement(lost, counts=self._random.random() < 0.8)])
 
-    def _save(self) -> Verb:
+    def _save(self) -> Call:
         if not self._claims:
-            return verb("attempts.running", self._random.choice(OWNERS))
+            return call("attempts.running", self._random.choice(OWNERS))
         fence = self._random.choice(self._claims).fence
-        return verb(
+        return call(
             "attempts.save_progress_updates", [(fence, self._random.choice(["progress", "checkpoint"]), '{"page":7}')]
         )
 
-    def _look_after_workers(self) -> Verb:
+    def _manage_workers(self) -> Call:
         owner = self._random.choice(OWNERS)
         fresh = f"worker-{run_id()}"
         return self._random.choice(
             [
-                verb("workers.register", worker(fresh)),
-                verb("workers.heartbeat", owner),
-                verb("workers.unregister", owner),
-                verb("workers.set_blocking_run", owner, self._some_id()),
-                verb("workers.list"),
-                verb("workers.declare_dead", self._random.sample(self._workers, min(2, len(self._workers)))),
-                verb("attempts.lost", self._random.choice([1, 3, 100])),
-                verb("queues.poll", owner, QUEUES),
-                verb("attempts.running", owner),
+                call("workers.register", worker(fresh)),
+                call("workers.heartbeat", owner),
+                call("workers.unregister", owner),
+                call("workers.set_blocking_run", owner, self._pick_id()),
+                call("workers.list"),
+                call("workers.declare_dead", self._random.sample(self._workers, min(2, len(self._workers)))),
+                call("attempts.lost", self._random.choice([1, 3, 100])),
+                call("queues.poll", owner, QUEUES),
+                call("attempts.running", owner),
             ]
         )
 
-    def _sweep(self) -> Verb:
+    def _sweep(self) -> Call:
         keep = {state: self._random.choice([None, 10.0, 100.0]) for state in RunState}
         limit = self._random.choice([1, 3, 100])
-        return self._random.choice([verb("retention.expire", limit), verb("retention.purge", keep, limit)])
+        return self._random.choice([call("retention.expire", limit), call("retention.purge", keep, limit)])
 
-    def _look_after_queues(self) -> Verb:
-        queue, random = self._random.choice(QUEUES), self._random
+    def _manage_queues(self) -> Call:
+        queue = self._random.choice(QUEUES)
+        random = self._random
         return random.choice(
             [
-                verb("queues.list"),
-                verb("queues.declare", random.sample([*QUEUES, "idle"], 2)),
-                verb("queues.set", queue, is_paused=True, reason=NASTY),
-                *[verb("queues.set", queue, is_paused=False)] * 5,
-                verb("queues.set", queue, concurrency=random.randint(1, 9)),
+                call("queues.list"),
+                call("queues.declare", random.sample([*QUEUES, "idle"], 2)),
+                call("queues.set", queue, is_paused=True, reason=NASTY),
+                *[call("queues.set", queue, is_paused=False)] * 5,
+                call("queues.set", queue, concurrency=random.randint(1, 9)),
             ]
         )
 
-    def _manage(self) -> Verb:
-        id, random = self._some_id(), self._random
+    def _manage(self) -> Call:
+        id = self._pick_id()
+        random = self._random
         due = self._clock.now() + timedelta(seconds=self._delay(random.choice([-100, 1, 20])))
-        some = list(dict.fromkeys(self._some_id() for _ in range(3)))
+        ids = list(dict.fromkeys(self._pick_id() for _ in range(3)))
         return random.choice(
             [
-                verb("runs.cancel", id, random.choice([None, NASTY]), random.choice([None, "ann"])),
-                verb("runs.cancel", id, "stop", None),
-                verb("runs.reopen", id, random.choice([None, "fixed"]), "ann"),
-                verb("runs.reopen", id, None, None),
-                verb("runs.reschedule", id, due, None),
-                verb("runs.delete", id),
-                verb("runs.cancel_many", some, "stop", "ann"),
-                verb("runs.reopen_many", some, None, "ann"),
+                call("runs.cancel", id, random.choice([None, NASTY]), random.choice([None, "ann"])),
+                call("runs.cancel", id, "stop", None),
+                call("runs.reopen", id, random.choice([None, "fixed"]), "ann"),
+                call("runs.reopen", id, None, None),
+                call("runs.reschedule", id, due, None),
+                call("runs.delete", id),
+                call("runs.cancel_many", ids, "stop", "ann"),
+                call("runs.reopen_many", ids, None, "ann"),
             ]
         )
 
-    def _read(self) -> Verb:
-        ids = [self._some_id() for _ in range(4)]
-        one = verb("runs." + self._random.choice(["get", "envelope", "attempts", "history"]), ids[0])
-        return self._random.choice([one, one, verb("runs.states", ids)])
+    def _read(self) -> Call:
+        ids = [self._pick_id() for _ in range(4)]
+        read = call("runs." + self._random.choice(["get", "envelope", "attempts", "history"]), ids[0])
+        return self._random.choice([read, read, call("runs.states", ids)])
 
-    def _list(self) -> Verb:
+    def _list(self) -> Call:
         random = self._random
         before = self._clock.now() - timedelta(seconds=20)
         where = random.choice(
@@ -352,24 +359,24 @@ class StoreMachine:
             ]
         )
         if random.random() < 0.3:
-            return verb("runs.count_by_state", where)
-        return verb("runs.list", where, limit=random.choice([1, 3, 100]), cursor=random.choice([None, self._cursor]))
+            return call("runs.count_by_state", where)
+        return call("runs.list", where, limit=random.choice([1, 3, 100]), cursor=random.choice([None, self._cursor]))
 
 
-class Matching(StoreSetting):
-    """For databases other than SQLite, which `tests/store/state_machine.py` compares with a reference model."""
+class Matching(StoreFixtures):
+    """A comparison with SQLite, which is itself checked in `tests/store/state_machine.py`."""
 
     @pytest.fixture
     async def openers(self, sqlite_url: str, open_store: OpenStore) -> AsyncGenerator[Openers]:
-        """Open a store on SQLite, and one on the database under test."""
+        """Yield store factories for SQLite and for the database under test."""
         async with opening(sqlite_url) as open_reference:
             yield open_reference, open_store
 
     @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.repeats) for seed in range(1, 6))])
-    async def test_random_work_is_answered_as_by_the_reference(
+    async def test_random_operations_match_sqlite(
         self, openers: Openers, namespace: str, clock: Clock, travel: Travel, seed: int
     ) -> None:
-        """Two processes in one namespace, one in another; with workers that are there from the beginning."""
+        """Two stores share a namespace, and a third uses a different namespace."""
         pairs = await self._pairs(openers, namespace, clock, travel)
         assert isinstance(clock, VirtualClock)
         await StoreMachine(pairs=pairs, clock=clock, seed=seed).work(150)

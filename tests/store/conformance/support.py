@@ -1,4 +1,4 @@
-"""What the tests of the suite stand on: the stores under test, time, and the way of a run to each of its states."""
+"""Fixtures and helpers for the conformance suite."""
 
 from __future__ import annotations
 
@@ -24,22 +24,24 @@ from actorjobs._store import Store
 from actorjobs._store.records import WorkerInfo
 from actorjobs._support.clock import Clock, VirtualClock
 
-JOB, QUEUE, OWNER = "suite:job", "suite", "worker-1"
+JOB = "suite:job"
+QUEUE = "suite"
+OWNER = "worker-1"
 EVERYTHING = RunFilter()
 NASTY = "Grüße 🦆 \"two\" 'one' back\\slash 100%_ <b>&amp; \t\n Ω \u202ertl\u202c \u200b -- ;DROP TABLE \x7f é e\u0301"
-"""What people really write, to be kept as it is."""
+"""Text with characters that are easy to mishandle, which must be stored unchanged."""
 
 Travel: TypeAlias = Callable[[float], Awaitable[None]]
 
 
 class OpenStore(Protocol):
-    """How the suite gets a store: opened, on the one database of the test, closed when the test is over."""
+    """A factory for open stores on the test's database, which are closed at teardown."""
 
     async def __call__(self, namespace: str, clock: Clock) -> Store: ...
 
 
 class OpenTransaction(Protocol):
-    """A transaction of the application's, begun on the store's database."""
+    """An application transaction on the store's database."""
 
     @property
     def tx(self) -> Transaction: ...
@@ -49,14 +51,14 @@ class OpenTransaction(Protocol):
     async def rollback(self) -> None: ...
 
 
-class StoreSetting:
-    """Fixtures. A subclass says where stores come from; everything else may stay."""
+class StoreFixtures:
+    """The base class of the conformance tests. Subclasses must provide `open_store`."""
 
     pytestmark = pytest.mark.asyncio
 
-    def __init_subclass__(cls, *, virtual_time: bool = True, **more: Any) -> None:
-        """With `virtual_time=False` tests that let time pass are left out: give it a `clock` of the real kind."""
-        super().__init_subclass__(**more)
+    def __init_subclass__(cls, *, virtual_time: bool = True, **kwargs: Any) -> None:
+        """Omit tests that advance time if `virtual_time` is false, for use with a real clock."""
+        super().__init_subclass__(**kwargs)
         if not virtual_time:
             for name, test in inspect.getmembers(cls, inspect.isfunction):
                 if name.startswith("test_") and "travel" in inspect.signature(test).parameters:
@@ -64,15 +66,15 @@ class StoreSetting:
 
     @pytest.fixture
     def open_store(self) -> OpenStore:
-        raise NotImplementedError("a store's tests give the suite a fixture `open_store`: see OpenStore")
+        raise NotImplementedError("Subclasses must provide an open_store fixture. See OpenStore.")
 
     def transactions(self, store: Store) -> Mapping[str, Callable[[], AbstractAsyncContextManager[OpenTransaction]]]:
-        """By their names, the kinds of transactions that `tx=` takes; none where the store is part of none."""
+        """Return a factory for each kind of transaction that `tx=` accepts, by name."""
         return {}
 
     async def limit(self, store: Store, run_id: str, reason: str | None) -> None:
-        """Put a waiting run into the lane of a limit, or out of it."""
-        raise NotImplementedError("a store's tests give the suite a method `limit`")
+        """Move a waiting run into a limit's partition, or out of it if `reason` is `None`."""
+        raise NotImplementedError("Subclasses must implement limit().")
 
     @pytest.fixture
     def clock(self) -> Clock:
@@ -80,7 +82,7 @@ class StoreSetting:
 
     @pytest.fixture
     def travel(self, clock: Clock) -> Travel:
-        """Let so many seconds pass."""
+        """Return a function that advances the clock by a number of seconds."""
         assert isinstance(clock, VirtualClock)
         return clock.advance
 
@@ -90,17 +92,17 @@ class StoreSetting:
 
     @pytest_asyncio.fixture
     async def store(self, open_store: OpenStore, namespace: str, clock: Clock) -> Store:
-        """The store under test."""
+        """Open the store under test."""
         return await open_store(namespace, clock)
 
     @pytest_asyncio.fixture
-    async def twin(self, open_store: OpenStore, namespace: str, clock: Clock) -> Store:
-        """Another process's store on the same database, in the same namespace."""
+    async def peer(self, open_store: OpenStore, namespace: str, clock: Clock) -> Store:
+        """Open a second store in the same namespace, as another process would."""
         return await open_store(namespace, clock)
 
     @pytest_asyncio.fixture
     async def foreign(self, open_store: OpenStore, namespace: str, clock: Clock) -> Store:
-        """A store on the same database in another namespace."""
+        """Open a store in another namespace of the same database."""
         return await open_store(f"not-{namespace}", clock)
 
 
@@ -108,40 +110,40 @@ _milliseconds = itertools.count(time.time_ns() // 1_000_000)
 
 
 def run_id() -> str:
-    """A UUID version 7, later than those before it even within a millisecond."""
+    """Return a UUIDv7 that sorts after all earlier IDs, even within a millisecond."""
     digits = f"{next(_milliseconds):012x}7{os.urandom(10).hex()[:3]}8{os.urandom(10).hex()[:15]}"
     return "-".join((digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:]))
 
 
 def envelope(**fields: Any) -> Envelope:
-    """An envelope that says nothing but what the test is about."""
-    said: dict[str, Any] = {"id": run_id(), "job": JOB, "queue": QUEUE, "payload": {"n": 1}, "priority": 4}
-    return Envelope(**said | fields)
+    """Build an envelope with defaults for the omitted fields."""
+    defaults: dict[str, Any] = {"id": run_id(), "job": JOB, "queue": QUEUE, "payload": {"n": 1}, "priority": 4}
+    return Envelope(**defaults | fields)
 
 
 async def accepted(store: Store, *envelopes: Envelope) -> list[str]:
-    """Dispatch; the ids of the runs, all of them new."""
-    answers = await store.dispatches.insert(envelopes)
-    assert answers == [Accepted(run_id=one.id, existing=False) for one in envelopes]
-    return [one.id for one in envelopes]
+    """Insert the envelopes, assert that every run is new, and return the run IDs."""
+    results = await store.dispatches.insert(envelopes)
+    assert results == [Accepted(run_id=item.id, existing=False) for item in envelopes]
+    return [item.id for item in envelopes]
 
 
 async def take(store: Store, owner: str = OWNER, **fields: Any) -> list[Claim]:
-    """Claim what is due."""
-    wanted: dict[str, Any] = {"queue": QUEUE, "jobs": {JOB: 1}, "limit": 100}
-    [taken] = await store.attempts.claim_due([ClaimRequest(**wanted | fields)], owner)
-    return list(taken.claims)
+    """Claim due runs."""
+    defaults: dict[str, Any] = {"queue": QUEUE, "jobs": {JOB: 1}, "limit": 100}
+    [result] = await store.attempts.claim_due([ClaimRequest(**defaults | fields)], owner)
+    return list(result.claims)
 
 
 async def noted(store: Store, fence: Fence, column: Literal["progress", "checkpoint"], text: str) -> bool:
-    """Save this of a running attempt. False if the fence no longer holds."""
+    """Save progress or a checkpoint, and return `False` if the fencing token is stale."""
     [is_saved] = await store.attempts.save_progress_updates([(fence, column, text)])
     assert isinstance(is_saved, bool)
     return is_saved
 
 
 async def taken(store: Store, owner: str = OWNER, **fields: Any) -> Claim:
-    """A new run, claimed."""
+    """Create a run and claim it."""
     fields.setdefault("queue", f"queue-{os.urandom(4).hex()}")
     [new] = await accepted(store, envelope(**fields))
     [claim] = await take(store, owner, queue=fields["queue"], jobs={fields.get("job", JOB): 1})
@@ -158,16 +160,23 @@ def ending(
     counts: bool = True,
     **fields: Any,
 ) -> Settlement:
-    """The end of an attempt, decided on as a worker does."""
+    """Build a settlement with the decision that a worker would make."""
     result = AttemptResult(outcome=outcome, delay=delay, permanent=permanent, counts=counts)
     return Settlement(claim=claim, outcome=outcome, decision=decide(claim, result), **fields)
 
 
 def row_to_claim(run_id: str, **fields: Any) -> Claim:
-    """A claim made by hand."""
-    facts: dict[str, Any] = {"run_id": run_id, "seq": 1, "owner": OWNER, "job": JOB, "version": 1, "queue": QUEUE}
-    facts |= {"tenant": None, "priority": 4, "payload": "null", "constructor_args": None, "attempt": 1, "failures": 0}
-    facts |= {
+    """Build a claim without using a store."""
+    defaults: dict[str, Any] = {"run_id": run_id, "seq": 1, "owner": OWNER, "job": JOB, "version": 1, "queue": QUEUE}
+    defaults |= {
+        "tenant": None,
+        "priority": 4,
+        "payload": "null",
+        "constructor_args": None,
+        "attempt": 1,
+        "failures": 0,
+    }
+    defaults |= {
         "lost_attempts": 0,
         "max_attempts": 5,
         "timeout": None,
@@ -176,16 +185,16 @@ def row_to_claim(run_id: str, **fields: Any) -> Claim:
         "parent": None,
         "batch": None,
     }
-    facts |= {"traceparent": None, "tracestate": None, "baggage": None, "deduplication_key": None, "meta": None}
-    facts |= dict.fromkeys(("inserted_at", "available_at", "claimed_at"), datetime.now(UTC))
-    return Claim(**facts | fields)
+    defaults |= {"traceparent": None, "tracestate": None, "baggage": None, "deduplication_key": None, "meta": None}
+    defaults |= dict.fromkeys(("inserted_at", "available_at", "claimed_at"), datetime.now(UTC))
+    return Claim(**defaults | fields)
 
 
 async def expire(store: Store, limit: int = 10) -> list[str]:
-    """The ids of the runs that expired just now."""
+    """Expire overdue runs and return their IDs."""
     expired = await store.retention.expire(limit)
-    assert {mark.state for mark in expired} <= {RunState.EXPIRED}
-    return [mark.run_id for mark in expired]
+    assert {summary.state for summary in expired} <= {RunState.EXPIRED}
+    return [summary.run_id for summary in expired]
 
 
 async def settle(store: Store, *settlements: Settlement) -> Sequence[RunState | None]:
@@ -193,14 +202,14 @@ async def settle(store: Store, *settlements: Settlement) -> Sequence[RunState | 
 
 
 async def end(store: Store, claim: Claim, outcome: Outcome = Outcome.SUCCEEDED, **fields: Any) -> Run:
-    """Settle; the run as it then stands."""
+    """Settle the attempt and return the updated run."""
     [state] = await store.attempts.settle([ending(claim, outcome, **fields)])
-    assert state is not None, "the fence should hold"
+    assert state is not None, "The fencing token was rejected."
     return await store.runs.get(claim.run_id)
 
 
 async def brought_to(store: Store, state: RunState, **fields: Any) -> Run:
-    """A new run in this state. It waits or waited for a minute, if it does at all."""
+    """Create a run in `state`. A scheduled or retrying run is due in one minute."""
     queue = fields.setdefault("queue", f"queue-{os.urandom(4).hex()}")
     match state:
         case RunState.SCHEDULED:
@@ -219,13 +228,13 @@ async def brought_to(store: Store, state: RunState, **fields: Any) -> Run:
             assert await expire(store, 10) == [new]
         case _:
             [claim] = await take(store, queue=queue, jobs={fields.get("job", JOB): 1})
-            await _go_on(store, claim, state)
+            await _settle_into(store, claim, state)
     run = await store.runs.get(new)
     assert run.state is state
     return run
 
 
-async def _go_on(store: Store, claim: Claim, state: RunState) -> None:
+async def _settle_into(store: Store, claim: Claim, state: RunState) -> None:
     match state:
         case RunState.RETRYING:
             await end(store, claim, Outcome.FAILED, delay=60)
@@ -238,24 +247,24 @@ async def _go_on(store: Store, claim: Claim, state: RunState) -> None:
 
 
 def worker(owner: str = OWNER, **fields: Any) -> WorkerInfo:
-    known: dict[str, Any] = {"id": owner, "host": "host-1", "boot_id": "boot-1", "pid": 4711}
-    return WorkerInfo(**known | fields)
+    defaults: dict[str, Any] = {"id": owner, "host": "host-1", "boot_id": "boot-1", "pid": 4711}
+    return WorkerInfo(**defaults | fields)
 
 
 @contextmanager
 def statements() -> Generator[list[str]]:
-    """What is asked of our tables meanwhile, by all stores of this process."""
-    found: list[str] = []
+    """Record the SQL statements that this process runs on actorjobs tables."""
+    executed: list[str] = []
 
-    def note(*execution: Any) -> None:
+    def record(*execution: Any) -> None:
         if "actorjobs_" in execution[2]:
-            found.append(execution[2])
+            executed.append(execution[2])
 
-    event.listen(Engine, "before_cursor_execute", note)
+    event.listen(Engine, "before_cursor_execute", record)
     try:
-        yield found
+        yield executed
     finally:
-        event.remove(Engine, "before_cursor_execute", note)
+        event.remove(Engine, "before_cursor_execute", record)
 
 
 def later(at: datetime, seconds: float) -> datetime:

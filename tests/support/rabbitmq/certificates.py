@@ -1,4 +1,4 @@
-"""Certificates for nodes of the tests' own, made with the `openssl` command."""
+"""Certificates for private nodes, generated with the `openssl` command."""
 
 from __future__ import annotations
 
@@ -21,27 +21,29 @@ class Pair:
 
 
 class Authority:
-    """A certificate authority that nobody knows, with its files in `folder`."""
+    """A self-signed certificate authority that keeps its files in `directory`."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        self._folder = folder
-        self._own = self._made("authority", "-x509", "-subj", "/CN=tests", "-addext", "keyUsage=critical,keyCertSign")
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        self._directory = directory
+        self._root = self._generate(
+            "authority", "-x509", "-subj", "/CN=tests", "-addext", "keyUsage=critical,keyCertSign"
+        )
 
     @property
     def file(self) -> Path:
-        """What a client is given to trust."""
-        return self._own.certificate
+        """The CA certificate for clients to trust."""
+        return self._root.certificate
 
     def issue(self, host: str) -> Pair:
-        """A certificate for a server of that name or address."""
+        """Issue a server certificate for a hostname or IP address."""
         kind = "IP" if host.replace(".", "").isdigit() else "DNS"
-        authority = ("-CA", str(self._own.certificate), "-CAkey", str(self._own.key))
+        authority = ("-CA", str(self._root.certificate), "-CAkey", str(self._root.key))
         names = ("-addext", f"subjectAltName={kind}:{host}", "-addext", "basicConstraints=critical,CA:FALSE")
-        return self._made(host, "-x509", *authority, "-subj", f"/CN={host}", *names)
+        return self._generate(host, "-x509", *authority, "-subj", f"/CN={host}", *names)
 
-    def _made(self, name: str, *options: str) -> Pair:
-        pair = Pair(self._folder / f"{name}.crt", self._folder / f"{name}.key")
+    def _generate(self, name: str, *options: str) -> Pair:
+        pair = Pair(self._directory / f"{name}.crt", self._directory / f"{name}.key")
         files = ("-keyout", str(pair.key), "-out", str(pair.certificate))
         curve = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
         subprocess.run(["openssl", "req", *options, *curve, "-days", "2", *files], check=True, capture_output=True)

@@ -1,4 +1,4 @@
-"""A RabbitMQ to test with: the shared server, with a virtual host per test, or nodes of the tests' own to break."""
+"""RabbitMQ fixtures: virtual hosts on the shared server, and private nodes for faults."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.rabbitmq.nodes import (
     Cluster,
     Ctl,
     Node,
-    Private,
+    PrivateServer,
     delete_vhost,
     fresh_vhost,
     has_programs,
@@ -25,10 +25,10 @@ from tests.support.rabbitmq.nodes import (
 )
 from tests.support.rabbitmq.proxy import Proxy
 
-P = TypeVar("P", bound=Private)
+P = TypeVar("P", bound=PrivateServer)
 
 VARIABLE = "ACTORJOBS_TEST_RABBITMQ_URL"
-NO_PROGRAMS = "no rabbitmq-server here to start nodes of: Debian has it in the package of that name"
+NO_PROGRAMS = "rabbitmq-server is not installed. On Debian, install the rabbitmq-server package."
 SERVICES = Path(__file__).parents[3] / ".services"
 SERVICE = SERVICES / "newest" / "rabbitmq" if IS_NEWEST else SERVICES / "rabbitmq"
 
@@ -41,31 +41,32 @@ def _missing(reason: str) -> None:
 
 @pytest.fixture(scope="session")
 def rabbitmq_url(rabbitmq_server: str) -> str:
-    """The address of the shared server."""
+    """Return the URL of the shared server."""
     return rabbitmq_server
 
 
-def _ctl_of(url: str) -> Ctl | None:
-    """Only a server that scripts/services started here has one."""
-    program, ours = SERVICE / "ctl", SERVICE / "url"
-    if not (program.exists() and os.access(ours, os.R_OK) and ours.read_text().strip() == url):
+def _find_ctl(url: str) -> Ctl | None:
+    """Return a rabbitmqctl runner if scripts/services started the server at `url`."""
+    executable = SERVICE / "ctl"
+    url_file = SERVICE / "url"
+    if not (executable.exists() and os.access(url_file, os.R_OK) and url_file.read_text().strip() == url):
         return None
-    return functools.partial(run_ctl, str(program), "--quiet")
+    return functools.partial(run_ctl, str(executable), "--quiet")
 
 
 @pytest.fixture(scope="session")
 def ctl(rabbitmq_url: str) -> Ctl:
-    """`await ctl("list_queues")`: rabbitmqctl on the shared server. Others use it too: change nothing for all."""
-    ctl = _ctl_of(rabbitmq_url)
+    """Return a rabbitmqctl runner for the shared server. Do not change global settings."""
+    ctl = _find_ctl(rabbitmq_url)
     if ctl is None:
-        pytest.skip(f"the server at {VARIABLE} was not started by scripts/services of this checkout")
+        pytest.skip(f"The server at {VARIABLE} was not started by this checkout's scripts/services.")
     return ctl
 
 
 @pytest.fixture
 async def vhost(rabbitmq_url: str) -> AsyncGenerator[str]:
-    """The url of a virtual host of the test's own, if we may make one there, else of the server as it is given."""
-    ctl = _ctl_of(rabbitmq_url)
+    """Yield the URL of a new virtual host or, without rabbitmqctl, of the shared server."""
+    ctl = _find_ctl(rabbitmq_url)
     if ctl is None:
         yield rabbitmq_url
         return
@@ -76,22 +77,22 @@ async def vhost(rabbitmq_url: str) -> AsyncGenerator[str]:
 
 @pytest.fixture
 async def proxy(vhost: str) -> AsyncGenerator[Proxy]:
-    """A way to the virtual host on which faults happen on demand: connect to `proxy.url`."""
+    """Yield a fault-injecting proxy to the virtual host. Connect to `proxy.url`."""
     async with Proxy(vhost) as proxy:
         yield proxy
 
 
 @contextmanager
-def _started(kind: Callable[[Path], P], folder: Path) -> Generator[P]:
-    """One of these for the tests of a module."""
+def _started(kind: Callable[[Path], P], directory: Path) -> Generator[P]:
+    """Start a private node or cluster, and remove it afterwards."""
     if not has_programs():
         _missing(NO_PROGRAMS)
-    private = kind(folder)
+    server = kind(directory)
     try:
-        asyncio.run(private.start())
-        yield private
+        asyncio.run(server.start())
+        yield server
     finally:
-        private.close()
+        server.close()
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +103,7 @@ def node_of_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 @pytest.fixture
 async def node(node_of_module: Node) -> AsyncGenerator[Node]:
-    """A private node, one for all tests of a module: it runs when a test gets it, but its queues and settings stay."""
+    """Yield the module's running node. Its queues and settings persist between tests."""
     yield node_of_module
     node_of_module.resume()
     await node_of_module.start()
@@ -116,6 +117,6 @@ def cluster_of_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clus
 
 @pytest.fixture
 async def cluster(cluster_of_module: Cluster) -> AsyncGenerator[Cluster]:
-    """Three joined nodes, one cluster for all tests of a module: all run when a test gets it."""
+    """Yield the module's three-node cluster, with all nodes running."""
     yield cluster_of_module
     await cluster_of_module.restore()

@@ -1,6 +1,7 @@
-"""RabbitMQ nodes of the tests' own, to be killed, paused and wiped.
+"""PrivateServer RabbitMQ nodes that tests can kill, pause and wipe.
 
-What takes time is async and bound to no event loop: a fixture may start a node for tests that have loops of their own.
+Nodes are not bound to an event loop, so a fixture can start one for tests that each
+have their own loop.
 """
 
 from __future__ import annotations
@@ -27,24 +28,24 @@ from tests.support.rabbitmq.certificates import Pair
 PROGRAMS = Path("/usr/lib/rabbitmq/bin")
 IS_NEWEST = bool(os.environ.get("ACTORJOBS_NEWEST"))
 NEWEST = Path(__file__).parents[3] / "scripts" / "newest"
-BEFORE = (str(NEWEST), "rabbitmq") if IS_NEWEST else ()
-"""What a command begins with, so that it finds the newest programs in place of those installed."""
+COMMAND_PREFIX = (str(NEWEST), "rabbitmq") if IS_NEWEST else ()
+"""The command prefix that selects the latest RabbitMQ instead of the installed version."""
 USER = "actorjobs"
 BOOT_SECONDS = 600
 CTL_SECONDS = 300
 TICK_SECONDS = 10
-"""Nodes of a cluster give up on one that is silent for about that long (RabbitMQ's default is a minute)."""
+"""Roughly how long a cluster waits for a silent node. RabbitMQ's default is 60 seconds."""
 
 Ctl = Callable[..., Awaitable[str]]
-"""Takes the arguments of `rabbitmqctl`, gives what it prints."""
+"""A function that runs `rabbitmqctl` with the given arguments and returns its output."""
 
 
 class NodeError(Exception):
-    """A node does not start, or a command on one failed."""
+    """A node failed to start, or a command on it failed."""
 
 
 def has_programs() -> bool:
-    command = (*BEFORE, "sh", "-c", 'test -x "$0/rabbitmq-server" && command -v epmd', str(PROGRAMS))
+    command = (*COMMAND_PREFIX, "sh", "-c", 'test -x "$0/rabbitmq-server" && command -v epmd', str(PROGRAMS))
     return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
@@ -63,7 +64,10 @@ async def run_ctl(*command: str, environment: Mapping[str, str] | None = None) -
 
 
 async def fresh_vhost(ctl: Ctl, url: str) -> str:
-    """Make a virtual host for the user of that url; its url. One command, as each takes half a second."""
+    """Create a virtual host for the URL's user and return its URL.
+
+    This uses a single command, because each takes half a second.
+    """
     name = f"aj-{secrets.token_hex(6)}"
     user = urlsplit(url).username
     await ctl(
@@ -83,7 +87,7 @@ def at_vhost(url: str, name: str) -> str:
 
 
 class Host:
-    """What nodes that may join each other share: an Erlang cookie (by HOME) and an epmd on a port of its own."""
+    """The Erlang cookie (found through HOME) and private epmd that cluster nodes share."""
 
     def __init__(self, home: Path) -> None:
         home.mkdir(parents=True, exist_ok=True)
@@ -110,9 +114,9 @@ class Host:
                 return
             self._epmd_port = free_port()
             self._epmd = _spawn("epmd", "-port", str(self._epmd_port), environment=self.environment)
-            while self._epmd.poll() is None and not _answers(self._epmd_port):
+            while self._epmd.poll() is None and not _is_listening(self._epmd_port):
                 await asyncio.sleep(0.02)
-        raise NodeError("epmd does not start")
+        raise NodeError("epmd failed to start.")
 
     def close(self) -> None:
         if self._epmd is not None:
@@ -120,8 +124,8 @@ class Host:
             self._epmd.wait()
 
 
-class Private(ABC):
-    """What runs as long as the block that it is entered in, and leaves nothing."""
+class PrivateServer(ABC):
+    """An async context manager that starts a server and removes it on exit."""
 
     async def __aenter__(self) -> Self:
         try:
@@ -143,28 +147,28 @@ class Private(ABC):
     def close(self) -> None: ...
 
 
-class Node(Private):
-    """A RabbitMQ node with its data below `folder`, on a port that stays the same when it starts again.
+class Node(PrivateServer):
+    """A RabbitMQ node with its data in `directory` and a port that survives restarts.
 
-    `async with Node(folder) as node` starts it, and kills and removes it in the end.
+    `async with Node(directory) as node` starts the node, then kills and removes it.
     """
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         *,
         name: str = "rabbit",
         host: Host | None = None,
         password: str | None = None,
         certified: Pair | None = None,
     ) -> None:
-        """`certified`: it also speaks TLS, and shows this certificate."""
+        """Configure the node. With `certified`, it also serves TLS with that certificate."""
         self.name = f"{name}@localhost"
         self.port = free_port()
         self.is_paused = False
-        self._folder = folder
+        self._directory = directory
         self._is_hosted = host is not None
-        self._host = host or Host(folder / "home")
+        self._host = host or Host(directory / "home")
         self._password = password or secrets.token_hex(12)
         self._dist_port = free_port()
         self._certified = certified
@@ -180,31 +184,32 @@ class Node(Private):
 
     @property
     def is_running(self) -> bool:
-        """The process is there; it may be paused."""
+        """Whether the process exists, even if it is paused."""
         return self._process is not None and self._process.poll() is None
 
     def close(self) -> None:
         self.kill()
         if not self._is_hosted:
             self._host.close()
-        shutil.rmtree(self._folder, ignore_errors=True)
+        shutil.rmtree(self._directory, ignore_errors=True)
 
     async def start(self) -> None:
-        """Start it, on its data if it has some; returns when it takes connections."""
+        """Start the node with any existing data, and wait until it accepts connections."""
         if self.is_running:
             return
         await self._host.open()
         is_new = self._write_config()
         for attempt in range(3 if is_new else 1):
-            if attempt:  # somebody may have taken a port meanwhile, and nobody knows this one yet
-                self.port, self._dist_port = free_port(), free_port()
+            if attempt:  # A port may have been taken. A new node has no clients, so it can move.
+                self.port = free_port()
+                self._dist_port = free_port()
             if await self._boot():
                 return
             self.kill()
-        raise NodeError(f"{self.name} does not start:\n{self._log()[-2000:]}")
+        raise NodeError(f"{self.name} failed to start:\n{self._log()[-2000:]}")
 
     async def stop(self) -> None:
-        """Stop it cleanly."""
+        """Stop the node gracefully."""
         if self._process is None:
             return
         self.resume()
@@ -215,14 +220,14 @@ class Node(Private):
         self.kill()
 
     def kill(self) -> None:
-        """SIGKILL; returns when the process is gone and its connections are closed."""
+        """Send SIGKILL and wait for the process to exit."""
         self.is_paused = False
         if self._process is not None:
             self._process.kill()
             self._process.wait()
 
     def pause(self) -> None:
-        """SIGSTOP: connections stay, and nobody answers."""
+        """Send SIGSTOP, which leaves connections open but unresponsive."""
         self._signal(signal.SIGSTOP)
         self.is_paused = True
 
@@ -231,28 +236,32 @@ class Node(Private):
         self.is_paused = False
 
     async def wipe(self) -> None:
-        """Kill it and start it again without its data: the broker has forgotten everything but its user."""
+        """Kill the node and restart it with no data except its default user."""
         self.kill()
         shutil.rmtree(self._data, ignore_errors=True)
         await self.start()
 
     async def ctl(self, *arguments: str) -> str:
-        """Run `rabbitmqctl`; its output without headings. Raises NodeError."""
-        program = str(PROGRAMS / "rabbitmqctl")
-        return await run_ctl(*BEFORE, program, "--quiet", *arguments, environment=self._environment)
+        """Run `rabbitmqctl` and return its output without headings.
+
+        Raises:
+            NodeError: The command failed.
+        """
+        executable = str(PROGRAMS / "rabbitmqctl")
+        return await run_ctl(*COMMAND_PREFIX, executable, "--quiet", *arguments, environment=self._environment)
 
     async def eval(self, erlang: str) -> str:
-        """Run Erlang in the node; the expression ends with a full stop."""
+        """Evaluate an Erlang expression, which must end with a period, on the node."""
         return await self.ctl("eval", erlang)
 
     async def set_alarm(self, is_on: bool) -> None:
-        """Raise or clear the memory alarm, during which the broker takes nothing from publishers."""
+        """Raise or clear the memory alarm, which blocks publishers."""
         await self.ctl("set_vm_memory_high_watermark", "0.0001" if is_on else "0.4")
         while ("memory" in await self.eval("rabbit_alarm:get_alarms().")) != is_on:
             await asyncio.sleep(0.1)
 
     async def set_consumer_timeout(self, milliseconds: int) -> None:
-        """How long channels opened from now on may leave a delivery without an answer; looked at every second."""
+        """Set the acknowledgment timeout for new channels, checked once per second."""
         await self.eval(
             f"application:set_env(rabbit, consumer_timeout, {milliseconds}), "
             "application:set_env(rabbit, channel_tick_interval, 1000)."
@@ -260,13 +269,13 @@ class Node(Private):
 
     @property
     def _data(self) -> Path:
-        return self._folder / "data"
+        return self._directory / "data"
 
     @property
     def _environment(self) -> dict[str, str]:
-        """Nothing of the system's: neither its settings nor its plugins."""
+        """An environment that excludes the system's RabbitMQ settings and plugins."""
         network = f"-kernel inet_dist_use_interface {{127,0,0,1}} -kernel net_ticktime {TICK_SECONDS}"
-        network += " +sbwt none +sbwtdcpu none +sbwtdio none"  # else Erlang waits for work by spinning
+        network += " +sbwt none +sbwtdcpu none +sbwtdio none"  # Disable Erlang's busy waiting.
         return self._host.environment | {
             "RABBITMQ_NODENAME": self.name,
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
@@ -275,24 +284,24 @@ class Node(Private):
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": network,
             "RABBITMQ_CTL_ERL_ARGS": network,
             "RABBITMQ_MNESIA_BASE": str(self._data),
-            "RABBITMQ_LOG_BASE": str(self._folder),
+            "RABBITMQ_LOG_BASE": str(self._directory),
             "RABBITMQ_LOGS": "-",
-            "RABBITMQ_PID_FILE": str(self._folder / "pid"),
-            "RABBITMQ_CONFIG_FILE": str(self._folder / "rabbitmq.conf"),
-            "RABBITMQ_CONFIG_FILES": str(self._folder / "conf.d"),
-            "RABBITMQ_ADVANCED_CONFIG_FILE": str(self._folder / "advanced.config"),
-            "RABBITMQ_CONF_ENV_FILE": str(self._folder / "rabbitmq-env.conf"),
-            "RABBITMQ_ENABLED_PLUGINS_FILE": str(self._folder / "enabled_plugins"),
+            "RABBITMQ_PID_FILE": str(self._directory / "pid"),
+            "RABBITMQ_CONFIG_FILE": str(self._directory / "rabbitmq.conf"),
+            "RABBITMQ_CONFIG_FILES": str(self._directory / "conf.d"),
+            "RABBITMQ_ADVANCED_CONFIG_FILE": str(self._directory / "advanced.config"),
+            "RABBITMQ_CONF_ENV_FILE": str(self._directory / "rabbitmq-env.conf"),
+            "RABBITMQ_ENABLED_PLUGINS_FILE": str(self._directory / "enabled_plugins"),
         }
 
     def _write_config(self) -> bool:
-        """True if it was not there yet."""
-        config = self._folder / "rabbitmq.conf"
+        """Write the configuration if it is missing, and return whether it was written."""
+        config = self._directory / "rabbitmq.conf"
         if config.exists():
             return False
-        self._folder.mkdir(parents=True, exist_ok=True)
+        self._directory.mkdir(parents=True, exist_ok=True)
         for name in ("advanced.config", "enabled_plugins"):
-            (self._folder / name).write_text("[].\n")
+            (self._directory / name).write_text("[].\n")
         config.touch(mode=0o600)
         config.write_text(
             f"default_user = {USER}\n"
@@ -305,8 +314,8 @@ class Node(Private):
             "cluster_partition_handling = autoheal\n"
         )
         if self._certified is not None:
-            with config.open("a") as more:
-                more.write(
+            with config.open("a") as file:
+                file.write(
                     f"listeners.ssl.1 = 127.0.0.1:{self._tls_port}\n"
                     f"ssl_options.certfile = {self._certified.certificate}\n"
                     f"ssl_options.keyfile = {self._certified.key}\n"
@@ -315,11 +324,11 @@ class Node(Private):
         return True
 
     async def _boot(self) -> bool:
-        pid_file = self._folder / "pid"
+        pid_file = self._directory / "pid"
         pid_file.unlink(missing_ok=True)
-        # With "input allowed" the program becomes the server, in place of a shell that waits for it.
+        # With RABBITMQ_ALLOW_INPUT, the script execs the server instead of waiting for it.
         environment = self._environment | {"RABBITMQ_ALLOW_INPUT": "1"}
-        with (self._folder / "log").open("ab") as log:
+        with (self._directory / "log").open("ab") as log:
             server = str(PROGRAMS / "rabbitmq-server")
             self._process = _spawn(server, "-noinput", environment=environment, log=log.fileno())
         deadline = time.monotonic() + BOOT_SECONDS
@@ -338,23 +347,23 @@ class Node(Private):
             self._process.send_signal(number)
 
     def _log(self) -> str:
-        path = self._folder / "log"
+        path = self._directory / "log"
         return path.read_text(errors="replace") if path.exists() else ""
 
 
-class Cluster(Private):
-    """Three nodes joined, with one user: `async with Cluster(folder) as cluster`.
+class Cluster(PrivateServer):
+    """A three-node cluster with one user: `async with Cluster(directory) as cluster`.
 
-    After `TICK_SECONDS` or so the others give a silent node up. It finds that out when it is back, and restarts itself
-    (RabbitMQ's `autoheal`: its `pause_minority` does not notice that it was paused).
+    A silent node is dropped after about `TICK_SECONDS` and restarts itself when it
+    returns. This relies on `autoheal`, because `pause_minority` does not detect a pause.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         password = secrets.token_hex(12)
-        self._folder = folder
-        self._host = Host(folder / "home")
+        self._directory = directory
+        self._host = Host(directory / "home")
         self.nodes: Sequence[Node] = [
-            Node(folder / name, name=name, host=self._host, password=password)
+            Node(directory / name, name=name, host=self._host, password=password)
             for name in ("rabbit1", "rabbit2", "rabbit3")
         ]
         self._isolated: set[Node] = set()
@@ -373,54 +382,54 @@ class Cluster(Private):
         for node in self.nodes:
             node.close()
         self._host.close()
-        shutil.rmtree(self._folder, ignore_errors=True)
+        shutil.rmtree(self._directory, ignore_errors=True)
 
     async def restore(self) -> None:
-        """Resume, start and join what is paused, dead or cut off; returns when all are one cluster again."""
+        """Resume, restart and reconnect all nodes, and wait for the cluster to heal."""
         for node in self.nodes:
             node.resume()
-        async with asyncio.TaskGroup() as group:  # all at once: one may wait for the others
+        async with asyncio.TaskGroup() as group:  # Start concurrently, because a node may wait for its peers.
             for node in self.nodes:
                 group.create_task(node.start())
         await self.join()
         deadline = time.monotonic() + BOOT_SECONDS
-        while not await self._is_whole():
+        while not await self._is_healed():
             if time.monotonic() > deadline:
-                raise NodeError("the nodes do not find each other again")
+                raise NodeError("The cluster did not heal.")
             await asyncio.sleep(0.2)
 
     async def leader_of(self, queue: str, *, vhost: str = "/") -> Node:
-        """The node that leads the queue (a classic queue: that has it), by what a node that answers knows."""
+        """Return the queue's leader, or a classic queue's home, according to a live node."""
         trusted = [node for node in self.nodes if node not in self._isolated]
         witness = next(node for node in trusted if node.is_running and not node.is_paused)
-        answer = await witness.eval(
+        leader = await witness.eval(
             f'{{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<"{vhost}">>, queue, <<"{queue}">>)), '
-            # What the queue's own members know comes first: the record waits for nodes that are silent.
+            # Prefer the Raft members' view, because the queue record lags while a node is silent.
             "case amqqueue:get_pid(Q) of {Raft, Known} -> case ra_leaderboard:lookup_leader(Raft) of "
             "{_, Leader} -> Leader; undefined -> Known end; Pid -> node(Pid) end."
         )
-        return next(node for node in self.nodes if node.name == answer.strip("'"))
+        return next(node for node in self.nodes if node.name == leader.strip("'"))
 
-    async def _is_whole(self) -> bool:
+    async def _is_healed(self) -> bool:
         partitions = "try rabbit_node_monitor:partitions() catch error:undef -> [] end"  # RabbitMQ 4.3 has none
-        question = f"rabbit:is_running() andalso {{length(rabbit_nodes:all_running()), {partitions}}}."
-        whole = f"{{{len(self.nodes)},[]}}"
+        expression = f"rabbit:is_running() andalso {{length(rabbit_nodes:all_running()), {partitions}}}."
+        expected = f"{{{len(self.nodes)},[]}}"
         try:
-            return all([await node.eval(question) == whole for node in self.nodes])
-        except NodeError:  # one has paused itself, or comes up again
+            return all([await node.eval(expression) == expected for node in self.nodes])
+        except NodeError:  # A node has paused itself or is restarting.
             return False
 
     async def isolate(self, node: Node) -> None:
-        """Cut it off from the other nodes alone: its clients still reach it, and it goes on by itself."""
+        """Partition a node from its peers, leaving it running and reachable by clients."""
         self._isolated.add(node)
-        # Nodes talk to those that know their cookie, so a wrong one keeps them apart, whoever calls whom.
+        # A wrong cookie prevents connections in both directions.
         await node.eval(
             "[begin erlang:set_cookie(N, wrong), erlang:disconnect_node(N) end || "
             f"N <- [{self._names()}], N =/= node()]."
         )
 
     async def join(self) -> None:
-        """End what `isolate` began."""
+        """Reconnect the nodes that `isolate` partitioned."""
         while self._isolated:
             await self._isolated.pop().eval(
                 "[begin erlang:set_cookie(N, erlang:get_cookie()), net_kernel:connect_node(N) end || "
@@ -432,7 +441,7 @@ class Cluster(Private):
 
     @contextmanager
     def without(self, node: Node) -> Iterator[None]:
-        """Cut a node off for a while, by pausing it: neither its peers nor its clients hear from it."""
+        """Pause a node during the block, making it unresponsive to peers and clients."""
         node.pause()
         try:
             yield
@@ -441,8 +450,8 @@ class Cluster(Private):
 
 
 def _spawn(*command: str, environment: Mapping[str, str], log: int = subprocess.DEVNULL) -> subprocess.Popen[bytes]:
-    """A process that ends with this one, however this one ends, and that Ctrl-C does not reach."""
-    command = (*BEFORE, *command)
+    """Start a process that dies with its parent and does not receive Ctrl+C."""
+    command = (*COMMAND_PREFIX, *command)
     if shutil.which("setpriv") is not None:
         command = ("setpriv", "--pdeathsig", "KILL", *command)
     return subprocess.Popen(
@@ -450,6 +459,6 @@ def _spawn(*command: str, environment: Mapping[str, str], log: int = subprocess.
     )
 
 
-def _answers(port: int) -> bool:
+def _is_listening(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0

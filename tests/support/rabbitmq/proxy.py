@@ -1,4 +1,4 @@
-"""A TCP proxy that can be told to misbehave, on a port that stays the same meanwhile."""
+"""A fault-injecting TCP proxy with a stable port."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.support.ports import free_port
 
 CHUNK = 65536
 RESET = struct.pack("ii", 1, 0)
-"""SO_LINGER of no time: closing sends RST and drops what was not sent."""
+"""A zero SO_LINGER, which makes close send RST and discard unsent data."""
 
 
 @dataclass
 class _Direction:
-    """Bytes on their way to one side, of all connections."""
+    """The faults that apply to one direction of all connections."""
 
     is_open: asyncio.Event = field(default_factory=asyncio.Event)
     delay: float = 0.0
@@ -44,9 +44,10 @@ class _Connection:
 
 
 class Proxy:
-    """`async with Proxy(url) as proxy`: what connects to `proxy.url` reaches the server of that url.
+    """A proxy that forwards connections from `proxy.url` to the target URL.
 
-    Faults last until `heal()`, except `reset()` and `half_open()`, which happen once. They may be combined.
+    Use it as an async context manager. Faults can be combined and last until `heal()`,
+    except `reset()` and `half_open()`, which are one-time events.
     """
 
     def __init__(self, target: str) -> None:
@@ -56,7 +57,7 @@ class Proxy:
         credentials, at, _ = parts.netloc.rpartition("@")
         self.url = parts._replace(netloc=f"{credentials}{at}127.0.0.1:{self.port}").geturl()
         self.accepted: list[float] = []
-        """When each connection came in, by the clock of `time.monotonic`."""
+        """The `time.monotonic()` timestamp of each accepted connection."""
         self._to_server = _Direction()
         self._to_client = _Direction()
         self._connections: set[_Connection] = set()
@@ -67,7 +68,7 @@ class Proxy:
 
     @property
     def connections(self) -> int:
-        """How many are open on either side."""
+        """The number of connections that are open on either side."""
         return len(self._connections)
 
     async def __aenter__(self) -> Self:
@@ -89,7 +90,7 @@ class Proxy:
     # --- faults -------------------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """Pass everything again. What a black hole held is delivered now, as TCP would send it again."""
+        """Clear all faults and deliver black-holed data, as TCP retransmission would."""
         for direction in (self._to_server, self._to_client):
             direction.delay = 0.0
             direction.is_open.set()
@@ -97,57 +98,57 @@ class Proxy:
             self._listen()
 
     def black_hole(self, *, to_server: bool = True, to_client: bool = True) -> None:
-        """Take bytes, also the end of a connection, and forward none in that direction; new connections as well."""
+        """Hold back all data and EOFs in the chosen directions, including on new connections."""
         for direction, is_held in ((self._to_server, to_server), (self._to_client, to_client)):
             if is_held:
                 direction.is_open.clear()
 
     def delay(self, seconds: float, *, to_server: bool = True, to_client: bool = True) -> None:
-        """Deliver what arrives that much later; the throughput stays."""
+        """Add latency without limiting throughput."""
         for direction, is_slow in ((self._to_server, to_server), (self._to_client, to_client)):
             if is_slow:
                 direction.delay = seconds
 
     def reset(self) -> None:
-        """RST to both sides of every connection. New ones are let in."""
+        """Send RST to both sides of every connection. New connections are still accepted."""
         for connection in self._connections:
             connection.reset()
 
     def half_open(self) -> None:
-        """RST to the clients alone: the server believes in connections that nobody has any more."""
+        """Send RST to the clients only, leaving half-open connections on the server."""
         for connection in self._connections:
             connection.is_half_open = True
             _reset(connection.client)
 
     def refuse(self) -> None:
-        """Refuse new connections; those that are there go on."""
+        """Refuse new connections without affecting existing connections."""
         if self._listener is None or self._acceptor is None:
             return
         self._acceptor.cancel()
         self._listener.close()
         self._listener = None
-        # Bound and not listening: connecting is refused, and nobody else gets the port.
-        self._placeholder = _bound(self.port)
+        # A bound socket that is not listening refuses connections and reserves the port.
+        self._placeholder = _bind(self.port)
 
-    # --- the way through ----------------------------------------------------------------------------------------
+    # --- forwarding ---------------------------------------------------------------------------------------------
 
     def _listen(self) -> None:
         if self._placeholder is not None:
             self._placeholder.close()
             self._placeholder = None
-        self._listener = _bound(self.port)
+        self._listener = _bind(self.port)
         self._listener.listen(100)
         self._listener.setblocking(False)
-        self._acceptor = self._started(self._accept(self._listener))
+        self._acceptor = self._spawn(self._accept(self._listener))
 
     async def _accept(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         while True:
             accepted, _ = await loop.sock_accept(listener)
             self.accepted.append(time.monotonic())
-            self._started(self._serve(accepted))
+            self._spawn(self._serve(accepted))
 
-    def _started(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -160,16 +161,16 @@ class Proxy:
         try:
             from_server, connection.server = await asyncio.open_connection(*self._target)
             async with asyncio.TaskGroup() as group:
-                group.create_task(_carry(from_client, connection.server, self._to_server, connection))
-                group.create_task(_carry(from_server, client, self._to_client, connection))
-        except OSError:  # the server is not there
+                group.create_task(_forward(from_client, connection.server, self._to_server, connection))
+                group.create_task(_forward(from_server, client, self._to_client, connection))
+        except OSError:  # The server is unreachable.
             pass
         finally:
             self._connections.discard(connection)
             connection.reset()
 
 
-async def _carry(
+async def _forward(
     source: asyncio.StreamReader, sink: asyncio.StreamWriter, direction: _Direction, connection: _Connection
 ) -> None:
     arrived: asyncio.Queue[tuple[float, bytes | None]] = asyncio.Queue()
@@ -179,7 +180,7 @@ async def _carry(
 
 
 async def _receive(source: asyncio.StreamReader, arrived: asyncio.Queue[tuple[float, bytes | None]]) -> None:
-    """Read until the end, which is b"", or a reset, which is None."""
+    """Queue chunks until EOF, which is queued as `b""`, or a reset, queued as `None`."""
     chunk: bytes | None = b"-"
     while chunk:
         try:
@@ -195,7 +196,7 @@ async def _deliver(
     direction: _Direction,
     connection: _Connection,
 ) -> None:
-    """What a sink that is gone does not take is dropped: its source may still believe in it."""
+    """Deliver chunks, dropping them if the sink is closed so the source does not notice."""
     chunk: bytes | None = b"-"
     while chunk:
         at, chunk = await arrived.get()
@@ -216,7 +217,7 @@ async def _deliver(
                 sink.write_eof()
 
 
-def _bound(port: int) -> socket.socket:
+def _bind(port: int) -> socket.socket:
     bound = socket.socket()
     bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     bound.bind(("127.0.0.1", port))

@@ -1,4 +1,4 @@
-"""The nodes and the proxy do what they say: other tests rely on it."""
+"""Tests of the private nodes and the proxy, which other tests rely on."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.rabbitmq.proxy import Proxy
 pytestmark = pytest.mark.long
 
 SOON = 0.5
-"""Long enough for what happens at once, short enough to show that something does not."""
+"""The time to wait before concluding that an operation is blocked."""
 NO_CONNECTION = (OSError, aiormq.AMQPError)
 
 
@@ -52,9 +52,9 @@ def new_name() -> str:
     return f"q-{secrets.token_hex(4)}"
 
 
-async def becomes(question: Callable[[], Awaitable[bool]], *, within: float = 20) -> None:
+async def becomes(condition: Callable[[], Awaitable[bool]], *, within: float = 20) -> None:
     deadline = time.monotonic() + within
-    while not await question():
+    while not await condition():
         assert time.monotonic() < deadline
         await asyncio.sleep(0.1)
 
@@ -62,7 +62,7 @@ async def becomes(question: Callable[[], Awaitable[bool]], *, within: float = 20
 # --- the shared server -----------------------------------------------------------------------------------------------
 
 
-async def test_vhost_takes_what_is_published(vhost: str) -> None:
+async def test_vhost_accepts_published_messages(vhost: str) -> None:
     async with channel_to(vhost) as channel:
         queue = await channel.declare_queue(exclusive=True)
         await put(channel, queue.name)
@@ -71,7 +71,7 @@ async def test_vhost_takes_what_is_published(vhost: str) -> None:
         await message.ack()
 
 
-async def test_vhosts_are_apart_and_go_away(ctl: Ctl, vhost: str, rabbitmq_url: str) -> None:
+async def test_vhosts_are_isolated_and_can_be_deleted(ctl: Ctl, vhost: str, rabbitmq_url: str) -> None:
     other = await fresh_vhost(ctl, rabbitmq_url)
     async with channel_to(vhost) as channel, channel_to(other) as stranger:
         queue = await channel.declare_queue(new_name(), exclusive=True)
@@ -85,7 +85,7 @@ async def test_vhosts_are_apart_and_go_away(ctl: Ctl, vhost: str, rabbitmq_url: 
 # --- the proxy -------------------------------------------------------------------------------------------------------
 
 
-async def test_proxy_passes(proxy: Proxy) -> None:
+async def test_proxy_forwards_traffic(proxy: Proxy) -> None:
     async with channel_to(proxy.url) as channel:
         queue = await channel.declare_queue(exclusive=True)
         big = os.urandom(300_000)
@@ -96,8 +96,8 @@ async def test_proxy_passes(proxy: Proxy) -> None:
     await becomes(lambda: _is(lambda: proxy.connections == 0))
 
 
-async def _is(question: Callable[[], bool]) -> bool:
-    return question()
+async def _is(condition: Callable[[], bool]) -> bool:
+    return condition()
 
 
 @pytest.mark.parametrize("sides", [("to_server",), ("to_client",), ("to_server", "to_client")], ids="+".join)
@@ -123,7 +123,7 @@ async def test_black_hole_swallows_new_connections(proxy: Proxy) -> None:
         await aio_pika.connect(proxy.url, timeout=SOON)
 
 
-async def test_reset_ends_connections_and_lets_new_ones_in(proxy: Proxy) -> None:
+async def test_reset_closes_connections_and_accepts_new_ones(proxy: Proxy) -> None:
     async with connecting(proxy.url) as connection:
         closed = asyncio.Event()
         connection.close_callbacks.add(lambda *_: closed.set())
@@ -136,7 +136,7 @@ async def test_reset_ends_connections_and_lets_new_ones_in(proxy: Proxy) -> None
 async def ignore(_: AbstractIncomingMessage) -> None: ...
 
 
-async def test_half_open_is_seen_by_the_client_alone(proxy: Proxy, vhost: str) -> None:
+async def test_half_open_is_seen_only_by_the_client(proxy: Proxy, vhost: str) -> None:
     async with connecting(proxy.url) as connection, channel_to(vhost) as witness:
         closed = asyncio.Event()
         connection.close_callbacks.add(lambda *_: closed.set())
@@ -151,14 +151,14 @@ async def test_half_open_is_seen_by_the_client_alone(proxy: Proxy, vhost: str) -
         proxy.reset()
 
         async def is_noticed() -> bool:
-            answer = await witness.declare_queue(queue.name, passive=True)
-            return answer.declaration_result.consumer_count == 0
+            declared = await witness.declare_queue(queue.name, passive=True)
+            return declared.declaration_result.consumer_count == 0
 
         await becomes(is_noticed)
         await witness.queue_delete(queue.name)
 
 
-async def test_refused_is_refused_until_healed(proxy: Proxy) -> None:
+async def test_connections_are_refused_until_healed(proxy: Proxy) -> None:
     async with channel_to(proxy.url) as channel:
         proxy.refuse()
         with pytest.raises(OSError, match=r"."):
@@ -169,15 +169,15 @@ async def test_refused_is_refused_until_healed(proxy: Proxy) -> None:
             await another.declare_queue(exclusive=True)
 
 
-async def test_delay_slows_every_answer(proxy: Proxy) -> None:
+async def test_delay_slows_every_response(proxy: Proxy) -> None:
     async with channel_to(proxy.url) as channel:
         proxy.delay(SOON, to_client=False)
-        began = time.monotonic()
+        started_at = time.monotonic()
         await channel.declare_queue(exclusive=True)
-        assert time.monotonic() - began >= SOON
+        assert time.monotonic() - started_at >= SOON
 
 
-async def test_proxy_before_nothing_resets(unused_url: str) -> None:
+async def test_proxy_resets_when_the_target_is_unreachable(unused_url: str) -> None:
     async with Proxy(unused_url) as proxy:
         with pytest.raises(NO_CONNECTION):
             await aio_pika.connect(proxy.url, timeout=5)
@@ -205,9 +205,10 @@ async def with_one_message(node: Node) -> str:
 
 
 @pytest.mark.faults
-async def test_killed_node_keeps_its_data_and_its_address(node: Node) -> None:
-    queue, url = await with_one_message(node), node.url
-    await node.eval("mnesia:sync_log().")  # that a queue exists is written to disk a moment later than its messages
+async def test_killed_node_keeps_its_data_and_url(node: Node) -> None:
+    queue = await with_one_message(node)
+    url = node.url
+    await node.eval("mnesia:sync_log().")  # Queue metadata reaches the disk later than the messages.
     node.kill()
     assert not node.is_running
     with pytest.raises(OSError, match=r"."):
@@ -227,7 +228,7 @@ async def test_stopped_node_starts_again(node: Node) -> None:
 
 
 @pytest.mark.faults
-async def test_wiped_node_has_forgotten(node: Node) -> None:
+async def test_wiped_node_loses_its_queues(node: Node) -> None:
     queue = await with_one_message(node)
     await node.wipe()
     with pytest.raises(aio_pika.exceptions.ChannelNotFoundEntity):
@@ -235,7 +236,7 @@ async def test_wiped_node_has_forgotten(node: Node) -> None:
 
 
 @pytest.mark.faults
-async def test_paused_node_is_silent_and_goes_on(node: Node) -> None:
+async def test_paused_node_responds_after_resume(node: Node) -> None:
     async with channel_to(node.url) as channel:
         node.pause()
         declaring = asyncio.create_task(channel.declare_queue(exclusive=True))
@@ -246,7 +247,7 @@ async def test_paused_node_is_silent_and_goes_on(node: Node) -> None:
 
 
 @pytest.mark.faults
-async def test_alarm_stops_publishers(node: Node) -> None:
+async def test_alarm_blocks_publishers(node: Node) -> None:
     async with channel_to(node.url) as channel:
         queue = await channel.declare_queue(exclusive=True)
         await node.set_alarm(True)
@@ -267,21 +268,21 @@ async def test_consumer_timeout_closes_the_channel(node: Node) -> None:
             channel.close_callbacks.add(lambda *_: closed.set())
             queue = await channel.declare_queue(exclusive=True)
             await put(channel, queue.name)
-            await queue.get(timeout=60)  # and never acknowledge it
+            await queue.get(timeout=60)  # The message is never acknowledged.
             await asyncio.wait_for(closed.wait(), 60)
     finally:
         await node.set_consumer_timeout(1_800_000)
 
 
 @pytest.mark.faults
-async def test_command_that_fails_says_why(node: Node) -> None:
+async def test_failed_command_raises_with_its_output(node: Node) -> None:
     assert await node.eval("1 + 1.") == "2"
     with pytest.raises(NodeError, match="no_such_command"):
         await node.ctl("no_such_command")
 
 
 @pytest.mark.faults
-async def test_two_nodes_do_not_know_each_other(node: Node, tmp_path: Path) -> None:
+async def test_separate_nodes_are_independent(node: Node, tmp_path: Path) -> None:
     async with Node(tmp_path / "other") as other:
         assert other.name == node.name
         queue = await with_one_message(other)
@@ -303,7 +304,7 @@ async def with_quorum_queue(cluster: Cluster) -> str:
 
 
 @pytest.mark.faults
-async def test_nodes_are_joined(cluster: Cluster) -> None:
+async def test_nodes_form_a_cluster(cluster: Cluster) -> None:
     queue = await with_quorum_queue(cluster)
     for node in cluster.nodes:
         assert await messages_in(node, queue) == 1
@@ -312,13 +313,13 @@ async def test_nodes_are_joined(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(
-    "harm", [pytest.param(Node.kill, id="killed"), pytest.param(Node.pause, id="paused", marks=pytest.mark.faults)]
+    "fault", [pytest.param(Node.kill, id="killed"), pytest.param(Node.pause, id="paused", marks=pytest.mark.faults)]
 )
 @pytest.mark.faults
-async def test_another_node_leads_when_the_leader_is_gone(cluster: Cluster, harm: Callable[[Node], None]) -> None:
+async def test_another_node_leads_when_the_leader_is_gone(cluster: Cluster, fault: Callable[[Node], None]) -> None:
     queue = await with_quorum_queue(cluster)
     leader = await cluster.leader_of(queue)
-    harm(leader)
+    fault(leader)
 
     async def is_led_by_another() -> bool:
         return await cluster.leader_of(queue) is not leader
@@ -326,39 +327,39 @@ async def test_another_node_leads_when_the_leader_is_gone(cluster: Cluster, harm
     await becomes(is_led_by_another, within=60)
     survivor = await cluster.leader_of(queue)
 
-    async def is_taken() -> bool:
+    async def can_publish() -> bool:
         try:
             async with channel_to(survivor.url) as channel:
                 await asyncio.wait_for(put(channel, queue), 10)
-        except (TimeoutError, *NO_CONNECTION):  # refused as long as the broker believes in the old leader
+        except (TimeoutError, *NO_CONNECTION):  # Publishing fails until the broker sees the new leader.
             return False
         return True
 
-    await becomes(is_taken, within=60)
+    await becomes(can_publish, within=60)
 
 
 @pytest.mark.faults
-async def test_a_node_that_is_isolated_goes_on_by_itself(cluster: Cluster) -> None:
+async def test_isolated_node_accepts_clients_but_loses_leadership(cluster: Cluster) -> None:
     queue = await with_quorum_queue(cluster)
-    lonely = await cluster.leader_of(queue)
-    await cluster.isolate(lonely)
-    assert await lonely.eval("nodes().") == "[]"
-    async with channel_to(lonely.url) as channel:
-        with pytest.raises(TimeoutError):  # it takes clients, and has no majority
+    isolated = await cluster.leader_of(queue)
+    await cluster.isolate(isolated)
+    assert await isolated.eval("nodes().") == "[]"
+    async with channel_to(isolated.url) as channel:
+        with pytest.raises(TimeoutError):  # The node accepts clients but has no quorum.
             await asyncio.wait_for(put(channel, queue), 3)
 
     async def is_led_by_another() -> bool:
-        return await cluster.leader_of(queue) is not lonely
+        return await cluster.leader_of(queue) is not isolated
 
     await becomes(is_led_by_another, within=60)
     async with channel_to((await cluster.leader_of(queue)).url) as channel:
         await asyncio.wait_for(put(channel, queue), 10)
     await cluster.restore()
-    assert await messages_in(lonely, queue) >= 2
+    assert await messages_in(isolated, queue) >= 2
 
 
 @pytest.mark.faults
-async def test_without_a_node_for_a_while(cluster: Cluster) -> None:
+async def test_without_pauses_a_node_temporarily(cluster: Cluster) -> None:
     with cluster.without(cluster.nodes[2]):
         assert cluster.nodes[2].is_paused
     assert await messages_in(cluster.nodes[2], await with_quorum_queue(cluster)) == 1

@@ -1,4 +1,4 @@
-"""One of several processes that ask for the same run at the same moment; prints the ids that it was given."""
+"""Dispatch the same run from many concurrent callers and print the returned run IDs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def contended(kind: str) -> None: ...
 
 
 async def main(callers: int) -> None:
-    """For each kind that a line of the input names: that many callers at once."""
+    """Start `callers` concurrent dispatches for each kind read from standard input."""
     async with aj.Runtime(jobs=[contended]).client():
         print("ready", flush=True)
         while kind := (await asyncio.to_thread(sys.stdin.readline)).strip():

@@ -1,6 +1,6 @@
-"""A worker whose clock runs faster, so that a night in which the clocks change is soon over.
+"""A worker with a fast clock, to get through a daylight saving time change quickly.
 
-That clock counts on SQLite only: servers have their own.
+The clock applies only to SQLite, because database servers use their own.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from datetime import UTC, datetime, timedelta
 import actorjobs as aj
 
 NIGHT = datetime(2027, 10, 31, tzinfo=UTC)
-"""One hour later it is 02:00 in Berlin for the second time."""
+"""One hour before 02:00 occurs in Berlin for the second time."""
 
 
-class QuickClock(aj.SystemClock):
-    """Was at `NIGHT` when the test began."""
+class FastClock(aj.SystemClock):
+    """A clock that starts at `NIGHT` and runs `speed` times faster than real time."""
 
     def __init__(self, began: float, speed: float) -> None:
         self._began = began
@@ -30,5 +30,5 @@ class QuickClock(aj.SystemClock):
 async def work() -> None: ...
 
 
-clock = QuickClock(float(os.environ.get("SCHEDULE_BEGAN", "0")), float(os.environ.get("SCHEDULE_SPEED", "1")))
+clock = FastClock(float(os.environ.get("SCHEDULE_BEGAN", "0")), float(os.environ.get("SCHEDULE_SPEED", "1")))
 runtime = aj.Runtime(jobs=[work], clock=clock)

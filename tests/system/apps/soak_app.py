@@ -1,4 +1,4 @@
-"""Jobs that wait in different ways, each in a queue of its own."""
+"""Jobs that wait for different reasons, with one queue per reason."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def limited(key: int) -> None:
 @aj.job("soak:part", queue="batched", retry=aj.Retry(attempts=4, backoff=aj.Fixed(0.2)))
 async def part(ctx: aj.JobContext, key: int) -> None:
     if key == 1 and ctx.failures == 0:
-        raise RuntimeError("as asked")
+        raise RuntimeError("injected failure")
 
 
 @aj.job("soak:callback", queue="batched")

@@ -1,1 +1,1 @@
-"""Fleets, servers and the checker."""
+"""Worker processes, a private PostgreSQL server and the history checker."""

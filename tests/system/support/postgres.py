@@ -1,4 +1,4 @@
-"""A PostgreSQL server of a test's own, which it may restart."""
+"""A private PostgreSQL server that a test can restart."""
 
 from __future__ import annotations
 
@@ -16,27 +16,29 @@ SETTINGS = "-c listen_addresses=127.0.0.1 -c unix_socket_directories= -c max_con
 
 
 def find_programs() -> Path | None:
-    """The folder of `pg_ctl`: Debian keeps it out of the PATH."""
-    found = sorted(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"))
-    program = str(found[-1]) if found else shutil.which("pg_ctl")
-    return None if program is None else Path(program).parent
+    """Return the directory of `pg_ctl`, which is not on the `PATH` on Debian."""
+    installed = sorted(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"))
+    executable = str(installed[-1]) if installed else shutil.which("pg_ctl")
+    return None if executable is None else Path(executable).parent
 
 
 class PostgresServer:
-    """`async with PostgresServer(programs) as server`: an empty server at `server.url`; or a standby of its
-    `primary`, which has the replication slot `standby` for it."""
+    """An async context manager that runs an empty server at `url`.
 
-    def __init__(self, programs: Path, *, primary: PostgresServer | None = None) -> None:
+    With `primary`, the server is a standby that uses the replication slot `standby`.
+    """
+
+    def __init__(self, bin_directory: Path, *, primary: PostgresServer | None = None) -> None:
         self._primary = primary
-        self._programs = programs
+        self._bin_directory = bin_directory
         self._port = free_port()
-        self._folder = Path(tempfile.mkdtemp(prefix="actorjobs-postgres-"))
-        self._data = self._folder / "data"
+        self._directory = Path(tempfile.mkdtemp(prefix="actorjobs-postgres-"))
+        self._data = self._directory / "data"
         self.url = f"postgresql://actorjobs@127.0.0.1:{self._port}/postgres"
 
     async def __aenter__(self) -> Self:
         if os.geteuid() == 0:
-            shutil.chown(self._folder, "nobody")  # the server refuses to be root
+            shutil.chown(self._directory, "nobody")  # PostgreSQL does not run as root.
         if self._primary is None:
             await self._run("initdb", "-D", str(self._data), "-U", "actorjobs", "-A", "trust", "--no-sync")
         else:
@@ -49,26 +51,26 @@ class PostgresServer:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.stop("immediate")
-        await asyncio.to_thread(shutil.rmtree, self._folder)
+        await asyncio.to_thread(shutil.rmtree, self._directory)
 
     async def start(self) -> None:
-        await self._control("start", "-o", f"-p {self._port} {SETTINGS}", "-l", str(self._folder / "log"))
+        await self._control("start", "-o", f"-p {self._port} {SETTINGS}", "-l", str(self._directory / "log"))
 
     async def stop(self, mode: str) -> None:
-        """`fast` ends every session properly, `immediate` is a crash with recovery at the next start."""
+        """Stop the server. The mode `fast` is a clean shutdown, and `immediate` is a crash."""
         await self._control("stop", "-m", mode)
 
     async def _control(self, *arguments: str) -> None:
         await self._run("pg_ctl", "-w", "-D", str(self._data), *arguments)
 
-    async def _run(self, program: str, *arguments: str) -> None:
+    async def _run(self, executable: str, *arguments: str) -> None:
         process = await asyncio.create_subprocess_exec(
-            self._programs / program,
+            self._bin_directory / executable,
             *arguments,
-            cwd=self._folder,
+            cwd=self._directory,
             user="nobody" if os.geteuid() == 0 else None,
             stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.DEVNULL,  # not a pipe: the server would keep it open
+            stdout=asyncio.subprocess.DEVNULL,  # The server would keep a pipe open.
             stderr=asyncio.subprocess.DEVNULL,
         )
-        assert await process.wait() == 0, f"{program} {arguments}"
+        assert await process.wait() == 0, f"{executable} {arguments}"

@@ -1,1 +1,1 @@
-"""Metrics."""
+"""Tests for metrics, Grafana dashboards, and alerting rules."""

@@ -1,4 +1,4 @@
-"""A real Prometheus scrapes real worker processes, and every panel has something to show."""
+"""Every dashboard panel has data when Prometheus scrapes real worker processes."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from actorjobs.telemetry._metrics.catalog import METRICS, RETRIES
 from actorjobs.telemetry._metrics.instruments import get_meters
 from tests.brokers.topologies import forget
 from tests.support.ports import free_port
-from tests.telemetry.metrics.test_dashboards import NAMES, RULES, expressions, in_force
+from tests.telemetry.metrics.test_dashboards import NAMES, RULES, expand_variables, expressions
 from tests.telemetry.support import promql
-from tests.telemetry.support.prometheus import Programs, Prometheus, fetch, running
+from tests.telemetry.support.prometheus import Programs, Prometheus, fetch, running_prometheus
 
 ROOT = Path(__file__).parents[3]
-OF_OTHERS = ("python_", "process_", "target_info")
-SELDOM = {"actorjobs_settles_stale_total", "actorjobs_leases_lost_total", "actorjobs_observations_dropped_total"}
-"""What nothing is done about here: they stay at 0, where they begin."""
+THIRD_PARTY_PREFIXES = ("python_", "process_", "target_info")
+UNEXERCISED = {"actorjobs_settles_stale_total", "actorjobs_leases_lost_total", "actorjobs_observations_dropped_total"}
+"""Counters that stay at 0, because nothing in this test triggers them."""
 
 
 class Fleet:
@@ -43,10 +43,10 @@ class Fleet:
         self.ports = ports
 
     def run(self, *arguments: str) -> None:
-        done = subprocess.run(
+        completed = subprocess.run(
             self._command(*arguments), env=self._environment, capture_output=True, text=True, cwd=ROOT
         )
-        assert done.returncode == 0, done.stderr
+        assert completed.returncode == 0, completed.stderr
 
     def start(self, log: Path) -> subprocess.Popen[bytes]:
         options = ("--processes", str(len(self.ports)), "--metrics-port", str(self.ports[0]))
@@ -61,10 +61,10 @@ class Fleet:
 @pytest.fixture
 def fleet(postgres_url: str, rabbitmq_server: str, tmp_path: Path) -> Iterator[Fleet]:
     namespace = f"metrics-{uuid4().hex[:12]}"
-    known = {k: v for k, v in os.environ.items() if not k.startswith(("ACTORJOBS_", "OTEL_"))}
-    known |= {"ACTORJOBS_STORE_URL": postgres_url, "ACTORJOBS_BROKER_URL": rabbitmq_server}
-    known["ACTORJOBS_NAMESPACE"] = namespace
-    fleet = Fleet(known, two_free_ports())
+    environment = {k: v for k, v in os.environ.items() if not k.startswith(("ACTORJOBS_", "OTEL_"))}
+    environment |= {"ACTORJOBS_STORE_URL": postgres_url, "ACTORJOBS_BROKER_URL": rabbitmq_server}
+    environment["ACTORJOBS_NAMESPACE"] = namespace
+    fleet = Fleet(environment, two_free_ports())
     fleet.run("dispatch", "fleet:feed", json.dumps({"n": 0}), "--app", "tests.telemetry.support.fleet:runtime")
     process = fleet.start(tmp_path / "workers.log")
     try:
@@ -84,19 +84,19 @@ def two_free_ports() -> list[int]:
 
 
 def has_data(prometheus: Prometheus, expression: str) -> bool:
-    """Whether it has a sample that is a number."""
-    values = [float(sample["value"][1]) for sample in prometheus.query(in_force(expression))]
+    """Return whether the expression has a finite sample."""
+    values = [float(sample["value"][1]) for sample in prometheus.query(expand_variables(expression))]
     return any(math.isfinite(value) for value in values)
 
 
-def wait_for(is_so: Callable[[], bool], within: float) -> bool:
-    deadline = time.monotonic() + within
-    while not (answer := is_so()) and time.monotonic() < deadline:
+def wait_for(condition: Callable[[], bool], timeout: float) -> bool:
+    deadline = time.monotonic() + timeout
+    while not (satisfied := condition()) and time.monotonic() < deadline:
         time.sleep(0.5)
-    return answer
+    return satisfied
 
 
-def answers(port: int) -> bool:
+def reports_queue_depth(port: int) -> bool:
     try:
         return "actorjobs_queue_depth" in fetch(f"http://127.0.0.1:{port}/metrics")
     except OSError:
@@ -106,45 +106,46 @@ def answers(port: int) -> bool:
 @pytest.mark.long
 @pytest.mark.system
 def test_every_panel_has_data(fleet: Fleet, prometheus_programs: Programs, tmp_path: Path) -> None:
-    with running(prometheus_programs, tmp_path, fleet.ports, RULES) as prometheus:
+    with running_prometheus(prometheus_programs, tmp_path, fleet.ports, RULES) as prometheus:
         empty = {(name, expression) for name in NAMES for expression in expressions(name)}
 
         def all_have_data() -> bool:
             nonlocal empty
-            empty = {one for one in empty if not has_data(prometheus, one[1])}
+            empty = {panel for panel in empty if not has_data(prometheus, panel[1])}
             return not empty
 
         assert wait_for(all_have_data, 300), f"no data: {empty}\n{(tmp_path / 'workers.log').read_text()[-3000:]}"
 
-        # What is shown is what happens: nothing stays where it began but what nobody provoked.
-        names = {metric.prometheus_name for metric in METRICS if metric.kind == "counter"} - SELDOM
-        grown = {name for name in names if float(prometheus.query(f"sum ({name})")[0]["value"][1]) > 0}
-        assert grown == names
+        # Every counter that the workload exercises must have increased.
+        names = {metric.prometheus_name for metric in METRICS if metric.kind == "counter"} - UNEXERCISED
+        increased = {name for name in names if float(prometheus.query(f"sum ({name})")[0]["value"][1]) > 0}
+        assert increased == names
         assert float(prometheus.query("count (up == 1)")[0]["value"][1]) == 2
-        telling = "count by (instance) (actorjobs_queue_depth)"
-        assert wait_for(lambda: len(prometheus.query(telling)) == 1, 300)  # one tells for both
+        reporters = "count by (instance) (actorjobs_queue_depth)"
+        assert wait_for(lambda: len(prometheus.query(reporters)) == 1, 300)  # One worker reports for both.
         assert float(prometheus.query("sum (actorjobs_worker_slots_limit)")[0]["value"][1]) == 2 * (5 + 3)
         assert wait_for(lambda: "ActorjobsDeadLetters" in prometheus.alerts(), 300)
-        wrong = {"ActorjobsBrokerDisconnected", "ActorjobsBrokerBlocked", "ActorjobsMetricsAbsent"}
-        assert wait_for(lambda: not wrong & prometheus.alerts(), 300)  # it may have begun before all told something
+        unexpected = {"ActorjobsBrokerDisconnected", "ActorjobsBrokerBlocked", "ActorjobsMetricsAbsent"}
+        # An alert may be pending from before the first scrape.
+        assert wait_for(lambda: not unexpected & prometheus.alerts(), 300)
 
-    [telling] = [port for port in fleet.ports if answers(port)]
-    text = fetch(f"http://127.0.0.1:{telling}/metrics")
+    [reporter_port] = [port for port in fleet.ports if reports_queue_depth(port)]
+    text = fetch(f"http://127.0.0.1:{reporter_port}/metrics")
     served = {line.split("{")[0].split(" ")[0] for line in text.splitlines() if not line.startswith("#")}
-    served = {name.removesuffix("_created") for name in served if not name.startswith(OF_OTHERS)}
+    served = {name.removesuffix("_created") for name in served if not name.startswith(THIRD_PARTY_PREFIXES)}
     assert served <= set(promql.known_series())
 
 
-def test_a_port_that_is_taken_is_one_clear_line() -> None:
+def test_port_in_use_raises_a_clear_error() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        with pytest.raises(InvalidOption, match=f"metrics port {port} cannot be used: Address already in use"):
+        with pytest.raises(InvalidOption, match=f"Cannot listen on metrics port {port}: Address already in use"):
             metrics_prometheus.MetricsServer(port=port, host="127.0.0.1").start()
 
 
-def test_a_provider_that_exists_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_existing_meter_provider_is_not_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("opentelemetry.metrics._internal._METER_PROVIDER", MeterProvider())
     port = free_port()
     with pytest.raises(InvalidOption, match="has a meter provider"):
@@ -153,7 +154,7 @@ def test_a_provider_that_exists_is_left_alone(monkeypatch: pytest.MonkeyPatch) -
         fetch(f"http://127.0.0.1:{port}/metrics")
 
 
-def test_a_server_serves_until_it_is_stopped() -> None:
+def test_server_serves_metrics_until_stopped() -> None:
     server = metrics_prometheus.MetricsServer(port=free_port(), host="127.0.0.1")
     reader = server.start()
     provider = MeterProvider(metric_readers=[reader])
@@ -165,18 +166,19 @@ def test_a_server_serves_until_it_is_stopped() -> None:
     assert line.endswith(" 3.0")
     provider.shutdown()
     server.stop()
-    server.stop()  # again does no harm
+    server.stop()  # Stopping is idempotent.
     with pytest.raises(OSError, match="refused"):
         fetch(url)
 
 
-def test_names_are_those_that_the_exporter_makes() -> None:
+def test_catalog_names_match_the_prometheus_exporter() -> None:
     from opentelemetry.exporter.prometheus import PrometheusMetricReader
     from opentelemetry.sdk.metrics.export import MetricReader
     from prometheus_client import generate_latest
 
     reader: MetricReader = PrometheusMetricReader()
-    meters = get_meters(provider := MeterProvider(metric_readers=[reader]))
+    provider = MeterProvider(metric_readers=[reader])
+    meters = get_meters(provider)
     assert meters is not None
     reading: dict[object, dict[tuple[str, ...], float]] = {}
     for metric in METRICS:
@@ -189,6 +191,6 @@ def test_names_are_those_that_the_exporter_makes() -> None:
             case _:
                 reading[metric] = {values: 1.0}
     meters.attach(lambda: reading)  # type: ignore[arg-type,return-value]
-    made = set(re.findall(r"^(?:actorjobs|messaging)_\w+", generate_latest().decode(), re.MULTILINE))
-    assert made == set(promql.known_series())
+    exported = set(re.findall(r"^(?:actorjobs|messaging)_\w+", generate_latest().decode(), re.MULTILINE))
+    assert exported == set(promql.known_series())
     provider.shutdown()

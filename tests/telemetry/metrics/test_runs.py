@@ -1,4 +1,4 @@
-"""What happens to runs, as metrics tell it: explicit providers, no span anywhere."""
+"""Run metrics, recorded with explicit meter providers."""
 
 from __future__ import annotations
 
@@ -28,8 +28,11 @@ from actorjobs.telemetry._metrics.catalog import LONG_SECONDS, METRICS, SECONDS
 from tests.telemetry.support.measured import Measured
 
 MakeRuntime = Callable[..., aj.Runtime]
-STATE, OUTCOME = "actorjobs.run.state", "actorjobs.attempt.outcome"
-QUEUE, JOB, TENANT = "actorjobs.queue.name", "actorjobs.job.name", "actorjobs.tenant.id"
+STATE = "actorjobs.run.state"
+OUTCOME = "actorjobs.attempt.outcome"
+QUEUE = "actorjobs.queue.name"
+JOB = "actorjobs.job.name"
+TENANT = "actorjobs.tenant.id"
 QUICK = aj.Retry(attempts=3, backoff=aj.Fixed(0.01))
 
 
@@ -70,13 +73,13 @@ def measured() -> Measured:
 @pytest.fixture
 def make_runtime(runs_url: str, measured: Measured) -> MakeRuntime:
     def make(*jobs: Any, **options: Any) -> aj.Runtime:
-        known = {"store": runs_url, "jobs": jobs, "grace": 2, "queues": {"work": 4}}
-        return aj.Runtime(**{**known, "meter_provider": measured.provider, **options})
+        defaults = {"store": runs_url, "jobs": jobs, "grace": 2, "queues": {"work": 4}}
+        return aj.Runtime(**{**defaults, "meter_provider": measured.provider, **options})
 
     return make
 
 
-async def test_a_run_that_succeeds(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_successful_run_is_measured(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work):
         run = await work.dispatch(Work())
         await run.result(timeout=60)
@@ -102,7 +105,7 @@ async def test_a_run_that_succeeds(make_runtime: MakeRuntime, measured: Measured
         assert measured.total(name) == 0, name
 
 
-async def test_a_run_that_is_tried_again(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_retries_are_counted(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work):
         await (await work.dispatch(Work(n=2))).result(timeout=60)
     assert measured.values("actorjobs.retries", QUEUE, JOB) == {("work", "test:work"): 2}
@@ -111,13 +114,13 @@ async def test_a_run_that_is_tried_again(make_runtime: MakeRuntime, measured: Me
         ("succeeded", None): 1,
     }
     assert measured.values("messaging.process.duration", "error.type") == {"ValueError": 2, None: 1}
-    assert measured.total("messaging.client.sent.messages") == 1  # a retry is no dispatch
+    assert measured.total("messaging.client.sent.messages") == 1  # A retry is not a dispatch.
     assert measured.total("messaging.client.consumed.messages") == 3
     assert measured.values("actorjobs.runs", STATE) == {"succeeded": 1}
     assert measured.total("actorjobs.run.duration") == 1
 
 
-async def test_a_dead_letter(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_dead_letters_are_counted(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work, slow):
         for run in (await work.dispatch(Work(n=9)), await slow.dispatch(Work())):
             with pytest.raises(aj.RunFailed):
@@ -131,12 +134,13 @@ async def test_a_dead_letter(make_runtime: MakeRuntime, measured: Measured) -> N
     }
 
 
-async def test_runs_that_are_canceled(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_canceled_runs_are_counted(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work, endless):
-        waiting, running = await work.options(delay=3600).dispatch(Work()), await endless.dispatch(Work())
+        waiting = await work.options(delay=3600).dispatch(Work())
+        running = await endless.dispatch(Work())
         await measured.until(lambda: measured.total("messaging.client.consumed.messages") == 1)
         await waiting.cancel()
-        await waiting.cancel()  # is over already
+        await waiting.cancel()  # The run has already finished.
         await running.cancel()
         with pytest.raises(aj.RunFailed):
             await running.result(timeout=60)
@@ -147,14 +151,14 @@ async def test_runs_that_are_canceled(make_runtime: MakeRuntime, measured: Measu
     assert measured.values("actorjobs.attempt.duration", OUTCOME) == {"canceled": 1}
 
 
-async def test_what_is_asked_for_is_no_error(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_cancel_and_snooze_are_not_errors(make_runtime: MakeRuntime, measured: Measured) -> None:
     @aj.job("test:leaving", queue="work")
-    async def leaving(payload: Work) -> None:
-        raise aj.Cancel("nobody wants it")
+    async def self_canceling(payload: Work) -> None:
+        raise aj.Cancel("no longer needed")
 
-    async with make_runtime(leaving, snoozing):
+    async with make_runtime(self_canceling, snoozing):
         with pytest.raises(aj.RunFailed):
-            await (await leaving.dispatch(Work())).result(timeout=60)
+            await (await self_canceling.dispatch(Work())).result(timeout=60)
         await (await snoozing.dispatch(Work())).result(timeout=60)
     assert measured.values("actorjobs.attempt.duration", OUTCOME, "error.type") == {
         ("canceled", None): 1,
@@ -164,29 +168,31 @@ async def test_what_is_asked_for_is_no_error(make_runtime: MakeRuntime, measured
     assert set(measured.values("messaging.process.duration", "error.type")) == {None}
 
 
-async def test_an_attempt_takes_as_long_as_its_span(
+async def test_attempt_duration_matches_its_span(
     make_runtime: MakeRuntime, measured: Measured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def slow_lookup(*_: Any) -> None:
         await asyncio.sleep(2)
 
     monkeypatch.setattr(executor, "previous_attempt", slow_lookup)
-    provider, exporter = TracerProvider(), InMemorySpanExporter()
+    provider = TracerProvider()
+    exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     async with make_runtime(work, tracer_provider=provider) as runtime:
         run = await work.dispatch(Work(n=1))
         await run.result(timeout=60)
-        accepted, attempts = await run.run(), await runtime.runs.attempts(run.id)
+        stored = await run.run()
+        attempts = await runtime.runs.attempts(run.id)
     spans = [span for span in exporter.get_finished_spans() if span.name == "process test:work"]
-    told = sum((span.end_time or 0) - (span.start_time or 0) for span in spans) / 1e9
-    assert measured.sum("messaging.process.duration") == pytest.approx(told, abs=1)
+    span_seconds = sum((span.end_time or 0) - (span.start_time or 0) for span in spans) / 1e9
+    assert measured.sum("messaging.process.duration") == pytest.approx(span_seconds, abs=1)
     assert measured.sum("actorjobs.attempt.duration") == measured.sum("messaging.process.duration")
     assert len(spans) == 2
-    for attempt in attempts:  # what was looked up before it is not lost from the record
-        assert attempt.started_at >= accepted.inserted_at + timedelta(seconds=0.3)
+    for attempt in attempts:  # The stored start time comes after the slow lookup.
+        assert attempt.started_at >= stored.inserted_at + timedelta(seconds=0.3)
 
 
-async def test_runs_that_expire_are_told_with_their_job(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_expired_runs_are_counted_by_job(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work) as runtime:
         await runtime.queues.pause("work")
         await work.options(expires_in=0.05).dispatch(Work())
@@ -194,7 +200,7 @@ async def test_runs_that_expire_are_told_with_their_job(make_runtime: MakeRuntim
     assert measured.values("actorjobs.runs", QUEUE, JOB, STATE) == {("work", "test:work", "expired"): 1}
 
 
-async def test_a_dispatch_that_finds_its_run(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_deduplicated_dispatches_are_counted(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work).client():
         for _ in range(3):
             await work.options(idempotency_key="one").dispatch(Work())
@@ -203,7 +209,7 @@ async def test_a_dispatch_that_finds_its_run(make_runtime: MakeRuntime, measured
     assert measured.total("messaging.client.operation.duration") == 3
 
 
-async def test_a_dispatch_that_fails(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_failed_dispatch_has_an_error_type(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work).client():
         await work.options(idempotency_key="one").dispatch(Work())
         with pytest.raises(aj.IdempotencyConflict):
@@ -212,14 +218,14 @@ async def test_a_dispatch_that_fails(make_runtime: MakeRuntime, measured: Measur
     assert measured.values("messaging.client.operation.duration", "error.type") == {None: 1, "IdempotencyConflict": 1}
 
 
-async def test_many_at_once_are_one_operation(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_dispatch_many_is_one_operation(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work).client() as runtime:
         await runtime.dispatch_many([work.envelope(Work(n=n)) for n in range(20)])
     assert measured.total("messaging.client.sent.messages") == 20
     assert measured.total("messaging.client.operation.duration") == 1
 
 
-async def test_a_dispatch_in_a_synchronous_transaction_is_sent_too(
+async def test_dispatch_in_a_sync_transaction_is_counted(
     make_runtime: MakeRuntime, measured: Measured, tmp_path: Path
 ) -> None:
     async with make_runtime(work).client() as runtime:
@@ -237,54 +243,54 @@ async def test_a_dispatch_in_a_synchronous_transaction_is_sent_too(
     }
 
 
-async def test_a_snooze_is_no_retry(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_snooze_is_not_a_retry(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(snoozing):
         await (await snoozing.dispatch(Work())).result(timeout=60)
     assert measured.values("actorjobs.attempt.duration", OUTCOME) == {"snoozed": 1, "succeeded": 1}
     assert measured.total("actorjobs.retries") == 0
 
 
-async def test_a_run_whose_worker_died(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_lost_lease_is_counted(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work, meter_provider=None).client() as runtime:
         await runtime.store.workers.register(WorkerInfo(id="ghost", host="gone", boot_id="gone", pid=1))
         await work.dispatch(Work())
-        [taken] = await runtime.store.attempts.claim_due(
+        [result] = await runtime.store.attempts.claim_due(
             [ClaimRequest(queue="work", jobs={"test:work": 1}, limit=1)], "ghost"
         )
-        assert len(taken.claims) == 1
+        assert len(result.claims) == 1
         await runtime.store.workers.declare_dead(await runtime.store.workers.list())
     async with make_runtime(work):
         await measured.until(lambda: measured.total("actorjobs.runs") == 1)
     assert measured.values("actorjobs.leases.lost", QUEUE, JOB) == {("work", "test:work"): 1}
     assert measured.values("actorjobs.runs", STATE) == {"succeeded": 1}
-    assert measured.values("actorjobs.attempt.duration", OUTCOME) == {
-        "succeeded": 1
-    }  # how long the other took, nobody knows
+    # The duration of the lost attempt is unknown.
+    assert measured.values("actorjobs.attempt.duration", OUTCOME) == {"succeeded": 1}
     assert measured.total("actorjobs.retries") == 0
 
 
-async def test_an_outcome_that_comes_too_late(make_runtime: MakeRuntime, measured: Measured) -> None:
-    started, gate = asyncio.Event(), asyncio.Event()
+async def test_stale_settlement_is_counted(make_runtime: MakeRuntime, measured: Measured) -> None:
+    started = asyncio.Event()
+    may_finish = asyncio.Event()
 
     @aj.job("test:zombie", queue="work", on_lease_loss="continue")
     async def zombie(payload: Work) -> None:
         started.set()
-        await gate.wait()
+        await may_finish.wait()
 
     async with make_runtime(zombie) as runtime:
         await zombie.dispatch(Work())
         await started.wait()
-        async with runtime.store.engine.begin() as connection:  # as if somebody had taken it over
+        async with runtime.store.engine.begin() as connection:  # Simulate a takeover by another worker.
             await connection.execute(text("UPDATE actorjobs_runs SET attempt = attempt + 1, claimed_by = 'other'"))
-        gate.set()
+        may_finish.set()
         await measured.until(lambda: measured.total("actorjobs.settles.stale") == 1)
     assert measured.values("actorjobs.settles.stale", QUEUE, JOB) == {("work", "test:zombie"): 1}
     assert measured.total("actorjobs.attempt.duration") == 0
     assert measured.total("actorjobs.runs") == 0
 
 
-async def test_counters_begin_at_zero(make_runtime: MakeRuntime, measured: Measured) -> None:
-    """Else the first dead letter would be no increase."""
+async def test_counters_start_at_zero(make_runtime: MakeRuntime, measured: Measured) -> None:
+    """Otherwise Prometheus would not see the first dead letter as an increase."""
     async with make_runtime(work, slow).client():
         for name in ("actorjobs.dead_letters", "actorjobs.retries", "actorjobs.leases.lost", "actorjobs.settles.stale"):
             points = {point.attributes[JOB]: point.value for point in measured.points(name)}
@@ -293,13 +299,13 @@ async def test_counters_begin_at_zero(make_runtime: MakeRuntime, measured: Measu
         assert states == {"succeeded", "dead_lettered", "canceled", "expired"}
 
 
-async def test_the_wait_counts_from_when_a_run_is_due(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_queue_wait_starts_when_the_run_is_due(make_runtime: MakeRuntime, measured: Measured) -> None:
     clock = VirtualClock()
     async with make_runtime(work, clock=clock, store="sqlite://") as runtime:
         await work.options(delay=600).dispatch(Work())
         await clock.advance(601)
         assert measured.total("actorjobs.runs") == 1
-        assert measured.sum("actorjobs.queue.wait.duration") < 0.1  # it waited for its time, and that is no wait
+        assert measured.sum("actorjobs.queue.wait.duration") < 0.1  # The delay does not count as queue wait.
         assert measured.sum("actorjobs.run.duration") == pytest.approx(600, abs=0.1)
         await runtime.queues.pause("work")
         await clock.advance(2)
@@ -311,7 +317,7 @@ async def test_the_wait_counts_from_when_a_run_is_due(make_runtime: MakeRuntime,
     assert 100.0 <= measured.sum("actorjobs.queue.wait.duration") <= 102.0
 
 
-async def test_tenants_are_told_of_where_they_are_named(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_only_listed_tenants_get_their_own_series(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work, metric_tenants={"acme"}):
         for tenant in ("acme", "acme", "rival", "other", None):
             await (await work.dispatch(Work(), tenant=tenant)).result(timeout=60)
@@ -319,8 +325,8 @@ async def test_tenants_are_told_of_where_they_are_named(make_runtime: MakeRuntim
         assert measured.values(name, TENANT) == {"acme": 2, "_other": 2, None: 1}, name
 
 
-async def test_no_attribute_but_those_of_the_list(make_runtime: MakeRuntime, measured: Measured) -> None:
-    """Neither ids nor tenants nor workers, whatever happens."""
+async def test_attributes_match_the_catalog(make_runtime: MakeRuntime, measured: Measured) -> None:
+    """IDs, tenants, and workers must never become attributes by default."""
     async with make_runtime(work, slow) as runtime:
         runs = [await work.dispatch(Work(n=n), tenant=f"tenant-{n}", tags=["t"]) for n in range(3)]
         runs.append(await slow.dispatch(Work()))
@@ -328,15 +334,15 @@ async def test_no_attribute_but_those_of_the_list(make_runtime: MakeRuntime, mea
             await runtime.runs.wait(run.id, 60)
         await measured.until(lambda: bool(measured.points("actorjobs.queue.depth")))
         seen = measured.metrics()
-    known = {metric.name: metric for metric in METRICS}
+    catalog = {metric.name: metric for metric in METRICS}
     assert {"actorjobs.runs", "actorjobs.retries", "actorjobs.worker.slots", "actorjobs.queue.depth"} <= set(seen)
     for name, metric in seen.items():
         for point in metric.data.data_points:
-            assert set(point.attributes) <= set(known[name].attributes) - {TENANT}, name
+            assert set(point.attributes) <= set(catalog[name].attributes) - {TENANT}, name
             assert not any(str(value).startswith("tenant-") for value in point.attributes.values())
 
 
-async def test_buckets_are_as_the_list_has_them(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_buckets_match_the_catalog(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work):
         await (await work.dispatch(Work())).result(timeout=60)
     bounds = {metric.name: metric.bounds for metric in METRICS if metric.bounds}
@@ -347,26 +353,26 @@ async def test_buckets_are_as_the_list_has_them(make_runtime: MakeRuntime, measu
     assert LONG_SECONDS[-1] == 3600
 
 
-async def test_units_and_descriptions_are_as_the_list_has_them(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_units_and_descriptions_match_the_catalog(make_runtime: MakeRuntime, measured: Measured) -> None:
     async with make_runtime(work):
         await (await work.dispatch(Work())).result(timeout=60)
-    known = {metric.name: (metric.unit, metric.description) for metric in METRICS}
+    catalog = {metric.name: (metric.unit, metric.description) for metric in METRICS}
     for name, metric in measured.metrics().items():
-        assert (metric.unit, metric.description) == known[name]
+        assert (metric.unit, metric.description) == catalog[name]
 
 
-async def test_two_runtimes_on_one_provider_are_added_up(tmp_path: Path, measured: Measured) -> None:
+async def test_runtimes_that_share_a_provider_are_summed(tmp_path: Path, measured: Measured) -> None:
     def make(name: str) -> aj.Runtime:
         store = f"sqlite:///{tmp_path}/{name}.db"
         return aj.Runtime(store=store, jobs=[work], queues={"work": 3}, meter_provider=measured.provider)
 
-    async with make("a") as one, make("b") as other:
-        for runtime in (one, other):
+    async with make("a") as first, make("b") as second:
+        for runtime in (first, second):
             await (await runtime.dispatch(work, Work())).result(timeout=60)
         await measured.until(lambda: measured.total("actorjobs.worker.slots.limit") == 6)
         assert measured.values("actorjobs.runs", QUEUE) == {"work": 2}
     assert measured.points("actorjobs.worker.slots.limit") == []
-    async with make("a"):  # opened again, it goes on counting
+    async with make("a"):  # A reopened runtime continues the count.
         await (await work.dispatch(Work())).result(timeout=60)
     assert measured.values("actorjobs.runs", QUEUE) == {"work": 3}
 
@@ -375,30 +381,28 @@ async def test_two_runtimes_on_one_provider_are_added_up(tmp_path: Path, measure
 async def test_without_an_sdk_nothing_is_measured(
     make_runtime: MakeRuntime, provider: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made: list[object] = []
-    monkeypatch.setattr(session, "RuntimeMetrics", made.append)
+    created: list[object] = []
+    monkeypatch.setattr(session, "RuntimeMetrics", created.append)
     async with make_runtime(work, meter_provider=provider):
         await (await work.dispatch(Work())).result(timeout=60)
-    assert made == []
+    assert created == []
 
 
-async def test_an_sdk_that_is_switched_off_measures_nothing(
-    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_disabled_sdk_measures_nothing(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OTEL_SDK_DISABLED", "true")
-    made: list[object] = []
-    monkeypatch.setattr(session, "RuntimeMetrics", made.append)
+    created: list[object] = []
+    monkeypatch.setattr(session, "RuntimeMetrics", created.append)
     async with make_runtime(work, meter_provider=MeterProvider()):
         await (await work.dispatch(Work())).result(timeout=60)
-    assert made == []
+    assert created == []
 
 
-async def test_slow_and_failing_observers_hold_no_metric_up(make_runtime: MakeRuntime, measured: Measured) -> None:
+async def test_slow_and_failing_observers_do_not_block_metrics(make_runtime: MakeRuntime, measured: Measured) -> None:
     async def sleeps(_observation: aj.Observation) -> None:
         await asyncio.sleep(3600)
 
     def fails(_observation: aj.Observation) -> None:
-        raise RuntimeError("an observer's own affair")
+        raise RuntimeError("observer failed")
 
     async with make_runtime(work, observers=[fails, sleeps]):
         for _ in range(5):
@@ -406,6 +410,6 @@ async def test_slow_and_failing_observers_hold_no_metric_up(make_runtime: MakeRu
         assert measured.values("actorjobs.runs", STATE) == {"succeeded": 5}
 
 
-async def test_a_name_is_not_taken_for_its_letters(make_runtime: MakeRuntime) -> None:
-    with pytest.raises(aj.InvalidOption, match="metric_tenants= takes names"):
+async def test_metric_tenants_rejects_a_single_string(make_runtime: MakeRuntime) -> None:
+    with pytest.raises(aj.InvalidOption, match="Expected metric_tenants to be a collection of strings"):
         make_runtime(work, metric_tenants="acme")

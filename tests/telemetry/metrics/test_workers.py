@@ -1,4 +1,4 @@
-"""Gauges: pools, broker, event loop, and what waits in the store, which one worker tells for all."""
+"""Gauges for pools, the broker, the event loop, and the backlog in the store."""
 
 from __future__ import annotations
 
@@ -13,23 +13,25 @@ from pydantic import BaseModel
 
 import actorjobs as aj
 from actorjobs._store.records import Backlog, WorkerInfo
-from actorjobs._worker import metrics as meter
+from actorjobs._worker import metrics as worker_metrics
 from actorjobs._worker.maintenance.statistics import BacklogRecorder
 from actorjobs.telemetry._metrics.catalog import METRICS, QUEUE_DEPTH, RETRIES
-from actorjobs.telemetry._metrics.instruments import MOST_SERIES, get_meters
+from actorjobs.telemetry._metrics.instruments import MAX_SERIES, get_meters
 from tests.brokers.topologies import forget
 from tests.telemetry.support.measured import Measured
 
 MakeRuntime = Callable[..., aj.Runtime]
-QUEUE, STATE, SLOT = "actorjobs.queue.name", "actorjobs.queue.state", "actorjobs.slot.state"
+QUEUE = "actorjobs.queue.name"
+STATE = "actorjobs.queue.state"
+SLOT = "actorjobs.slot.state"
 
 
 class Work(BaseModel):
     n: int = 0
 
 
-@aj.job("test:gated", queue="work", retry=aj.Retry(attempts=1))
-async def gated(payload: Work, ctx: aj.JobContext[asyncio.Event]) -> None:
+@aj.job("test:latched", queue="work", retry=aj.Retry(attempts=1))
+async def latched(payload: Work, ctx: aj.JobContext[asyncio.Event]) -> None:
     await asyncio.wait_for(ctx.app.wait(), 60)
 
 
@@ -39,13 +41,13 @@ async def blocking(payload: Work) -> None:
 
 
 @pytest.fixture(autouse=True)
-def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(meter, "POLL_INTERVAL", 0.1)
-    monkeypatch.setattr(meter, "BACKLOG_SECONDS", 0.2)
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(worker_metrics, "POLL_INTERVAL", 0.1)
+    monkeypatch.setattr(worker_metrics, "BACKLOG_SECONDS", 0.2)
 
 
-class Limiter:
-    """An application's context: what holds all handlers up until it is opened."""
+class Latch:
+    """An application context that blocks all handlers until its event is set."""
 
     def __init__(self) -> None:
         self.event = asyncio.Event()
@@ -59,60 +61,63 @@ class Limiter:
 @pytest.fixture
 def make_runtime(runs_url: str) -> MakeRuntime:
     def make(measured: Measured, **options: Any) -> aj.Runtime:
-        known: dict[str, Any] = {"store": runs_url, "jobs": [gated, blocking], "grace": 2}
-        return aj.Runtime(**{**known, "queues": {"work": 2}, "meter_provider": measured.provider, **options})
+        defaults: dict[str, Any] = {"store": runs_url, "jobs": [latched, blocking], "grace": 2}
+        return aj.Runtime(**{**defaults, "queues": {"work": 2}, "meter_provider": measured.provider, **options})
 
     return make
 
 
-async def test_slots_and_what_waits(make_runtime: MakeRuntime) -> None:
-    measured, gate = Measured(), Limiter()
-    async with make_runtime(measured, context=lambda: gate) as runtime:
-        await runtime.dispatch_many([gated.envelope(Work(n=n)) for n in range(5)])
-        await gated.options(delay=3600).dispatch(Work())
+async def test_slot_and_backlog_gauges(make_runtime: MakeRuntime) -> None:
+    measured = Measured()
+    latch = Latch()
+    async with make_runtime(measured, context=lambda: latch) as runtime:
+        await runtime.dispatch_many([latched.envelope(Work(n=n)) for n in range(5)])
+        await latched.options(delay=3600).dispatch(Work())
         await measured.until(lambda: measured.values("actorjobs.worker.slots", SLOT).get("busy") == 2)
         assert measured.values("actorjobs.worker.slots.limit", QUEUE) == {"work": 2}
         assert measured.values("actorjobs.actor.mailbox.size", QUEUE) == {"work": 0}
         depth = {"ready": 3, "scheduled": 1, "retrying": 0, "running": 2, "dead_lettered": 0}
         await measured.until(lambda: measured.values("actorjobs.queue.depth", STATE) == depth)
         await measured.until(lambda: measured.values("actorjobs.queue.oldest_age", QUEUE)["work"] > 0.3)
-        gate.event.set()
+        latch.event.set()
         await measured.until(lambda: measured.total("actorjobs.runs") == 5)
         await measured.until(lambda: measured.values("actorjobs.queue.depth", STATE)["ready"] == 0)
         assert measured.values("actorjobs.queue.oldest_age", QUEUE) == {"work": 0.0}
         await measured.until(lambda: measured.total("actorjobs.worker.slots") == 0)
 
 
-async def test_one_worker_tells_for_all_and_another_goes_on(make_runtime: MakeRuntime) -> None:
-    """Each process has a provider of its own."""
-    first, second, third = Measured(), Measured(), Measured()
+async def test_one_worker_reports_the_backlog_and_another_takes_over(make_runtime: MakeRuntime) -> None:
+    """Each runtime has its own provider, as separate processes would."""
+    first = Measured()
+    second = Measured()
+    third = Measured()
 
-    def tell() -> list[bool]:
-        return [bool(one.points("actorjobs.queue.depth")) for one in (first, second, third)]
+    def reporters() -> list[bool]:
+        return [bool(measured.points("actorjobs.queue.depth")) for measured in (first, second, third)]
 
-    one, two, three = (make_runtime(measured) for measured in (first, second, third))
-    async with two, three:
-        async with one:
-            await second.until(lambda: tell() == [False, True, False])
+    worker_a, worker_b, worker_c = (make_runtime(measured) for measured in (first, second, third))
+    async with worker_b, worker_c:
+        async with worker_a:
+            await second.until(lambda: reporters() == [False, True, False])
             await asyncio.sleep(1.0)
-            assert tell() == [False, True, False]
-            await two.close()
-            await third.until(lambda: tell() == [False, False, True])
-        assert tell() == [False, False, True]
+            assert reporters() == [False, True, False]
+            await worker_b.close()
+            await third.until(lambda: reporters() == [False, False, True])
+        assert reporters() == [False, False, True]
 
 
-async def test_a_worker_that_measures_nothing_is_passed_over(make_runtime: MakeRuntime) -> None:
+async def test_worker_without_metrics_is_not_the_reporter(make_runtime: MakeRuntime) -> None:
     measured = Measured()
-    async with make_runtime(measured, meter_provider=None) as silent, make_runtime(measured) as telling:
+    async with make_runtime(measured, meter_provider=None) as silent, make_runtime(measured) as reporting:
         await measured.until(lambda: bool(measured.points("actorjobs.queue.depth")))
-        leases = await telling.store.workers.list()
+        leases = await reporting.store.workers.list()
         assert [lease.metadata is not None and lease.metadata.reports_metrics for lease in leases] == [False, True]
         assert len(leases) == 2
         assert silent.is_open
 
 
-async def test_a_worker_that_has_not_said_what_it_serves_is_left_the_telling(make_runtime: MakeRuntime) -> None:
-    """Two that start at once must not both tell until they look again."""
+async def test_older_worker_without_metadata_is_assumed_to_report(make_runtime: MakeRuntime) -> None:
+    """Two workers that start together must not both report the backlog."""
     measured = Measured()
     async with make_runtime(measured, meter_provider=None).client() as runtime:
         await runtime.store.workers.register(WorkerInfo(id="starting", host="other", boot_id="other", pid=1))
@@ -124,8 +129,8 @@ async def test_a_worker_that_has_not_said_what_it_serves_is_left_the_telling(mak
             await measured.until(lambda: bool(measured.points("actorjobs.queue.depth")))
 
 
-async def test_late_numbers_are_told_no_longer(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(meter, "STALE_SECONDS", 1.0)
+async def test_stale_backlog_is_not_reported(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(worker_metrics, "STALE_SECONDS", 1.0)
     measured = Measured()
     async with make_runtime(measured) as runtime:
         await measured.until(lambda: bool(measured.points("actorjobs.queue.depth")))
@@ -135,76 +140,82 @@ async def test_late_numbers_are_told_no_longer(make_runtime: MakeRuntime, monkey
 
         monkeypatch.setattr(runtime.store.queues, "backlog", hangs)
         await measured.until(lambda: not measured.points("actorjobs.queue.depth"))
-        assert measured.points("actorjobs.worker.slots.limit")  # what is its own it goes on to tell
+        assert measured.points("actorjobs.worker.slots.limit")  # Local gauges are still reported.
 
 
-async def test_counting_is_no_load_on_the_store(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def rest(_record: BacklogRecorder) -> float:
+async def test_slow_backlog_query_runs_less_often(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def skip_write(_record: BacklogRecorder) -> float:
         return 3600.0
 
-    monkeypatch.setattr(BacklogRecorder, "write", rest)  # it counts, too, whenever a minute begins
+    monkeypatch.setattr(BacklogRecorder, "write", skip_write)  # The recorder also queries the backlog once a minute.
     measured = Measured()
     async with make_runtime(measured) as runtime:
         await measured.until(lambda: bool(measured.points("actorjobs.queue.depth")))
-        count, began = runtime.store.queues.backlog, list[float]()
+        count = runtime.store.queues.backlog
+        start_times: list[float] = []
 
-        async def slowly() -> Backlog:
-            began.append(time.monotonic())
+        async def slow_count() -> Backlog:
+            start_times.append(time.monotonic())
             await asyncio.sleep(0.1)
             return await count()
 
-        monkeypatch.setattr(runtime.store.queues, "backlog", slowly)
-        await measured.until(lambda: len(began) == 2)
-    assert began[1] - began[0] >= 20 * 0.1
+        monkeypatch.setattr(runtime.store.queues, "backlog", slow_count)
+        await measured.until(lambda: len(start_times) == 2)
+    assert start_times[1] - start_times[0] >= 20 * 0.1
 
 
 async def test_notifications_are_counted(make_runtime: MakeRuntime, rabbitmq_server: str) -> None:
-    measured, gate, namespace = Measured(), Limiter(), f"metrics-{uuid4().hex[:12]}"
-    gate.event.set()
+    measured = Measured()
+    latch = Latch()
+    namespace = f"metrics-{uuid4().hex[:12]}"
+    latch.event.set()
     try:
-        async with make_runtime(measured, broker=rabbitmq_server, namespace=namespace, context=lambda: gate):
+        async with make_runtime(measured, broker=rabbitmq_server, namespace=namespace, context=lambda: latch):
             await measured.until(lambda: measured.values("actorjobs.broker.connected") == {(): 1})
-            await (await gated.dispatch(Work())).result(timeout=60)
+            await (await latched.dispatch(Work())).result(timeout=60)
             await measured.until(lambda: notifications(measured).get("received") == 1)
             assert notifications(measured) == {"published": 1, "received": 1, "dropped": 0, "foreign": 0}
             assert measured.values("actorjobs.broker.blocked") == {(): 0}
             assert measured.values("messaging.client.consumed.messages", "messaging.system") == {"rabbitmq": 1}
     finally:
         await forget(rabbitmq_server, namespace)
-    assert notifications(measured)["received"] == 1  # not counted back at the end
+    assert notifications(measured)["received"] == 1  # The counter is not reset at shutdown.
 
 
 def notifications(measured: Measured) -> dict[str, float]:
-    name, outcome = "actorjobs.broker.notifications", "actorjobs.notification.outcome"
+    name = "actorjobs.broker.notifications"
+    outcome = "actorjobs.notification.outcome"
     return {str(point.attributes[outcome]): point.value for point in measured.points(name)}
 
 
-async def test_a_broker_that_is_down_is_shown(make_runtime: MakeRuntime) -> None:
-    measured, gate = Measured(), Limiter()
-    gate.event.set()
-    async with make_runtime(measured, broker="amqp://127.0.0.1:1/", grace=0, context=lambda: gate):
-        await (await gated.dispatch(Work())).result(timeout=60)  # performed all the same
+async def test_disconnected_broker_is_reported(make_runtime: MakeRuntime) -> None:
+    measured = Measured()
+    latch = Latch()
+    latch.event.set()
+    async with make_runtime(measured, broker="amqp://127.0.0.1:1/", grace=0, context=lambda: latch):
+        await (await latched.dispatch(Work())).result(timeout=60)  # Runs are performed without the broker.
         await measured.until(lambda: measured.values("actorjobs.broker.connected") == {(): 0})
 
 
-async def test_sweeps_that_fail_are_counted(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_sweeps_are_counted(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("actorjobs._worker.maintenance.task.FALLBACK_INTERVAL", 0)
-    measured, by = Measured(), ("actorjobs.sweep.name", "actorjobs.sweep.outcome")
+    measured = Measured()
+    attributes = ("actorjobs.sweep.name", "actorjobs.sweep.outcome")
     async with make_runtime(measured) as runtime:
-        await measured.until(lambda: measured.values("actorjobs.sweeps", *by).get(("expiry", "done"), 0) >= 1)
-        assert not any(outcome == "failed" for _, outcome in measured.values("actorjobs.sweeps", *by))
+        await measured.until(lambda: measured.values("actorjobs.sweeps", *attributes).get(("expiry", "done"), 0) >= 1)
+        assert not any(outcome == "failed" for _, outcome in measured.values("actorjobs.sweeps", *attributes))
 
         async def fails(_limit: int) -> list[str]:
-            raise aj.StoreUnavailable("it does not answer")
+            raise aj.StoreUnavailable("The store is unavailable.")
 
         monkeypatch.setattr(runtime.store.retention, "expire", fails)
-        await measured.until(lambda: measured.values("actorjobs.sweeps", *by).get(("expiry", "failed"), 0) >= 1)
-        known = {name for name, _ in measured.values("actorjobs.sweeps", *by)}
-        assert {"expiry", "retention", "rescue", "reconcile", "control", "lease guard", "backlog"} <= known
-        assert set(measured.values("actorjobs.sweep.last_duration", by[0])) >= {"expiry", "rescue", "backlog"}
+        await measured.until(lambda: measured.values("actorjobs.sweeps", *attributes).get(("expiry", "failed"), 0) >= 1)
+        names = {name for name, _ in measured.values("actorjobs.sweeps", *attributes)}
+        assert {"expiry", "retention", "rescue", "reconcile", "poll", "lease guard", "backlog"} <= names
+        assert set(measured.values("actorjobs.sweep.last_duration", attributes[0])) >= {"expiry", "rescue", "backlog"}
 
 
-async def test_a_loop_that_stands_still_shows(make_runtime: MakeRuntime) -> None:
+async def test_blocked_loop_shows_as_lag(make_runtime: MakeRuntime) -> None:
     measured = Measured()
     async with make_runtime(measured):
         await measured.until(lambda: measured.total("actorjobs.worker.loop.lag") >= 3)
@@ -212,31 +223,29 @@ async def test_a_loop_that_stands_still_shows(make_runtime: MakeRuntime) -> None
         await measured.until(lambda: measured.points("actorjobs.worker.loop.lag")[0].max > 1.0)
 
 
-async def test_observations_that_are_dropped_are_counted(
-    make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_dropped_observations_are_counted(make_runtime: MakeRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     async def sleeps(_observation: aj.Observation) -> None:
         await asyncio.sleep(60)
 
-    monkeypatch.setattr("actorjobs._worker.observers.MOST_WAITING", 2)
-    monkeypatch.setattr("actorjobs._worker.observers.ANSWER_SECONDS", 3600)
+    monkeypatch.setattr("actorjobs._worker.observers.MAX_PENDING", 2)
+    monkeypatch.setattr("actorjobs._worker.observers.CALL_TIMEOUT", 3600)
     monkeypatch.setattr("actorjobs._worker.observers.CLOSE_SECONDS", 0.05)
     measured = Measured()
     async with make_runtime(measured, observers=[sleeps]).client():
         for n in range(6):
-            await gated.dispatch(Work(n=n))
+            await latched.dispatch(Work(n=n))
         await measured.until(lambda: measured.total("actorjobs.observations.dropped") == 3)
 
 
-def test_series_without_end_are_told_of_together() -> None:
+def test_excess_series_are_merged_into_an_overflow_series() -> None:
     measured = Measured()
     meters = get_meters(measured.provider)
     assert meters is not None
-    for n in range(MOST_SERIES + 500):
+    for n in range(MAX_SERIES + 500):
         meters.count(RETRIES, (f"queue-{n}", "test:work"))
     points = measured.points("actorjobs.retries")
-    assert len(points) <= MOST_SERIES + 1
-    assert sum(point.value for point in points) == MOST_SERIES + 500
+    assert len(points) <= MAX_SERIES + 1
+    assert sum(point.value for point in points) == MAX_SERIES + 500
     assert sum(point.value for point in points if point.attributes.get("otel.metric.overflow")) >= 500
 
 

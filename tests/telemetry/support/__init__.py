@@ -1,1 +1,1 @@
-"""Collectors, applications and readers for these tests."""
+"""Collectors, applications, and readers for the telemetry tests."""

@@ -30,7 +30,7 @@ async def report(n: int) -> None:
 
 @aj.job("fleet:feed", queue="reports")
 async def feed(ctx: aj.JobContext, n: int) -> None:
-    """Keep the fleet busy: dispatches are measured in the processes that Prometheus asks."""
+    """Keep the fleet busy by dispatching from the processes that Prometheus scrapes."""
     await mail.options(idempotency_key=f"mail-{n // 2}").dispatch(n // 2)
     await bad.dispatch(n)
     await report.dispatch(n)

@@ -1,4 +1,4 @@
-"""Handlers for child processes that make spans of their own, and tell what they saw of the trace."""
+"""Isolated handlers that create spans and return the trace context that they see."""
 
 from __future__ import annotations
 
@@ -12,24 +12,29 @@ import actorjobs as aj
 
 @aj.job("inside", isolation="process")
 async def inside(ctx: aj.JobContext) -> dict[str, str]:
-    here = trace.get_current_span().get_span_context()
+    current = trace.get_current_span().get_span_context()
     logging.getLogger("app").warning("in the child")
-    # A span of the application's own, as the SDK would make it below the current one.
-    own = SpanContext(here.trace_id, 0xABCDEF, False, TraceFlags(1))
-    with trace.use_span(NonRecordingSpan(own)):
+    # Imitate an application span that the SDK would create under the current span.
+    app_span = SpanContext(current.trace_id, 0xABCDEF, False, TraceFlags(1))
+    with trace.use_span(NonRecordingSpan(app_span)):
         child = await ctx.dispatch(outside)
-    return {"trace": f"{here.trace_id:032x}", "span": f"{here.span_id:016x}", "child": child.id, **_told()}
+    return {
+        "trace": f"{current.trace_id:032x}",
+        "span": f"{current.span_id:016x}",
+        "child": child.id,
+        **_current_baggage(),
+    }
 
 
 @aj.job("inside:thread", isolation="process")
 def inside_thread(ctx: aj.JobContext) -> dict[str, str]:
-    here = trace.get_current_span().get_span_context()
-    return {"trace": f"{here.trace_id:032x}", "span": f"{here.span_id:016x}", **_told()}
+    current = trace.get_current_span().get_span_context()
+    return {"trace": f"{current.trace_id:032x}", "span": f"{current.span_id:016x}", **_current_baggage()}
 
 
 @aj.job("outside")
 async def outside() -> None: ...
 
 
-def _told() -> dict[str, str]:
+def _current_baggage() -> dict[str, str]:
     return {name: str(value) for name, value in baggage.get_all().items()}

@@ -1,4 +1,4 @@
-"""What a reader of metrics has read, in a form that a test can hold against what it expects."""
+"""An in-memory metric reader with helpers for assertions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SHORT = {"actorjobs.queue.name": "queue", "actorjobs.job.name": "job"}
 
 
 class Measured:
-    """A provider of a test's own, and what it has measured."""
+    """A meter provider for one test, and the metrics that it recorded."""
 
     def __init__(self) -> None:
         self._reader = InMemoryMetricReader()
@@ -21,35 +21,40 @@ class Measured:
 
     def metrics(self) -> dict[str, Metric]:
         data = self._reader.get_metrics_data()
-        found = [] if data is None else [m for r in data.resource_metrics for s in r.scope_metrics for m in s.metrics]
-        return {metric.name: metric for metric in found}
+        if data is None:
+            return {}
+        scopes = [scope for resource in data.resource_metrics for scope in resource.scope_metrics]
+        return {metric.name: metric for scope in scopes for metric in scope.metrics}
 
     def points(self, name: str) -> list[Any]:
         metric = self.metrics().get(name)
         return [] if metric is None else list(metric.data.data_points)
 
     def values(self, name: str, *by: str) -> dict[Any, float]:
-        """The values of a metric, by those of the attributes named; of a histogram how many were recorded. Counters
-        that still are where they begin, at 0, are left out."""
-        found: dict[Any, float] = {}
+        """Return a metric's values, grouped by the attributes in `by`.
+
+        The value of a histogram is its count. Counters that are still 0 are omitted.
+        """
+        totals: dict[Any, float] = {}
         metric = self.metrics().get(name)
         for point in [] if metric is None else metric.data.data_points:
             key = tuple(point.attributes.get(attribute) for attribute in by)
             value = point.count if hasattr(point, "bucket_counts") else point.value
             if value == 0 and getattr(metric.data, "is_monotonic", False):
                 continue
-            found[key if len(by) != 1 else key[0]] = found.get(key if len(by) != 1 else key[0], 0) + value
-        return found
+            group = key[0] if len(by) == 1 else key
+            totals[group] = totals.get(group, 0) + value
+        return totals
 
     def total(self, name: str) -> float:
         return sum(self.values(name).values())
 
     def sum(self, name: str) -> float:
-        """The sum of all that a histogram has recorded."""
+        """Return the sum of a histogram's recorded values."""
         return sum(point.sum for point in self.points(name))
 
-    async def until(self, is_so: Callable[[], bool], within: float = 60.0) -> None:
-        """Wait for what is measured now and then."""
+    async def until(self, condition: Callable[[], bool], within: float = 60.0) -> None:
+        """Poll until the condition is true."""
         async with asyncio.timeout(within):
-            while not is_so():
+            while not condition():
                 await asyncio.sleep(0.02)

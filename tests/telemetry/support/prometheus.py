@@ -1,4 +1,4 @@
-"""A Prometheus of a test's own."""
+"""Run a Prometheus server for a test."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ from typing import Any
 from tests.support.ports import free_port
 
 UNPACKED = Path(__file__).parents[3] / ".services" / "prometheus" / "usr" / "bin"
-NO_PROMETHEUS = "no prometheus to test with: run scripts/prometheus, then this again"
+NO_PROMETHEUS = "Prometheus is not installed. Run scripts/prometheus, then try again."
 
 
 @dataclass(frozen=True)
 class Programs:
-    """Where its programs are."""
+    """The paths of the Prometheus executables."""
 
     prometheus: str
     promtool: str
 
 
 def find_programs() -> Programs | None:
-    """Those of the PATH, else those that scripts/prometheus has unpacked."""
+    """Find the executables on PATH, or where scripts/prometheus unpacked them."""
     path = os.pathsep.join([os.environ.get("PATH", ""), str(UNPACKED)])
     prometheus, promtool = (shutil.which(name, path=path) for name in ("prometheus", "promtool"))
     return None if prometheus is None or promtool is None else Programs(prometheus, promtool)
 
 
 def fetch(url: str) -> str:
-    with urllib.request.urlopen(url, timeout=5) as answer:
-        body: bytes = answer.read()
+    with urllib.request.urlopen(url, timeout=5) as response:
+        body: bytes = response.read()
         return body.decode()
 
 
 class Prometheus:
-    """One that scrapes a few targets every second."""
+    """A client for the HTTP API of a Prometheus server."""
 
     def __init__(self, port: int) -> None:
         self._url = f"http://127.0.0.1:{port}"
@@ -55,22 +55,24 @@ class Prometheus:
             return False
 
     def query(self, expression: str) -> list[Any]:
-        """The samples that an expression has now."""
-        asked = urllib.parse.urlencode({"query": expression})
-        answer = json.loads(fetch(f"{self._url}/api/v1/query?{asked}"))
-        assert answer["status"] == "success", answer
-        result: list[Any] = answer["data"]["result"]
+        """Return the current samples of an expression."""
+        query_string = urllib.parse.urlencode({"query": expression})
+        response = json.loads(fetch(f"{self._url}/api/v1/query?{query_string}"))
+        assert response["status"] == "success", response
+        result: list[Any] = response["data"]["result"]
         return result
 
     def alerts(self) -> set[str]:
-        """The names of the rules that have a series, pending ones too."""
-        answer = json.loads(fetch(f"{self._url}/api/v1/alerts"))
-        return {alert["labels"]["alertname"] for alert in answer["data"]["alerts"]}
+        """Return the names of all pending and firing alerts."""
+        response = json.loads(fetch(f"{self._url}/api/v1/alerts"))
+        return {alert["labels"]["alertname"] for alert in response["data"]["alerts"]}
 
 
 @contextmanager
-def running(programs: Programs, folder: Path, targets: Sequence[int], rules: Path) -> Iterator[Prometheus]:
-    """A Prometheus that scrapes these ports of this host and evaluates these rules."""
+def running_prometheus(
+    programs: Programs, directory: Path, targets: Sequence[int], rules: Path
+) -> Iterator[Prometheus]:
+    """Run a Prometheus server that scrapes the local ports in `targets` every second."""
     port = free_port()
     config = {
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
@@ -79,23 +81,24 @@ def running(programs: Programs, folder: Path, targets: Sequence[int], rules: Pat
             {"job_name": "actorjobs", "static_configs": [{"targets": [f"127.0.0.1:{target}" for target in targets]}]}
         ],
     }
-    (folder / "prometheus.yml").write_text(json.dumps(config))  # JSON is YAML
-    with (folder / "prometheus.log").open("w") as log:
+    (directory / "prometheus.yml").write_text(json.dumps(config))  # JSON is valid YAML.
+    with (directory / "prometheus.log").open("w") as log:
         process = subprocess.Popen(
             [
                 programs.prometheus,
-                f"--config.file={folder}/prometheus.yml",
-                f"--storage.tsdb.path={folder}/data",
+                f"--config.file={directory}/prometheus.yml",
+                f"--storage.tsdb.path={directory}/data",
                 f"--web.listen-address=127.0.0.1:{port}",
             ],
             stdout=log,
             stderr=log,
         )
     try:
-        prometheus, deadline = Prometheus(port), time.monotonic() + 60
+        prometheus = Prometheus(port)
+        deadline = time.monotonic() + 60
         while not prometheus.is_ready():
-            assert process.poll() is None, (folder / "prometheus.log").read_text()
-            assert time.monotonic() < deadline, (folder / "prometheus.log").read_text()
+            assert process.poll() is None, (directory / "prometheus.log").read_text()
+            assert time.monotonic() < deadline, (directory / "prometheus.log").read_text()
             time.sleep(0.1)
         yield prometheus
     finally:

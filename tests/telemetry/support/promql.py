@@ -1,4 +1,4 @@
-"""What PromQL expressions ask for, held against the list of metrics."""
+"""Check PromQL expressions against the metric catalog."""
 
 from __future__ import annotations
 
@@ -9,50 +9,55 @@ import promql_parser
 
 from actorjobs.telemetry._metrics.catalog import METRICS, InstrumentKind, Metric, label
 
-OF_PROMETHEUS = {"instance", "job", "le"}
+BUILTIN_LABELS = {"instance", "job", "le"}
 OVERFLOW = "otel_metric_overflow"
-"""What the SDK adds to the one series of all that is too much."""
+"""The label of the series in which the SDK merges values over its cardinality limit."""
 
 
 def known_series() -> dict[str, Metric]:
-    """Every name that Prometheus has a series under, with its metric."""
-    found: dict[str, Metric] = {}
+    """Map each Prometheus series name to its metric."""
+    series: dict[str, Metric] = {}
     for metric in METRICS:
         suffixes = ("_bucket", "_sum", "_count") if metric.kind is InstrumentKind.HISTOGRAM else ("",)
-        found |= {f"{metric.prometheus_name}{suffix}": metric for suffix in suffixes}
-    return found
+        series |= {f"{metric.prometheus_name}{suffix}": metric for suffix in suffixes}
+    return series
 
 
 def selectors(expression: str) -> list[Any]:
-    """The vector selectors of an expression. `ValueError` for what is none."""
+    """Return the vector selectors of an expression, or raise `ValueError` if invalid."""
     return [node for node in _nodes(promql_parser.parse(expression)) if isinstance(node, promql_parser.VectorSelector)]
 
 
 def groupings(expression: str) -> set[str]:
-    """The labels that an expression groups by."""
-    found: set[str] = set()
+    """Return the labels that an expression groups by."""
+    labels: set[str] = set()
     for node in _nodes(promql_parser.parse(expression)):
         if isinstance(node, promql_parser.AggregateExpr) and node.modifier is not None:
-            found |= set(node.modifier.labels)
-    return found
+            labels |= set(node.modifier.labels)
+    return labels
 
 
 def check(expression: str, recorded: frozenset[str] = frozenset()) -> None:
-    """Every metric in it exists, and has the labels that it is asked for. `recorded` names are those of rules."""
-    known, found, labels = known_series(), selectors(expression), set[str]()
-    assert found, f"no metric in {expression}"
-    for selector in found:
+    """Assert that every metric and label in an expression exists.
+
+    `recorded` holds the names that recording rules define.
+    """
+    series = known_series()
+    vector_selectors = selectors(expression)
+    labels: set[str] = set()
+    assert vector_selectors, f"no metric in {expression}"
+    for selector in vector_selectors:
         if selector.name in recorded:
             labels |= {label(name) for metric in METRICS for name in metric.attributes}
             continue
-        if selector.name is None:  # by a pattern: of every metric at once
+        if selector.name is None:  # A name pattern selects all metrics.
             assert {matcher.name for matcher in selector.matchers.matchers} == {"__name__", OVERFLOW}
             continue
-        assert selector.name in known, f"no metric {selector.name}: {expression}"
-        own = {label(name) for name in known[selector.name].attributes} | OF_PROMETHEUS
-        asked = {matcher.name for matcher in selector.matchers.matchers}
-        assert asked <= own, f"{selector.name} has no {asked - own}: {expression}"
-        labels |= own
+        assert selector.name in series, f"no metric {selector.name}: {expression}"
+        available = {label(name) for name in series[selector.name].attributes} | BUILTIN_LABELS
+        requested = {matcher.name for matcher in selector.matchers.matchers}
+        assert requested <= available, f"{selector.name} has no {requested - available}: {expression}"
+        labels |= available
     assert groupings(expression) <= labels, f"unknown labels in {expression}"
 
 

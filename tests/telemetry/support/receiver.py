@@ -1,4 +1,4 @@
-"""A real OTLP receiver: the collector `rotel`, which prints every span, or metric, that it takes."""
+"""Run `rotel`, an OTLP collector that prints the spans or metrics that it receives."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.ports import free_port
 
 @dataclass
 class Received:
-    """A span as the receiver printed it; `links` are the ids of the spans that it links to."""
+    """A span that the receiver printed. `links` holds the IDs of the linked spans."""
 
     name: str
     trace_id: str
@@ -32,14 +32,14 @@ class Received:
 
 
 class Receiver:
-    """Takes spans and metrics over gRPC and HTTP."""
+    """A receiver that accepts spans and metrics over gRPC and HTTP."""
 
     def __init__(self, log: Path, ports: dict[str, int]) -> None:
         self._log = log
         self._ports = ports
 
     def variables(self, protocol: str, *, metrics: bool = False) -> dict[str, str]:
-        """What tells an SDK to send its spans here, by `grpc` or `http/protobuf`, and its metrics if wanted."""
+        """Return the environment variables that make an SDK export to this receiver."""
         return {
             "OTEL_EXPORTER_OTLP_PROTOCOL": protocol,
             "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{self._ports[protocol]}",
@@ -48,30 +48,31 @@ class Receiver:
 
     @property
     def metrics(self) -> set[str]:
-        """The names of the metrics that came."""
+        """The names of the received metrics."""
         parts = self._log.read_text().split("ResourceMetrics #")[1:]
         return {name for part in parts for name in re.findall(r"-> Name: ([\w.]+)", part)}
 
     @property
     def spans(self) -> list[Received]:
-        return [span for part in self._log.read_text().split("ResourceSpans #")[1:] for span in _spans_of(part)]
+        return [span for part in self._log.read_text().split("ResourceSpans #")[1:] for span in _parse_spans(part)]
 
 
 def program() -> Path | None:
-    """The receiver's program, if it is installed."""
-    found = importlib.util.find_spec("rotel")
-    path = None if found is None or found.origin is None else Path(found.origin).with_name("rotel-agent")
+    """Return the path of the receiver's executable, if it is installed."""
+    spec = importlib.util.find_spec("rotel")
+    path = None if spec is None or spec.origin is None else Path(spec.origin).with_name("rotel-agent")
     return path if path is not None and path.exists() else None
 
 
 @contextmanager
-def receiving(folder: Path, shows: str = "traces") -> Iterator[Receiver]:
-    """A receiver on free ports, until the end of the block, that `shows` what it gets of traces or of metrics."""
+def receiving(directory: Path, signal_name: str = "traces") -> Iterator[Receiver]:
+    """Run a receiver on free ports that prints either "traces" or "metrics"."""
     ports = {"grpc": free_port(), "http/protobuf": free_port()}
-    log, agent = folder / "rotel.log", program()
+    log = directory / "rotel.log"
+    agent = program()
     assert agent is not None
-    command = [str(agent), "start", "--pid-file", str(folder / "rotel.pid"), "--exporter", "blackhole"]
-    command += ["--debug-log", shows, "--debug-log-verbosity", "detailed"]
+    command = [str(agent), "start", "--pid-file", str(directory / "rotel.pid"), "--exporter", "blackhole"]
+    command += ["--debug-log", signal_name, "--debug-log-verbosity", "detailed"]
     command += ["--otlp-grpc-endpoint", f"127.0.0.1:{ports['grpc']}"]
     command += ["--otlp-http-endpoint", f"127.0.0.1:{ports['http/protobuf']}"]
     with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
@@ -90,30 +91,30 @@ def wait_for_port(port: int, seconds: float = 60.0) -> None:
             socket.create_connection(("127.0.0.1", port), timeout=1).close()
             return
         except OSError:
-            assert time.monotonic() < deadline, f"nobody listens on port {port}"
+            assert time.monotonic() < deadline, f"Nothing is listening on port {port}."
             time.sleep(0.05)
 
 
-def _spans_of(part: str) -> Iterator[Received]:
+def _parse_spans(part: str) -> Iterator[Received]:
     head, *bodies = re.split(r"^Span #\d+$", part, flags=re.MULTILINE)
     service = re.search(r"-> service\.name: Str\((.*)\)", head)
     for body in bodies:
-        own, _, links = body.partition("\nLinks:\n")
-        own, _, events = own.partition("\nEvents:\n")
+        fields, _, links = body.partition("\nLinks:\n")
+        fields, _, events = fields.partition("\nEvents:\n")
         yield Received(
-            name=_value(own, "Name"),
-            trace_id=_value(own, "Trace ID"),
-            span_id=_value(own, "ID"),
-            parent_id=_value(own, "Parent ID"),
-            kind=_value(own, "Kind").removeprefix("SPAN_KIND_"),
-            status=_value(own, "Status code").removeprefix("STATUS_CODE_"),
+            name=_value(fields, "Name"),
+            trace_id=_value(fields, "Trace ID"),
+            span_id=_value(fields, "ID"),
+            parent_id=_value(fields, "Parent ID"),
+            kind=_value(fields, "Kind").removeprefix("SPAN_KIND_"),
+            status=_value(fields, "Status code").removeprefix("STATUS_CODE_"),
             service="" if service is None else service[1],
-            attributes=dict(re.findall(r"^ +-> ([\w.]+): \w+\((.*)\)$", own, re.MULTILINE)),
+            attributes=dict(re.findall(r"^ +-> ([\w.]+): \w+\((.*)\)$", fields, re.MULTILINE)),
             events=re.findall(r"-> Name: (.*)", events),
             links=re.findall(r"-> ID: (\w+)", links),
         )
 
 
 def _value(text: str, name: str) -> str:
-    found = re.search(rf"^ +{name} +: ?(.*)$", text, re.MULTILINE)
-    return "" if found is None else found[1].strip()
+    match = re.search(rf"^ +{name} +: ?(.*)$", text, re.MULTILINE)
+    return "" if match is None else match[1].strip()

@@ -1,4 +1,4 @@
-"""When two errors count as the same."""
+"""Tests for grouping errors by fingerprint."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def group(message: str = "no", *, line: int = 7, library: str = "send", name: st
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("first", "second"),
     [
         ("after 30 s", "after 1.5 s"),
         ("ann@example.org has left", "bob.smith@example.com has left"),
@@ -30,15 +30,15 @@ def group(message: str = "no", *, line: int = 7, library: str = "send", name: st
         ("first line\nsecond", "first line\nthird"),
     ],
 )
-def test_what_differs_from_run_to_run_does_not_count(one: str, other: str) -> None:
-    assert group(one) == group(other)
+def test_variable_parts_of_a_message_do_not_affect_the_group(first: str, second: str) -> None:
+    assert group(first) == group(second)
 
 
-def test_an_edit_of_the_file_or_another_release_of_a_library_makes_no_new_group() -> None:
+def test_line_numbers_and_library_frames_do_not_affect_the_group() -> None:
     assert group(line=7) == group(line=8)
     assert group(library="send") == group(library="_send")
 
 
-def test_other_causes_are_other_groups() -> None:
-    found = {group(), group("yes"), group(name="OSError"), group("it can't be, it isn't"), group("it can't, it isn't")}
-    assert len(found) == 5
+def test_different_causes_form_different_groups() -> None:
+    groups = {group(), group("yes"), group(name="OSError"), group("it can't be, it isn't"), group("it can't, it isn't")}
+    assert len(groups) == 5

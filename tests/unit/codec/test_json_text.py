@@ -1,4 +1,4 @@
-"""JSON text in and out of the store: what is kept exactly, what is refused, and where the refusal says it was."""
+"""Tests for encoding and parsing JSON, and for the paths in error messages."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ def nested(depth: int) -> Any:
     return value
 
 
-def assert_shows_no_other(error: Exception) -> None:
-    """A chained error would show the input in every log."""
+def assert_not_chained(error: Exception) -> None:
+    """Assert that no exception is chained, because it would leak the input to logs."""
     assert error.__cause__ is None
     assert error.__context__ is None or error.__suppress_context__
 
 
-def refusal_of(value: Any, **how: Any) -> str:
-    with pytest.raises(PayloadInvalid) as refusal:
-        codec.encode(value, **how)
-    assert_shows_no_other(refusal.value)
-    return str(refusal.value)
+def error_message(value: Any, **options: Any) -> str:
+    with pytest.raises(PayloadInvalid) as raised:
+        codec.encode(value, **options)
+    assert_not_chained(raised.value)
+    return str(raised.value)
 
 
 # --- encode ----------------------------------------------------------------------------------------------------------
@@ -61,7 +61,7 @@ json_values = st.recursive(
 
 
 @given(json_values)
-def test_every_json_value_comes_back_as_it_was(value: Any) -> None:
+def test_every_json_value_round_trips(value: Any) -> None:
     text = codec.encode(value)
     assert codec.decode(text) == value
     assert codec.parse(text) == value
@@ -71,13 +71,13 @@ def test_every_json_value_comes_back_as_it_was(value: Any) -> None:
     "text",
     ["__proto__", "\ufffe", "\uffff", "😀", "\u202e", "<script>", "\\u0000", 'a"]}[{', "\x1b[31m", "\x7f", "null"],
 )
-def test_strange_text_is_kept_byte_for_byte(text: str) -> None:
+def test_unusual_text_round_trips_unchanged(text: str) -> None:
     value = {text: [text, None]}
     assert codec.decode(codec.encode(value)) == value
     assert codec.parse(json.dumps(value)) == value
 
 
-class Colour(enum.Enum):
+class Color(enum.Enum):
     RED = "red"
     NAN = math.nan
 
@@ -93,12 +93,12 @@ class Model(BaseModel):
     price: float = 0
 
 
-def test_what_has_one_obvious_form_is_written_in_it() -> None:
+def test_common_types_are_encoded_in_their_standard_form() -> None:
     value = {
         "at": datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC),
         "on": date(2030, 1, 2),
         "id": uuid.UUID(int=1),
-        "colour": Colour.RED,
+        "color": Color.RED,
         "point": Point(1, (2, 3)),
         "model": Model(price=1),
     }
@@ -106,14 +106,14 @@ def test_what_has_one_obvious_form_is_written_in_it() -> None:
         "at": "2030-01-02T03:04:05+00:00",
         "on": "2030-01-02",
         "id": "00000000-0000-0000-0000-000000000001",
-        "colour": "red",
+        "color": "red",
         "point": {"x": 1, "y": [2, 3]},
         "model": {"when": None, "price": 1.0},
     }
 
 
-itself: list[Any] = []
-itself.append(itself)
+circular: list[Any] = []
+circular.append(circular)
 
 
 @pytest.mark.parametrize(
@@ -123,52 +123,53 @@ itself.append(itself)
         ({"items": [{}, {"price": math.nan}]}, "payload.items[1].price", "NaN or infinite"),
         ({"a": None, "b": [math.inf]}, "payload.b[0]", "NaN or infinite"),
         ([Point(-math.inf)], "payload[0].x", "NaN or infinite"),
-        ({"c": Colour.NAN}, "payload.c", "NaN or infinite"),
+        ({"c": Color.NAN}, "payload.c", "NaN or infinite"),
         ({"m": Model(price=math.nan)}, "payload.m.price", "NaN or infinite"),
-        ({"n": 2**64}, "payload.n", "more than 64 bits"),
-        ({"n": -(2**63) - 1}, "payload.n", "more than 64 bits"),
-        ({"n": 10**5000}, "payload.n", "more than 64 bits"),
+        ({"n": 2**64}, "payload.n", "does not fit in 64 bits"),
+        ({"n": -(2**63) - 1}, "payload.n", "does not fit in 64 bits"),
+        ({"n": 10**5000}, "payload.n", "does not fit in 64 bits"),
         ({"t": "a\x00b"}, "payload.t", "NUL character"),
-        ({"o": {"k\x00": 1}}, "payload.o", "has a key that holds a NUL"),
+        ({"o": {"k\x00": 1}}, "payload.o", "has a key that contains a NUL"),
         (["\ud800"], "payload[0]", "lone surrogate"),
-        ({"\udfff": 1}, "payload", "has a key that holds a lone surrogate"),
+        ({"\udfff": 1}, "payload", "has a key that contains a lone surrogate"),
         ({"a": {1: 2}}, "payload.a", "has a key of type int"),
         ({"a": {None: 2}}, "payload.a", "has a key of type NoneType"),
         ({"a": {(1, 2): 2}}, "payload.a", "has a key of type tuple"),
-        ({"a b": {"ключ": {"x" * 50: {1}}}}, None, "the type set"),
-        ({"a": b"x"}, "payload.a", "the type bytes"),
-        ({"a": {1, 2}}, "payload.a", "the type set"),
-        ({"a": Decimal("1.1")}, "payload.a", "the type Decimal"),
-        ({"a": timedelta(1)}, "payload.a", "the type timedelta"),
-        ({"a": 1j}, "payload.a", "the type complex"),
-        ({"a": object()}, "payload.a", "the type object"),
-        ({"a": (n for n in [1])}, "payload.a", "the type generator"),
-        ({"a": sys.stdout}, "payload.a", "cannot be written as JSON"),
-        ({"a": len}, "payload.a", "cannot be written as JSON"),
-        (itself, "payload" + "[0]" * MAX_DEPTH, "more than 32 levels"),
+        ({"a b": {"ключ": {"x" * 50: {1}}}}, None, "is of type set, which cannot"),
+        ({"a": b"x"}, "payload.a", "is of type bytes, which cannot"),
+        ({"a": {1, 2}}, "payload.a", "is of type set, which cannot"),
+        ({"a": Decimal("1.1")}, "payload.a", "is of type Decimal, which cannot"),
+        ({"a": timedelta(1)}, "payload.a", "is of type timedelta, which cannot"),
+        ({"a": 1j}, "payload.a", "is of type complex, which cannot"),
+        ({"a": object()}, "payload.a", "is of type object, which cannot"),
+        ({"a": (n for n in [1])}, "payload.a", "is of type generator, which cannot"),
+        ({"a": sys.stdout}, "payload.a", "cannot be serialized as JSON"),
+        ({"a": len}, "payload.a", "cannot be serialized as JSON"),
+        (circular, "payload" + "[0]" * MAX_DEPTH, "more than 32 levels"),
     ],
 )
-def test_what_json_cannot_hold_is_refused_by_path(value: Any, path: str | None, reason: str) -> None:
-    message = refusal_of(value)
+def test_unserializable_value_is_rejected_with_its_path(value: Any, path: str | None, reason: str) -> None:
+    message = error_message(value)
     assert reason in message
     if path is not None:
         assert message.startswith(path + " "), message
 
 
-def test_a_path_with_odd_keys_stays_on_one_short_line() -> None:
-    message = refusal_of({"a b": {"ключ\n": {"x" * 500: {1}}}})
-    assert message.startswith(r"payload['a b']['\u043a\u043b\u044e\u0447\n']['" + "x" * 40 + "...'] has the type set")
+def test_path_with_unusual_keys_stays_on_one_short_line() -> None:
+    message = error_message({"a b": {"ключ\n": {"x" * 500: {1}}}})
+    path = r"payload['a b']['\u043a\u043b\u044e\u0447\n']['" + "x" * 40 + "...']"
+    assert message.startswith(path + " is of type set, which cannot")
 
 
-def test_the_value_itself_is_never_shown() -> None:
+def test_encode_errors_never_include_the_value() -> None:
     for value in ({"a": {SECRET}}, {"a": SECRET + "\x00"}, {"a": (SECRET, math.nan)}, [SECRET] * 30_000):
-        assert SECRET not in refusal_of(value)
+        assert SECRET not in error_message(value)
 
 
-def test_depth_32_is_kept_and_33_is_not() -> None:
+def test_depth_is_limited_to_32_levels() -> None:
     assert codec.decode(codec.encode(nested(32))) == nested(32)
-    assert "more than 32 levels" in refusal_of(nested(33))
-    assert "more than 32 levels" in refusal_of(nested(1_000))
+    assert "more than 32 levels" in error_message(nested(33))
+    assert "more than 32 levels" in error_message(nested(1_000))
 
 
 def test_depth_is_not_confused_by_brackets_in_strings_and_many_siblings() -> None:
@@ -177,17 +178,17 @@ def test_depth_is_not_confused_by_brackets_in_strings_and_many_siblings() -> Non
 
 
 def test_size_is_limited_in_bytes() -> None:
-    room = LIMITS.payload - 2
-    assert len(codec.encode("x" * room)) == LIMITS.payload
-    assert refusal_of("x" * (room + 1)) == (
-        "payload takes 262,145 bytes as JSON, but at most 262,144 are allowed: "
-        "store the data elsewhere and pass a reference to it"
+    max_length = LIMITS.payload - 2
+    assert len(codec.encode("x" * max_length)) == LIMITS.payload
+    assert error_message("x" * (max_length + 1)) == (
+        "Expected payload to be at most 262,144 bytes as JSON, got 262,145. "
+        "Store the data elsewhere and pass a reference to it."
     )
-    assert "bytes" in refusal_of("é" * (room // 2 + 1))
-    assert "10 are allowed" in refusal_of("0123456789", limit=10)
+    assert "bytes" in error_message("é" * (max_length // 2 + 1))
+    assert "at most 10 bytes" in error_message("0123456789", limit=10)
 
 
-def test_what_one_run_may_keep() -> None:
+def test_default_size_limits() -> None:
     kib = 1024
     assert codec.SizeLimits() == LIMITS
     assert (LIMITS.payload, LIMITS.result, LIMITS.checkpoint) == (256 * kib, 256 * kib, 256 * kib)
@@ -195,12 +196,12 @@ def test_what_one_run_may_keep() -> None:
     assert (LIMITS.error_message, LIMITS.error_stack) == (8 * kib, 32 * kib)
 
 
-def test_the_error_and_the_name_are_the_callers() -> None:
-    with pytest.raises(InvalidOption, match=r"^meta\.a holds a NUL"):
+def test_caller_chooses_the_error_class_and_value_name() -> None:
+    with pytest.raises(InvalidOption, match=r"^meta\.a contains a NUL"):
         codec.encode({"a": "\x00"}, what="meta", error=InvalidOption)
-    with pytest.raises(ResultInvalid, match=r"^result\.a has the type object"):
+    with pytest.raises(ResultInvalid, match=r"^result\.a is of type object, which cannot"):
         codec.encode({"a": object()}, what="result", error=ResultInvalid)
-    with pytest.raises(ResultInvalid, match="result takes"):
+    with pytest.raises(ResultInvalid, match="Expected result to be at most"):
         codec.encode("x" * LIMITS.result, what="result", error=ResultInvalid)
 
 
@@ -209,17 +210,17 @@ class Hostile(UserDict[str, Any]):
         raise RuntimeError(SECRET)
 
 
-endless = RootModel[Any](None)
-endless.root = endless
+circular_model = RootModel[Any](None)
+circular_model.root = circular_model
 
 
-@pytest.mark.parametrize(("value", "raised"), [(Hostile(a=1), "RuntimeError"), (endless, "RecursionError")])
-def test_a_value_that_fights_back_is_refused(value: Any, raised: str) -> None:
-    assert refusal_of(value) == f"payload cannot be read: it raised {raised}"
+@pytest.mark.parametrize(("value", "error_name"), [(Hostile(a=1), "RuntimeError"), (circular_model, "RecursionError")])
+def test_rejects_value_that_raises_when_read(value: Any, error_name: str) -> None:
+    assert error_message(value) == f"payload raised {error_name} when it was read."
 
 
-def test_a_none_beside_many_numbers_costs_little() -> None:
-    """The look for NaN behind every `null` must stay linear: else this would take hours."""
+def test_encoding_many_nulls_takes_linear_time() -> None:
+    """Any `null` may hide a NaN. A quadratic search for it would take hours here."""
     codec.encode([{"id": n, "x": None, "y": [1.5, "a"]} for n in range(200_000)], limit=10**9)
 
 
@@ -236,7 +237,7 @@ def test_a_none_beside_many_numbers_costs_little() -> None:
         '"\\ud800"', '"\\udc00\\ud800"', '{"\\ud800": 1}', "\ud800", '"\ud800"', b"\x00", "\x00", "[\x00]",
     ],
 )  # fmt: skip
-def test_what_is_not_strict_json_is_refused(text: str | bytes) -> None:
+def test_parse_rejects_invalid_json(text: str | bytes) -> None:
     with pytest.raises(PayloadInvalid):
         codec.parse(text)
 
@@ -244,25 +245,25 @@ def test_what_is_not_strict_json_is_refused(text: str | bytes) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ('{"a": 1, "b": {"c": 1, "c": 2}}', "payload has the key 'c' twice in one object"),
-        ('{"a": 1, "\\u0061": 2}', "payload has the key 'a' twice in one object"),
-        ('"a\\u0000b"', "payload holds a NUL character, which databases refuse"),
-        ('{"a": [{"\\u0000": 1}]}', "payload.a[0] has a key that holds a NUL character, which databases refuse"),
-        ("18446744073709551616", "payload holds an integer of more than 64 bits; use a string"),
-        ("[-9223372036854775809]", "payload holds an integer of more than 64 bits; use a string"),
-        ("1" * 300, "payload holds an integer of more than 64 bits; use a string"),
+        ('{"a": 1, "b": {"c": 1, "c": 2}}', "payload contains an object with the duplicate key 'c'."),
+        ('{"a": 1, "\\u0061": 2}', "payload contains an object with the duplicate key 'a'."),
+        ('"a\\u0000b"', "payload contains a NUL character, which databases reject."),
+        ('{"a": [{"\\u0000": 1}]}', "payload.a[0] has a key that contains a NUL character, which databases reject."),
+        ("18446744073709551616", "payload contains an integer that does not fit in 64 bits. Use a string instead."),
+        ("[-9223372036854775809]", "payload contains an integer that does not fit in 64 bits. Use a string instead."),
+        ("1" * 300, "payload contains an integer that does not fit in 64 bits. Use a string instead."),
         (json.dumps(nested(33)), "more than 32 levels"),
         (json.dumps(nested(500)), "more than 32 levels"),
-        ('{"a":\n  x}', "payload is not JSON: unexpected character"),
+        ('{"a":\n  x}', "Invalid JSON in payload: unexpected character"),
         ('{"a":\n  x}', "at line 2, column 3"),
-        ('"' + "x" * LIMITS.payload + '"', "payload takes 262,146 bytes"),
-        ("[" * 10**7, "payload takes 10,000,000 bytes"),
+        ('"' + "x" * LIMITS.payload + '"', "payload to be at most 262,144 bytes as JSON, got 262,146."),
+        ("[" * 10**7, "payload to be at most 262,144 bytes as JSON, got 10,000,000."),
     ],
 )
-def test_what_parsers_read_differently_is_refused(text: str, message: str) -> None:
-    with pytest.raises(PayloadInvalid) as refusal:
+def test_parse_rejects_ambiguous_or_oversized_json(text: str, message: str) -> None:
+    with pytest.raises(PayloadInvalid) as raised:
         codec.parse(text)
-    assert message in str(refusal.value)
+    assert message in str(raised.value)
 
 
 @pytest.mark.parametrize(
@@ -289,22 +290,22 @@ def test_strict_json_is_read_exactly(text: str | bytes, value: Any) -> None:
 
 
 @pytest.mark.parametrize("digits", [5_000, 20_000_000])
-def test_a_huge_number_costs_no_time(digits: int) -> None:
-    """It would take hours if its digits were read."""
+def test_huge_number_is_rejected_quickly(digits: int) -> None:
+    """Converting the digits to an integer would take hours."""
     with pytest.raises(PayloadInvalid):
         codec.parse("9" * digits, limit=10**9)
 
 
-def test_the_input_is_never_shown() -> None:
+def test_parse_errors_never_include_the_input() -> None:
     for text in (f'{{"a": {SECRET}}}', f'["{SECRET}", "{SECRET}\\u0000"]', f'"{SECRET}', f'{{"a":"{SECRET}","a":1}}'):
-        with pytest.raises(PayloadInvalid) as refusal:
+        with pytest.raises(PayloadInvalid) as raised:
             codec.parse(text)
-        assert SECRET not in str(refusal.value)
-        assert_shows_no_other(refusal.value)
+        assert SECRET not in str(raised.value)
+        assert_not_chained(raised.value)
 
 
 @given(st.binary(max_size=60) | st.text(max_size=60) | json_values.map(json.dumps))
-def test_parse_gives_a_value_or_its_own_error(text: str | bytes) -> None:
+def test_parse_returns_a_value_or_raises_payload_invalid(text: str | bytes) -> None:
     try:
         value = codec.parse(text)
     except PayloadInvalid:
@@ -313,7 +314,7 @@ def test_parse_gives_a_value_or_its_own_error(text: str | bytes) -> None:
 
 
 @given(st.text(st.sampled_from('[]{}",:\\u0019.-eEnultrfas \n'), max_size=40))
-def test_parse_survives_what_looks_like_json(text: str) -> None:
+def test_parse_handles_almost_valid_json(text: str) -> None:
     try:
         value = codec.parse(text)
     except PayloadInvalid:
@@ -321,6 +322,6 @@ def test_parse_survives_what_looks_like_json(text: str) -> None:
     assert json.loads(text) == value
 
 
-def test_decode_refuses_what_is_no_json() -> None:
-    with pytest.raises(PayloadInvalid, match="stored JSON cannot be read"):
+def test_decode_rejects_invalid_json() -> None:
+    with pytest.raises(PayloadInvalid, match="Cannot decode stored JSON"):
         codec.decode(f"{{{SECRET}")

@@ -1,4 +1,4 @@
-"""A value is read back as it was written, or writing it fails."""
+"""Tests that a value either round-trips unchanged or is rejected when encoded."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ def test_a_value_that_would_change_is_rejected(annotation: Any, value: Any, mess
     with pytest.raises(aj.PayloadInvalid, match=message) as raised:
         codec.encode(value)
     assert "s3cr3t" not in str(raised.value)
-    with pytest.raises(aj.PayloadInvalid, match=f"payload 0: {message}"):
+    with pytest.raises(aj.PayloadInvalid, match=f"Payload at index 0: {message}"):
         codec.encode_many([value])
 
 
@@ -248,12 +248,12 @@ def test_a_chain_rejects_a_result_that_would_arrive_as_another_class() -> None:
     async def book_field(booking: Booking) -> None: ...
 
     aj.chain(charge.step(), book.step())
-    for steps in ((refund.step(), book.step()), (wrap.step(), book_field.step())):
+    for links in ((refund.step(), book.step()), (wrap.step(), book_field.step())):
         with pytest.raises(aj.InvalidOption, match="Refund would arrive as Charge"):
-            aj.chain(*steps)
+            aj.chain(*links)
 
 
-def test_a_record_in_an_untyped_position_is_checked_as_its_own_class() -> None:
+def test_untyped_model_is_checked_against_its_own_class() -> None:
     with pytest.raises(aj.ResultInvalid, match=r"result\.cents would arrive with a different value"):
         result_codec(Any).encode(Price(cents=5))
     with pytest.raises(aj.ResultInvalid, match=r"result\.tea\.margin"):

@@ -1,4 +1,4 @@
-"""Types as JSON: written, checked by their own validators, read back; secrets and input never in a message."""
+"""Tests for `TypeCodec`: round trips, validation, and keeping input out of errors."""
 
 from __future__ import annotations
 
@@ -39,25 +39,25 @@ from actorjobs.errors import InvalidOption, PayloadInvalid, ResultInvalid
 SECRET = "s3cr3t-hunter2"
 
 
-def shape(annotation: Any) -> TypeCodec:
+def make_codec(annotation: Any) -> TypeCodec:
     return TypeCodec(annotation, what="payload")
 
 
 def round_trip(annotation: Any, value: Any) -> Any:
-    kind = shape(annotation)
-    return kind.decode(kind.encode(value)[1])
+    codec = make_codec(annotation)
+    return codec.decode(codec.encode(value)[1])
 
 
-def refusal_of(act: Any, error: type[Exception] = PayloadInvalid) -> str:
-    with pytest.raises(error) as refusal:
-        act()
-    assert refusal.value.__cause__ is None
-    assert refusal.value.__context__ is None or refusal.value.__suppress_context__
-    assert SECRET not in str(refusal.value)
-    return str(refusal.value)
+def error_message(action: Any, error: type[Exception] = PayloadInvalid) -> str:
+    with pytest.raises(error) as raised:
+        action()
+    assert raised.value.__cause__ is None
+    assert raised.value.__context__ is None or raised.value.__suppress_context__
+    assert SECRET not in str(raised.value)
+    return str(raised.value)
 
 
-class Colour(Enum):
+class Color(Enum):
     RED = "red"
 
 
@@ -69,21 +69,21 @@ class Item(BaseModel):
 class Order(BaseModel):
     at: datetime
     total: Decimal
-    colour: Colour
+    color: Color
     tags: frozenset[str]
     pair: tuple[int, str]
     items: list[Item]
     raw: bytes = b""
 
 
-# --- what comes back -------------------------------------------------------------------------------------------------
+# --- round trips -----------------------------------------------------------------------------------------------------
 
 
-def test_a_model_comes_back_equal() -> None:
+def test_model_round_trips() -> None:
     order = Order(
         at=datetime(2030, 1, 1, tzinfo=UTC),
         total=Decimal("1.10"),
-        colour=Colour.RED,
+        color=Color.RED,
         tags=frozenset({"a", "b"}),
         pair=(1, "x"),
         items=[Item(price=1.5), Item(note="😀")],
@@ -105,10 +105,10 @@ class Aliased(BaseModel):
         return 2 * self.both
 
 
-def test_aliases_and_computed_fields_do_not_get_in_the_way() -> None:
+def test_aliases_and_computed_fields_round_trip() -> None:
     written = Aliased.model_validate({"bothAlias": 1, "written": 2, "readAlias": 3, "deep": {"er": 4}})
     assert round_trip(Aliased, written) == written
-    value, _ = shape(Aliased).encode(written)
+    value, _ = make_codec(Aliased).encode(written)
     assert value == {"both": 1, "written": 2, "read": 3, "deep": 4, "inner": None}
 
 
@@ -121,9 +121,11 @@ def test_an_alias_that_is_another_fields_name_swaps_nothing() -> None:
     assert round_trip(Swapped, Swapped(b=1, a=2)) == Swapped(b=1, a=2)
 
 
-def test_json_from_outside_uses_the_models_own_aliases() -> None:
-    assert shape(Swapped).adopt({"b": 1, "a": 2}) == Swapped(b=1, a=2)
-    message = refusal_of(lambda: shape(Aliased).adopt({"both": 1, "written": 2, "readAlias": 3, "deep": {"er": 4}}))
+def test_external_json_uses_field_aliases() -> None:
+    assert make_codec(Swapped).adopt({"b": 1, "a": 2}) == Swapped(b=1, a=2)
+    message = error_message(
+        lambda: make_codec(Aliased).adopt({"both": 1, "written": 2, "readAlias": 3, "deep": {"er": 4}})
+    )
     assert "payload.bothAlias: Field required" in message
     assert "payload.both: Extra inputs are not permitted" in message
 
@@ -138,13 +140,13 @@ def test_a_strict_model_stays_strict() -> None:
     value = Strict(at=datetime(2030, 1, 1, tzinfo=UTC), count=1)
     assert round_trip(Strict, value) == value
     for count in ("1", True, 1.0):
-        outside = {"at": "2030-01-01T00:00:00Z", "count": count}
-        message = refusal_of(partial(shape(Strict).adopt, outside))
+        external = {"at": "2030-01-01T00:00:00Z", "count": count}
+        message = error_message(partial(make_codec(Strict).adopt, external))
         assert message == "payload.count: Input should be a valid integer"
 
 
 def test_a_lax_model_stays_lax() -> None:
-    assert shape(Item).adopt({"price": "1.5", "unknown": 1}) == Item(price=1.5)
+    assert make_codec(Item).adopt({"price": "1.5", "unknown": 1}) == Item(price=1.5)
 
 
 def test_a_subclass_is_not_written_as_the_declared_model() -> None:
@@ -152,7 +154,7 @@ def test_a_subclass_is_not_written_as_the_declared_model() -> None:
         extra: int = 1
 
     with pytest.raises(PayloadInvalid, match="is of type Special, but would arrive as Item"):
-        shape(Item).encode(Special(price=2))
+        make_codec(Item).encode(Special(price=2))
 
 
 class Cat(BaseModel):
@@ -166,7 +168,7 @@ class Dog(BaseModel):
 Pet = RootModel[Annotated[Cat | Dog, Field(discriminator="kind")]]
 
 
-def test_a_discriminated_union_finds_its_member() -> None:
+def test_discriminated_union_round_trips() -> None:
     assert round_trip(Pet, Pet(Dog())) == Pet(Dog())
 
 
@@ -182,32 +184,32 @@ def test_a_discriminated_union_finds_its_member() -> None:
         (None, None),
     ],
 )
-def test_other_types_come_back_equal(annotation: Any, value: Any) -> None:
+def test_other_types_round_trip(annotation: Any, value: Any) -> None:
     assert round_trip(annotation, value) == value
 
 
-# --- what does not fit -----------------------------------------------------------------------------------------------
+# --- invalid values --------------------------------------------------------------------------------------------------
 
 
-class Trusting(BaseModel):
+class Counted(BaseModel):
     count: int
     item: Item | None = None
 
 
-def test_an_instance_that_was_never_validated_is_validated() -> None:
-    message = refusal_of(lambda: shape(Trusting).encode(Trusting.model_construct(count=SECRET)))
+def test_unvalidated_instance_is_validated_on_encode() -> None:
+    message = error_message(lambda: make_codec(Counted).encode(Counted.model_construct(count=SECRET)))
     assert message.startswith("payload.count: Input should be a valid integer")
-    changed = Trusting(count=1, item=Item())
+    changed = Counted(count=1, item=Item())
     changed.item = SECRET  # type: ignore[assignment]
-    assert "payload.item: Input should be an object" in refusal_of(lambda: shape(Trusting).encode(changed))
+    assert "payload.item: Input should be an object" in error_message(lambda: make_codec(Counted).encode(changed))
 
 
-class Forgetful(BaseModel):
+class Excluding(BaseModel):
     needed: int = Field(exclude=True)
 
 
-def test_a_model_that_does_not_write_what_it_needs_is_refused() -> None:
-    assert refusal_of(lambda: shape(Forgetful).encode(Forgetful(needed=1))) == "payload.needed: Field required"
+def test_rejects_model_that_excludes_a_required_field() -> None:
+    assert error_message(lambda: make_codec(Excluding).encode(Excluding(needed=1))) == "payload.needed: Field required"
 
 
 class Loose(BaseModel):
@@ -221,8 +223,8 @@ class Open(BaseModel):
     model_config = ConfigDict(extra="allow")
 
 
-itself: list[Any] = []
-itself.append(itself)
+circular: list[Any] = []
+circular.append(circular)
 
 
 def deep(levels: int) -> Any:
@@ -238,35 +240,35 @@ def deep(levels: int) -> Any:
         (Loose(number=math.nan), "payload.number is NaN or infinite"),
         (Loose(value=math.inf), "payload.value is NaN or infinite"),
         (Loose(values={"a": [math.nan]}), "payload.values.a[0] is NaN or infinite"),
-        (Loose(value="\ud800" + SECRET), "payload.value holds a lone surrogate"),
-        (Loose(value=SECRET + "\x00"), "payload.value holds a NUL character"),
-        (Loose(values={"\x00": 1}), "payload.values has a key that holds a NUL"),
-        (Loose(value=2**70), "payload.value is an integer of more than 64 bits"),
-        (Loose(value=itself), "payload.value" + "[0]" * 31 + " is nested more than 32 levels deep"),
+        (Loose(value="\ud800" + SECRET), "payload.value contains a lone surrogate"),
+        (Loose(value=SECRET + "\x00"), "payload.value contains a NUL character"),
+        (Loose(values={"\x00": 1}), "payload.values has a key that contains a NUL"),
+        (Loose(value=2**70), "payload.value is an integer that does not fit in 64 bits"),
+        (Loose(value=circular), "payload.value" + "[0]" * 31 + " is nested more than 32 levels deep"),
         (Loose(value=deep(32)), "is nested more than 32 levels deep"),
         (Loose(value=deep(500)), "is nested more than 32 levels deep"),
-        (Loose(value=object()), "payload.value has the type object"),
+        (Loose(value=object()), "payload.value is of type object, which cannot"),
         (Loose(value=[None, {"a": math.nan}]), "payload.value[1].a is NaN or infinite"),
         (Loose(value=(None, {math.nan})), "payload.value[1][0] is NaN or infinite"),
         (RootModel[Any](math.nan), "payload is NaN or infinite"),
         (RootModel[Any](RootModel[Any]([None, math.nan])), "payload[1] is NaN or infinite"),
         (RootModel[list[float]]([1, math.inf]), "payload[1] is NaN or infinite"),
         (Open(extra=math.inf), "payload.extra is NaN or infinite"),
-        (Loose(value=sys), "payload.value has the type module"),
-        (Loose(raw=b"\xff" + SECRET.encode()), "payload.raw has the type bytes"),
-        (Loose(value=SECRET * 20_000), "payload takes 280,0"),
+        (Loose(value=sys), "payload.value is of type module, which cannot"),
+        (Loose(raw=b"\xff" + SECRET.encode()), "payload.raw is of type bytes, which cannot"),
+        (Loose(value=SECRET * 20_000), "Expected payload to be at most 262,144 bytes as JSON, got 280,0"),
     ],
 )
-def test_what_json_cannot_hold_is_refused_by_path(value: BaseModel, message: str) -> None:
-    assert message in refusal_of(lambda: shape(type(value)).encode(value))
+def test_unserializable_value_is_rejected_with_its_path(value: BaseModel, message: str) -> None:
+    assert message in error_message(lambda: make_codec(type(value)).encode(value))
 
 
-def test_none_beside_anything_sound_is_kept() -> None:
-    for value in (None, [None, datetime(2030, 1, 1, tzinfo=UTC)], {"a": (1.5, None), "b": Decimal("NaN")}, Colour.RED):
+def test_none_next_to_valid_values_is_accepted() -> None:
+    for value in (None, [None, datetime(2030, 1, 1, tzinfo=UTC)], {"a": (1.5, None), "b": Decimal("NaN")}, Color.RED):
         TypeCodec(Loose, what="result", allow_untyped=True).encode(Loose(value=value))
 
 
-def test_a_nan_written_as_text_is_the_models_own_choice() -> None:
+def test_model_may_serialize_nan_as_a_string() -> None:
     class Spelled(BaseModel):
         model_config = ConfigDict(ser_json_inf_nan="strings")
         number: Annotated[float, PlainSerializer(str)] = 0
@@ -291,24 +293,24 @@ class Raising(BaseModel):
         return value
 
 
-def test_code_of_the_model_may_raise_what_it_likes() -> None:
+def test_validator_and_serializer_exceptions_are_wrapped() -> None:
     wrong = Raising.model_construct(serializer="", validator=SECRET)
-    assert refusal_of(lambda: shape(Raising).encode(wrong)) == "payload: a validator raised LookupError"
+    assert error_message(lambda: make_codec(Raising).encode(wrong)) == "A validator for payload raised LookupError."
     text = f'{{"validator": "{SECRET}"}}'
-    assert refusal_of(lambda: shape(Raising).decode(text)) == "payload: a validator raised LookupError"
-    message = refusal_of(lambda: shape(Raising).encode(Raising(serializer=SECRET)))
-    assert message.startswith("payload cannot be written as JSON")
+    assert error_message(lambda: make_codec(Raising).decode(text)) == "A validator for payload raised LookupError."
+    message = error_message(lambda: make_codec(Raising).encode(Raising(serializer=SECRET)))
+    assert message.startswith("payload cannot be serialized as JSON")
 
 
 @pytest.mark.parametrize(
     "text",
     ["", "{", "[]", "null", '"x"', "5", "{}", '{"count": null}', '{"count": "x"}', '{"count": 1, "item": 5}', "\ud800"],
 )
-def test_stored_text_that_does_not_fit_is_refused(text: str) -> None:
-    refusal_of(lambda: shape(Trusting).decode(text))
+def test_rejects_invalid_stored_text(text: str) -> None:
+    error_message(lambda: make_codec(Counted).decode(text))
 
 
-def test_problems_are_listed_up_to_five() -> None:
+def test_at_most_five_validation_errors_are_listed() -> None:
     class Many(BaseModel):
         a: int
         b: int
@@ -318,7 +320,7 @@ def test_problems_are_listed_up_to_five() -> None:
         f: int
         g: int
 
-    message = refusal_of(lambda: shape(Many).decode("{}"))
+    message = error_message(lambda: make_codec(Many).decode("{}"))
     assert message.count("Field required") == 5
     assert message.endswith("; and 2 more")
 
@@ -349,19 +351,19 @@ class Echoing(BaseModel):
         return self
 
 
-class Whole(BaseModel):
+class EchoingModel(BaseModel):
     token: str
 
     @model_validator(mode="after")
-    def check(self) -> Whole:
+    def check(self) -> EchoingModel:
         raise ValueError(f"rejected: {self.token}")
 
 
-class Listed(BaseModel):
+class EchoingList(BaseModel):
     tokens: list[Any]
 
     @model_validator(mode="after")
-    def check(self) -> Listed:
+    def check(self) -> EchoingList:
         raise ValueError(f"rejected: {self.tokens[1]}")
 
 
@@ -372,26 +374,26 @@ class Listed(BaseModel):
         (Echoing, {"part": SECRET}, "payload.part: "),
         (Echoing, {"custom": SECRET}, "payload.custom: "),
         (Echoing, {"tagged": {"kindAlias": SECRET}}, "payload.tagged: "),
-        (Whole, {"token": SECRET}, "payload: "),
-        (Listed, {"tokens": ["harmless", [SECRET]]}, "payload: "),
+        (EchoingModel, {"token": SECRET}, "payload: "),
+        (EchoingList, {"tokens": ["harmless", [SECRET]]}, "payload: "),
     ],
 )
-def test_a_validator_that_quotes_its_input_is_not_quoted(model: Any, data: Any, path: str) -> None:
-    message = refusal_of(lambda: shape(model).adopt(data))
+def test_validator_message_that_contains_the_input_is_omitted(model: Any, data: Any, path: str) -> None:
+    message = error_message(lambda: make_codec(model).adopt(data))
     assert message.startswith(path)
     assert SECRET[2:10] not in message
-    assert "the message is hidden" in message
+    assert "message omitted because it contains the value" in message
 
 
 @pytest.mark.parametrize("secret", ["123456", 123456, 4711, "ab1"])
-def test_short_values_and_numbers_are_not_quoted_either(secret: Any) -> None:
+def test_short_values_and_numbers_are_omitted_too(secret: Any) -> None:
     class Quoting(BaseModel):
         value: Annotated[Any, AfterValidator(lambda value: echo(f"<{value}>"))]
 
-    assert str(secret) not in refusal_of(lambda: shape(Quoting).adopt({"value": secret}))
+    assert str(secret) not in error_message(lambda: make_codec(Quoting).adopt({"value": secret}))
 
 
-def test_a_validators_own_words_are_kept() -> None:
+def test_validator_message_without_the_input_is_kept() -> None:
     class Span(BaseModel):
         start: int
         end: int
@@ -403,9 +405,9 @@ def test_a_validators_own_words_are_kept() -> None:
                 raise ValueError("end comes before start")
             return self
 
-    message = refusal_of(lambda: shape(Span).adopt({"start": 7_000_000, "end": 4}))
+    message = error_message(lambda: make_codec(Span).adopt({"start": 7_000_000, "end": 4}))
     assert message == "payload: Value error, end comes before start"
-    message = refusal_of(lambda: shape(Span).adopt({"start": 1, "end": 2, "mail": "not-a-mail"}))
+    message = error_message(lambda: make_codec(Span).adopt({"start": 1, "end": 2, "mail": "not-a-mail"}))
     assert message.startswith("payload.mail: value is not a valid email address")
 
 
@@ -438,9 +440,9 @@ class Recursive(BaseModel):
         (Recursive, "payload.token"),
     ],
 )
-def test_a_secret_that_would_become_asterisks_is_refused(annotation: Any, path: str) -> None:
-    message = refusal_of(lambda: shape(annotation), InvalidOption)
-    assert message.startswith(f"{path} is a secret, which pydantic writes as asterisks")
+def test_rejects_secret_that_would_serialize_as_asterisks(annotation: Any, path: str) -> None:
+    message = error_message(lambda: make_codec(annotation), InvalidOption)
+    assert message.startswith(f"{path} is a secret, which Pydantic serializes as asterisks")
 
 
 class Revealing(BaseModel):
@@ -451,7 +453,7 @@ class Revealing(BaseModel):
         return value.get_secret_value()
 
 
-class RevealingWhole(BaseModel):
+class RevealingModel(BaseModel):
     key: SecretStr
 
     @model_serializer
@@ -467,14 +469,14 @@ class Hiding(BaseModel):
         return write(value)
 
 
-@pytest.mark.parametrize("model", [Revealing, RevealingWhole])
-def test_a_secret_that_its_model_writes_is_kept(model: Any) -> None:
+@pytest.mark.parametrize("model", [Revealing, RevealingModel])
+def test_secret_with_a_custom_serializer_round_trips(model: Any) -> None:
     assert round_trip(model, model(key=SecretStr(SECRET))).key.get_secret_value() == SECRET
 
 
-def test_a_serializer_that_writes_asterisks_after_all_is_noticed() -> None:
-    message = refusal_of(lambda: shape(Hiding).encode(Hiding(key=SecretStr(SECRET))))
-    assert "has a secret that is written as asterisks" in message
+def test_rejects_serializer_that_returns_asterisks() -> None:
+    message = error_message(lambda: make_codec(Hiding).encode(Hiding(key=SecretStr(SECRET))))
+    assert "contains a secret that is serialized as asterisks" in message
 
 
 def test_asterisks_in_a_type_without_secrets_are_just_text() -> None:
@@ -484,7 +486,7 @@ def test_asterisks_in_a_type_without_secrets_are_just_text() -> None:
 # --- types -----------------------------------------------------------------------------------------------------------
 
 
-class Stranger:
+class Unsupported:
     pass
 
 
@@ -492,21 +494,23 @@ class Incomplete(BaseModel):
     other: NotYetThere  # type: ignore[name-defined]  # noqa: F821
 
 
-@pytest.mark.parametrize("annotation", [Stranger, list[Stranger], Incomplete])
-def test_a_type_that_pydantic_does_not_know_is_refused(annotation: Any) -> None:
-    assert refusal_of(lambda: shape(annotation), InvalidOption).startswith("payload: this type cannot become JSON: ")
+@pytest.mark.parametrize("annotation", [Unsupported, list[Unsupported], Incomplete])
+def test_rejects_type_that_pydantic_does_not_support(annotation: Any) -> None:
+    message = error_message(lambda: make_codec(annotation), InvalidOption)
+    assert message.startswith("Cannot serialize the type declared for payload as JSON: ")
 
 
 @pytest.mark.parametrize("value", [b"x", {1}, Decimal(1), object()])
-def test_without_a_type_only_json_is_written(value: object) -> None:
-    assert "has the type" in refusal_of(lambda: shape(Any).encode(value))
-    assert "has the type" in refusal_of(lambda: shape(object).encode(value))
+def test_untyped_codec_accepts_only_json_values(value: object) -> None:
+    expected = f"is of type {type(value).__name__}, which cannot be serialized"
+    assert expected in error_message(lambda: make_codec(Any).encode(value))
+    assert expected in error_message(lambda: make_codec(object).encode(value))
 
 
-def test_limit_and_error_are_the_callers() -> None:
-    kind = TypeCodec(str, what="result", error=ResultInvalid, limit=10)
-    with pytest.raises(ResultInvalid, match="result takes 12 bytes"):
-        kind.encode("0123456789")
+def test_caller_chooses_the_limit_and_error_class() -> None:
+    codec = TypeCodec(str, what="result", error=ResultInvalid, limit=10)
+    with pytest.raises(ResultInvalid, match="Expected result to be at most 10 bytes as JSON, got 12"):
+        codec.encode("0123456789")
     with pytest.raises(ResultInvalid, match="result: Input should be a valid string"):
-        kind.decode("5")
+        codec.decode("5")
     assert LIMITS.result == 256 * 1024

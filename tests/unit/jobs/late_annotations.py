@@ -1,4 +1,4 @@
-"""A module without the `__future__` import: from Python 3.14 on its annotations are evaluated late."""
+"""Jobs with deferred annotations (Python 3.14 and later, no `__future__` import)."""
 
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager

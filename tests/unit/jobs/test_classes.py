@@ -1,4 +1,4 @@
-"""Class jobs: constructor arguments, inherited defaults, a backoff of their own, and what cannot be one."""
+"""Tests for class jobs: constructor arguments, inheritance, backoff and validation."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ R = TypeVar("R")
 
 
 class ApplicationJob(Job[P, R, Services], Generic[P, R]):
-    """An application's own base: no name, so abstract."""
+    """An application's base class, which is abstract because it has no name."""
 
     retry = Retry(7, Fixed(2))
     queue = "app"
@@ -102,7 +102,7 @@ def fake() -> JobContext[Services]:
 # --- definitions -----------------------------------------------------------------------------------------------------
 
 
-def test_a_definition_holds_what_the_class_says() -> None:
+def test_definition_reflects_class_attributes() -> None:
     definition = BuildReport.definition
     assert (definition.name, definition.queue, definition.aliases) == ("reports:build", "reports", ("reports:make",))
     assert definition.retry == Retry(2, Fixed(5))
@@ -120,13 +120,13 @@ def test_defaults_of_an_abstract_base_are_shared() -> None:
     assert definition.decode_result({"text": "x"}) == Report(text="x")
 
 
-def test_what_is_said_nearest_to_the_class_counts() -> None:
+def test_subclass_attributes_override_the_base() -> None:
     definition = Overriding.definition
     assert (definition.queue, definition.retry) == ("own", Retry(1))
     assert "expires_in" not in definition.declared
 
 
-def test_semitras_words_may_come_from_two_levels() -> None:
+def test_retries_and_retry_delay_combine_across_base_classes() -> None:
     class Base(Job[P, R], Generic[P, R]):
         retry_delay = 3
 
@@ -139,12 +139,12 @@ def test_semitras_words_may_come_from_two_levels() -> None:
     assert Concrete.definition.retry == Retry(5, Fixed(3))
 
 
-def test_retry_and_retries_in_one_class_are_refused_even_if_a_base_has_its_own_retry() -> None:
-    with pytest.raises(InvalidOption, match="give one or the other"):
+def test_rejects_retry_with_retries_even_if_the_base_sets_retry() -> None:
+    with pytest.raises(InvalidOption, match="Use one form or the other"):
         make({"retry": Retry(2), "retries": 1}, ApplicationJob[ReportRef, None])
 
 
-def test_a_base_may_be_generic_in_part_and_deep() -> None:
+def test_generic_parameters_resolve_through_several_base_classes() -> None:
     T = TypeVar("T")
 
     class Page(BaseModel, Generic[T]):
@@ -169,16 +169,16 @@ def test_a_base_may_be_generic_in_part_and_deep() -> None:
         Concrete.definition.encode_result("x")
 
 
-def test_an_abstract_class_can_do_nothing() -> None:
-    for act in (
+def test_abstract_job_cannot_be_used() -> None:
+    for action in (
         lambda: get_definition(ApplicationJob),
         lambda: ApplicationJob.envelope(ReportRef(id=1)),
         lambda: ApplicationJob.build(),
         lambda: ApplicationJob.handle("x"),
         lambda: ApplicationJob.options(delay=1),
     ):
-        with pytest.raises(InvalidOption, match="ApplicationJob is abstract: give it a name"):
-            act()
+        with pytest.raises(InvalidOption, match=r"ApplicationJob is abstract\. Give it a name"):
+            action()
     assert not hasattr(ApplicationJob, "definition")
 
 
@@ -194,25 +194,25 @@ def test_a_subclass_of_a_concrete_job_needs_a_name_of_its_own() -> None:
         zone: str = "a"
 
     assert Named.definition.name == "reports:child"
-    assert (Named.definition.aliases, Named.definition.title) == ((), None), "they belong to one class"
+    assert (Named.definition.aliases, Named.definition.title) == ((), None), "aliases and title are not inherited"
     assert (BuildReport.definition.title, Named.definition.display_fields) == ("report", ("id",))
     assert Named.envelope(ReportRef(id=1)).constructor_args == {"locale": "en", "pages": [], "zone": "a"}
     assert BuildReport.definition.name == "reports:build"
 
 
-def test_the_jobs_of_a_module_are_found_without_the_abstract_ones() -> None:
-    found = find_definitions(sys.modules[__name__])
-    assert [definition.name for definition in found] == [
+def test_discovery_skips_abstract_jobs() -> None:
+    definitions = find_definitions(sys.modules[__name__])
+    assert [definition.name for definition in definitions] == [
         "reports:build",
         "plain:job",
         "app:inherited",
         "app:overriding",
-        "patient:job",
+        "backoff:job",
     ]
 
 
 def test_a_reference_cannot_be_registered() -> None:
-    with pytest.raises(InvalidOption, match="register the job itself"):
+    with pytest.raises(InvalidOption, match="Register the job itself"):
         get_definition(JobRef("a:b", ReportRef, None))
 
 
@@ -237,7 +237,7 @@ async def test_the_worker_constructs_the_job_from_stored_arguments() -> None:
     assert await Inherited.definition.invoke(bound, '{"city": "Ulm"}', fake()) == Report(text="euUlm")
 
 
-def test_a_class_is_plainly_constructible() -> None:
+def test_job_class_can_be_instantiated_directly() -> None:
     assert BuildReport(locale="fr").locale == "fr"
     assert BuildReport().pages is not BuildReport().pages
     with pytest.raises(TypeError):
@@ -251,15 +251,15 @@ def test_a_class_is_plainly_constructible() -> None:
         ({"locale": 5}, "constructor_args.locale: Input should be a valid string"),
         ({"pages": [SECRET]}, "constructor_args.pages[0]: Input should be a valid integer"),
         ({"pages": SECRET}, "constructor_args.pages: Input should be a valid list"),
-        ({"locale": SECRET + "\x00"}, "constructor_args.locale holds a NUL"),
-        ({"locale": SECRET * 1_200}, "at most 16,384 are allowed"),
+        ({"locale": SECRET + "\x00"}, "constructor_args.locale contains a NUL"),
+        ({"locale": SECRET * 1_200}, "at most 16,384 bytes"),
     ],
 )
-def test_constructor_arguments_that_do_not_fit_are_refused(arguments: Any, message: str) -> None:
-    with pytest.raises(PayloadInvalid) as refusal:
+def test_rejects_invalid_constructor_arguments(arguments: Any, message: str) -> None:
+    with pytest.raises(PayloadInvalid) as raised:
         BuildReport.build(**arguments)
-    assert message in str(refusal.value)
-    assert SECRET not in str(refusal.value)
+    assert message in str(raised.value)
+    assert SECRET not in str(raised.value)
 
 
 def test_a_required_constructor_argument_must_be_given() -> None:
@@ -271,20 +271,20 @@ def test_a_required_constructor_argument_must_be_given() -> None:
 
 @pytest.mark.parametrize("stored", [f'{{"locale": ["{SECRET}"]}}', f'{{"local": "{SECRET}"}}', "[]", "{", '"x"'])
 def test_stored_constructor_arguments_are_validated_again(stored: str) -> None:
-    with pytest.raises(PayloadInvalid, match=r"^constructor_args") as refusal:
+    with pytest.raises(PayloadInvalid, match=r"^constructor_args") as raised:
         BuildReport.definition.decode_payload('{"id": 1}', stored)
-    assert SECRET not in str(refusal.value)
+    assert SECRET not in str(raised.value)
     with pytest.raises(PayloadInvalid, match=r"^constructor_args"):
         BuildReport.definition.invoke(ReportRef(id=1), stored, fake())
 
 
-def test_arguments_for_a_job_that_takes_none_are_refused() -> None:
+def test_rejects_arguments_for_a_job_without_constructor_arguments() -> None:
     Plain.definition.decode_payload('{"id": 1}', "{}")
-    with pytest.raises(PayloadInvalid, match="takes none"):
+    with pytest.raises(PayloadInvalid, match="takes no constructor arguments"):
         Plain.definition.decode_payload('{"id": 1}', '{"a": 1}')
 
 
-def test_a_constructor_argument_is_read_where_its_class_is_written() -> None:
+def test_constructor_annotation_resolves_in_its_defining_module() -> None:
     elsewhere = ModuleType("elsewhere")
     source = """
 from __future__ import annotations
@@ -329,7 +329,7 @@ def test_a_constructor_argument_may_be_called_order() -> None:
     assert list(definition.constructor.fields) == ["order"]
 
 
-def test_a_class_variable_is_no_constructor_argument() -> None:
+def test_class_variable_is_not_a_constructor_argument() -> None:
     class WithConstant(Job[ReportRef, None]):
         name = "a:b"
         limit: ClassVar[int] = 5
@@ -342,53 +342,53 @@ def test_a_class_variable_is_no_constructor_argument() -> None:
 # --- backoff ---------------------------------------------------------------------------------------------------------
 
 
-class Patient(Job[ReportRef, None]):
-    name = "patient:job"
-    answer: Any = None
+class CustomBackoff(Job[ReportRef, None]):
+    name = "backoff:job"
+    returns: Any = None
 
     def perform(self, payload: ReportRef, ctx: JobContext) -> None: ...
 
     def backoff(self, failures: int, error: BaseException) -> Any:
-        if self.answer == "raise":
+        if self.returns == "raise":
             raise RuntimeError("no")
-        if self.answer == "failures":
+        if self.returns == "failures":
             return 10 * failures
-        if self.answer == "minute":
+        if self.returns == "minute":
             return timedelta(minutes=1)
-        return self.answer
+        return self.returns
 
 
 @pytest.mark.parametrize(
     ("stored", "seconds"),
-    [(None, None), ('{"answer": 2.5}', 2.5), ('{"answer": "failures"}', 30), ('{"answer": "minute"}', 60)],
+    [(None, None), ('{"returns": 2.5}', 2.5), ('{"returns": "failures"}', 30), ('{"returns": "minute"}', 60)],
 )
 def test_a_job_may_set_its_own_backoff(stored: str | None, seconds: float | None) -> None:
-    assert Patient.definition.backoff_override(3, ValueError(), stored) == seconds
+    assert CustomBackoff.definition.backoff_override(3, ValueError(), stored) == seconds
 
 
 @pytest.mark.parametrize(
-    "stored", ['{"answer": "raise"}', '{"answer": "x"}', '{"answer": -1}', '{"answer": true}', "["]
+    "stored", ['{"returns": "raise"}', '{"returns": "x"}', '{"returns": -1}', '{"returns": true}', "["]
 )
-def test_a_backoff_that_fails_leaves_it_to_the_policy(stored: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_backoff_falls_back_to_the_retry_policy(stored: str, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING, "actorjobs.job"):
-        assert Patient.definition.backoff_override(1, ValueError(), stored) is None
-    assert "backoff() of job 'patient:job' failed" in caplog.text
+        assert CustomBackoff.definition.backoff_override(1, ValueError(), stored) is None
+    assert "backoff() of job 'backoff:job' failed" in caplog.text
 
 
-def test_a_job_without_a_backoff_is_not_even_constructed() -> None:
+def test_job_without_backoff_is_not_instantiated() -> None:
     assert BuildReport.definition.backoff_override(1, ValueError(), "corrupt") is None
 
 
-# --- what cannot be a job class --------------------------------------------------------------------------------------
+# --- invalid job classes ---------------------------------------------------------------------------------------------
 
 
 def make(body: dict[str, Any], base: Any = Job[ReportRef, None]) -> type:
-    """A class statement with this body; `perform` is there unless the body says otherwise."""
+    """Create a job class from `body`, with a default `name` and `perform`."""
 
     def perform(self: Any, payload: Any, ctx: Any) -> None: ...
 
-    full = {"name": "a:b", "perform": perform, "__module__": __name__, **body}
-    return __import__("types").new_class("X", (base,), {}, lambda namespace: namespace.update(full))
+    attributes = {"name": "a:b", "perform": perform, "__module__": __name__, **body}
+    return __import__("types").new_class("X", (base,), {}, lambda namespace: namespace.update(attributes))
 
 
 async def generating(self: Any, payload: Any, ctx: Any) -> AsyncIterator[int]:
@@ -398,54 +398,54 @@ async def generating(self: Any, payload: Any, ctx: Any) -> AsyncIterator[int]:
 @pytest.mark.parametrize(
     ("body", "message"),
     [
-        ({"name": "No Name"}, "a job name"),
-        ({"name": ""}, "a job name"),
-        ({"name": None}, "a job name"),
-        ({"name": 5}, "a job name"),
-        ({"perform": Job.perform}, "it needs a method `perform"),
-        ({"perform": None}, "it needs a method"),
-        ({"perform": 5}, "it needs a method"),
-        ({"perform": staticmethod(lambda payload, ctx: None)}, "it needs a method"),
+        ({"name": "No Name"}, "A job name must"),
+        ({"name": ""}, "A job name must"),
+        ({"name": None}, "A job name must"),
+        ({"name": 5}, "A job name must"),
+        ({"perform": Job.perform}, "must define `perform"),
+        ({"perform": None}, "must define `perform"),
+        ({"perform": 5}, "must define `perform"),
+        ({"perform": staticmethod(lambda payload, ctx: None)}, "must define `perform"),
         ({"perform": lambda self: None}, "must take exactly two"),
         ({"perform": lambda self, payload: None}, "must take exactly two"),
         ({"perform": lambda self, payload, ctx, more: None}, "must take exactly two"),
         ({"perform": generating}, "cannot be a generator"),
-        ({"queue": "A B"}, "a queue name"),
-        ({"timeout": 0}, "timeout must be"),
-        ({"timeout": math.nan}, "timeout must be"),
-        ({"priority": 11}, "priority must be"),
-        ({"priority": -1}, "priority must be"),
-        ({"expires_in": 0}, "expires_in must be"),
-        ({"retention": "x"}, "retention must be"),
+        ({"queue": "A B"}, "A queue name must"),
+        ({"timeout": 0}, "timeout to be"),
+        ({"timeout": math.nan}, "timeout to be"),
+        ({"priority": 11}, "priority to be"),
+        ({"priority": -1}, "priority to be"),
+        ({"expires_in": 0}, "expires_in to be"),
+        ({"retention": "x"}, "retention to be"),
         ({"tags": "abc"}, "tags must be a list"),
         ({"aliases": ["a:b"]}, "aliases must differ"),
         ({"retry": 5}, "retry must be a Retry"),
-        ({"retries": -1}, "retries must be"),
-        ({"retry_delay": -1}, "retry_delay must be"),
-        ({"retry": Retry(), "retries": 1}, "give one or the other"),
-        ({"__init__": lambda self: None}, "write no __init__"),
-        ({"__annotations__": {"queue": str}, "queue": "x"}, "'queue' belongs to the job"),
-        ({"__annotations__": {"name": str}}, "'name' belongs to the job"),
-        ({"__annotations__": {"dispatch": int}}, "'dispatch' belongs to the job"),
+        ({"retries": -1}, "retries to be"),
+        ({"retry_delay": -1}, "retry_delay to be"),
+        ({"retry": Retry(), "retries": 1}, "Use one form or the other"),
+        ({"__init__": lambda self: None}, "cannot define __init__"),
+        ({"__annotations__": {"queue": str}, "queue": "x"}, "'queue' is reserved by Job"),
+        ({"__annotations__": {"name": str}}, "'name' is reserved by Job"),
+        ({"__annotations__": {"dispatch": int}}, "'dispatch' is reserved by Job"),
         ({"__annotations__": {"items": list}, "items": []}, "mutable default"),
-        ({"__annotations__": {"item": "Elsewhere"}}, "'item' is annotated with 'Elsewhere'"),
-        ({"__annotations__": {"item": Services}}, "constructor_args: this type cannot become JSON"),
-        ({"__annotations__": {"item": int}, "item": "x"}, "the default of 'item'"),
+        ({"__annotations__": {"item": "Elsewhere"}}, "'item' uses 'Elsewhere'"),
+        ({"__annotations__": {"item": Services}}, "Cannot serialize the type declared for constructor_args as JSON"),
+        ({"__annotations__": {"item": int}, "item": "x"}, "The default of 'item'"),
     ],
 )
-def test_what_cannot_be_a_job_class_is_refused_at_definition(body: Any, message: str) -> None:
-    with pytest.raises(InvalidOption, match=f"^job 'X': .*{message}") as refusal:
+def test_invalid_job_class_is_rejected_at_definition(body: Any, message: str) -> None:
+    with pytest.raises(InvalidOption, match=f"^Invalid job 'X': .*{message}") as raised:
         make(body)
-    assert refusal.value.__cause__ is None
+    assert raised.value.__cause__ is None
 
 
-def test_priority_zero_is_a_priority() -> None:
+def test_priority_zero_is_not_treated_as_unset() -> None:
     assert get_definition(make({"priority": 0})).declared["priority"] == 0
 
 
 @pytest.mark.parametrize("base", [Job, Job[int, None], Job[list[int], None], Job[P, None]])  # type: ignore[type-var]
-def test_the_payload_of_a_class_is_a_model(base: Any) -> None:
-    with pytest.raises(InvalidOption, match="declare payload and result"):
+def test_class_payload_must_be_a_model(base: Any) -> None:
+    with pytest.raises(InvalidOption, match="Declare the payload and result"):
         make({}, base)
 
 
@@ -454,7 +454,7 @@ def test_a_root_model_is_a_payload() -> None:
 
 
 def test_a_result_must_be_storable() -> None:
-    with pytest.raises(InvalidOption, match="result: this type cannot become JSON"):
+    with pytest.raises(InvalidOption, match="Cannot serialize the type declared for result as JSON"):
         make({}, Job[ReportRef, Services])
 
 

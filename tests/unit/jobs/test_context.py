@@ -1,4 +1,4 @@
-"""What a handler sees: the attempt, its log, progress, checkpoints, children; and the fake that stands for it."""
+"""Tests for `JobContext` and `fake_context`."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ class Build(Job[Note, str]):
         return self.locale
 
 
-class Link:
-    """The attempt behind a context, as a worker would offer it."""
+class FakeBackend:
+    """A stand-in for the worker's attempt backend."""
 
     steps = LocalSteps
 
@@ -68,8 +68,8 @@ class Link:
         return asyncio.run_coroutine_threadsafe(call(), self.loop).result(60)
 
 
-class Accepting:
-    """A dispatcher that takes note."""
+class FakeDispatcher:
+    """A dispatcher that records envelopes."""
 
     def __init__(self) -> None:
         self.envelopes: list[Envelope] = []
@@ -89,7 +89,7 @@ class Accepting:
         raise AssertionError("a handler dispatches on the loop")
 
 
-def a_context(link: Any = None, **fields: Any) -> JobContext[str]:
+def make_context(backend: Any = None, **fields: Any) -> JobContext[str]:
     values: dict[str, Any] = {
         "run_id": "r1",
         "job": "note:keep",
@@ -102,16 +102,16 @@ def a_context(link: Any = None, **fields: Any) -> JobContext[str]:
         "deadline": datetime(2030, 1, 1, tzinfo=UTC),
         "app": "the app",
         "_idempotency_key": "run-1",
-        "_link": link,
+        "_backend": backend,
     }
     return JobContext(**(values | fields))
 
 
-# --- what it tells ---------------------------------------------------------------------------------------------------
+# --- attributes ------------------------------------------------------------------------------------------------------
 
 
-def test_it_tells_about_the_attempt() -> None:
-    ctx = a_context()
+def test_context_describes_the_attempt() -> None:
+    ctx = make_context()
     assert (ctx.run_id, ctx.job, ctx.queue, ctx.tenant, ctx.app) == (
         "r1",
         "note:keep",
@@ -123,21 +123,21 @@ def test_it_tells_about_the_attempt() -> None:
     assert ctx.trace_id == "a" * 32
     assert ctx.cancel_reason is None
     assert repr(ctx) == "<JobContext of run r1, attempt 2 of job 'note:keep'>"
-    assert a_context(traceparent=None).trace_id is None
+    assert make_context(traceparent=None).trace_id is None
 
 
 @pytest.mark.parametrize(("failures", "is_last"), [(0, False), (1, False), (2, True), (3, True)])
-def test_failures_and_not_attempts_decide_which_is_the_last(failures: int, is_last: bool) -> None:
-    assert a_context(failures=failures, attempt=9).is_last_attempt is is_last
+def test_last_attempt_depends_on_failures_not_attempts(failures: int, is_last: bool) -> None:
+    assert make_context(failures=failures, attempt=9).is_last_attempt is is_last
 
 
-def test_it_is_light() -> None:
+def test_context_rejects_new_attributes() -> None:
     with pytest.raises(AttributeError):
-        a_context().surprise = 1  # type: ignore[attr-defined]
+        make_context().surprise = 1  # type: ignore[attr-defined]
 
 
-def test_its_log_names_the_attempt(caplog: pytest.LogCaptureFixture) -> None:
-    ctx = a_context()
+def test_log_records_identify_the_attempt(caplog: pytest.LogCaptureFixture) -> None:
+    ctx = make_context()
     with caplog.at_level(logging.INFO, "actorjobs.job"):
         ctx.log.info("kept %d", 5, extra={"own": 1, "job": "overridden"})
     (record,) = caplog.records
@@ -150,98 +150,99 @@ def test_its_log_names_the_attempt(caplog: pytest.LogCaptureFixture) -> None:
 # --- progress and checkpoints ----------------------------------------------------------------------------------------
 
 
-async def test_progress_reaches_the_attempt() -> None:
-    link = Link()
-    ctx = a_context(link)
+async def test_progress_is_saved_to_the_backend() -> None:
+    backend = FakeBackend()
+    ctx = make_context(backend)
     await ctx.progress(0)
     await ctx.progress(1, "done\x00 " + "x" * 5_000)
-    assert link.saved[0] == (0.0, None)
-    fraction, message = link.saved[1]
+    assert backend.saved[0] == (0.0, None)
+    fraction, message = backend.saved[1]
     assert (fraction, type(fraction)) == (1.0, float)
     assert message.startswith("done\ufffd x")
     assert len(message.encode()) <= 1024
 
 
 @pytest.mark.parametrize("fraction", [-0.1, 1.1, 50, math.nan, math.inf, True, False, "0.5", None, SECRET])
-async def test_progress_goes_from_0_to_1(fraction: Any) -> None:
-    with pytest.raises(InvalidOption, match="progress goes from 0 to 1") as refusal:
+async def test_progress_must_be_from_0_to_1(fraction: Any) -> None:
+    with pytest.raises(InvalidOption, match="Progress must be a number from 0 to 1") as raised:
         await fake_context().progress(fraction)
-    assert SECRET not in str(refusal.value)
+    assert SECRET not in str(raised.value)
 
 
 @pytest.mark.parametrize("message", [5, b"x", object()])
-async def test_the_message_of_a_progress_is_text(message: Any) -> None:
+async def test_progress_message_must_be_a_string(message: Any) -> None:
     with pytest.raises(InvalidOption, match="must be a string"):
         await fake_context().progress(0.5, message)
 
 
 async def test_a_checkpoint_becomes_the_state() -> None:
-    link = Link()
-    ctx = a_context(link, _checkpoint='{"page": 3}')
+    backend = FakeBackend()
+    ctx = make_context(backend, _checkpoint='{"page": 3}')
     assert ctx.state == {"page": 3}
     await ctx.checkpoint(page=4, seen=(1, 2), at=datetime(2030, 1, 1, tzinfo=UTC).isoformat())
     assert ctx.state == {"page": 4, "seen": [1, 2], "at": "2030-01-01T00:00:00+00:00"}
-    assert link.saved == [ctx.state]
+    assert backend.saved == [ctx.state]
     await ctx.checkpoint(other=1)
-    assert ctx.state == {"other": 1}, "a checkpoint replaces the one before"
+    assert ctx.state == {"other": 1}, "a checkpoint replaces the previous state"
 
 
 def test_before_the_first_checkpoint_the_state_is_empty() -> None:
-    assert a_context().state == {}
+    assert make_context().state == {}
 
 
 @pytest.mark.parametrize(
     ("state", "message"),
     [
         ({"a": math.nan}, "checkpoint.a is NaN"),
-        ({"a": {SECRET}}, "checkpoint.a has the type set"),
-        ({"a": SECRET * 20_000}, "checkpoint takes"),
-        ({"a": "\x00"}, "checkpoint.a holds a NUL"),
+        ({"a": {SECRET}}, "checkpoint.a is of type set, which cannot"),
+        ({"a": SECRET * 20_000}, "Expected checkpoint to be at most"),
+        ({"a": "\x00"}, "checkpoint.a contains a NUL"),
     ],
 )
 async def test_a_checkpoint_is_json(state: Any, message: str) -> None:
     ctx = fake_context()
-    with pytest.raises(PayloadInvalid) as refusal:
+    with pytest.raises(PayloadInvalid) as raised:
         await ctx.checkpoint(**state)
-    assert message in str(refusal.value)
-    assert SECRET not in str(refusal.value)
+    assert message in str(raised.value)
+    assert SECRET not in str(raised.value)
     assert (ctx.state, ctx.checkpoints) == ({}, [])
 
 
 # --- children --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_child_is_linked_and_stays_in_trace_and_tenant() -> None:
-    accepting = Accepting()
-    ctx = a_context(Link())
-    with dispatching_through(accepting):
+async def test_child_inherits_parent_trace_and_tenant() -> None:
+    dispatcher = FakeDispatcher()
+    ctx = make_context(FakeBackend())
+    with dispatching_through(dispatcher):
         handle = await ctx.dispatch(keep, Note(text="a"), delay=5)
         await ctx.dispatch(count, 7, delay=3)
         await ctx.dispatch(Build, Note(text="a"), tenant="other")
         await ctx.dispatch(Build.build(locale="de"), Note(text="a"))
         await ctx.dispatch(keep.envelope(Note(text="b")))
     assert handle.id == "accepted"
-    assert {envelope.parent for envelope in accepting.envelopes} == {"r1"}
-    assert {envelope.traceparent for envelope in accepting.envelopes} == {ctx.traceparent}
-    assert [envelope.tenant for envelope in accepting.envelopes] == ["acme", "acme", "other", "acme", "acme"]
-    assert [envelope.delay for envelope in accepting.envelopes] == [5, None, None, None, None]
-    assert accepting.envelopes[1].payload == {"number": 7, "delay": 3}
-    assert accepting.envelopes[3].constructor_args == {"locale": "de"}
+    assert {envelope.parent for envelope in dispatcher.envelopes} == {"r1"}
+    assert {envelope.traceparent for envelope in dispatcher.envelopes} == {ctx.traceparent}
+    assert [envelope.tenant for envelope in dispatcher.envelopes] == ["acme", "acme", "other", "acme", "acme"]
+    assert [envelope.delay for envelope in dispatcher.envelopes] == [5, None, None, None, None]
+    assert dispatcher.envelopes[1].payload == {"number": 7, "delay": 3}
+    assert dispatcher.envelopes[3].constructor_args == {"locale": "de"}
 
 
-async def test_a_child_is_validated_like_any_other() -> None:
+async def test_child_dispatch_is_validated() -> None:
     with pytest.raises(PayloadInvalid):
-        await a_context().dispatch(count, SECRET)  # type: ignore[arg-type]
+        await make_context().dispatch(count, SECRET)  # type: ignore[arg-type]
     with pytest.raises(InvalidOption):
-        await a_context().dispatch(keep, Note(text="a"), dely=5)  # type: ignore[call-overload]
+        await make_context().dispatch(keep, Note(text="a"), dely=5)  # type: ignore[call-overload]
 
 
 # --- in threads ------------------------------------------------------------------------------------------------------
 
 
-async def test_a_thread_does_the_same_through_the_loop() -> None:
-    link, accepting = Link(), Accepting()
-    ctx = a_context(link)
+async def test_sync_methods_run_on_the_event_loop() -> None:
+    backend = FakeBackend()
+    dispatcher = FakeDispatcher()
+    ctx = make_context(backend)
     ran_in: list[int] = []
 
     def handler() -> str:
@@ -250,49 +251,49 @@ async def test_a_thread_does_the_same_through_the_loop() -> None:
         ran_in.append(threading.get_ident())
         return ctx.dispatch_sync(keep, Note(text="a")).id
 
-    with dispatching_through(accepting):
+    with dispatching_through(dispatcher):
         assert await asyncio.to_thread(handler) == "accepted"
-    assert link.saved == [(0.5, "half"), {"page": 1}]
+    assert backend.saved == [(0.5, "half"), {"page": 1}]
     assert ctx.state == {"page": 1}
-    assert accepting.envelopes[0].parent == "r1"
+    assert dispatcher.envelopes[0].parent == "r1"
     assert ran_in != [threading.get_ident()]
 
 
-def test_a_thread_asks_whether_it_is_canceled() -> None:
-    ctx = a_context()
+def test_check_canceled_raises_after_cancellation() -> None:
+    ctx = make_context()
     ctx.check_canceled()
     ctx.cancel_reason = CancelReason.SHUTDOWN
-    with pytest.raises(AttemptCanceled, match="being canceled: shutdown") as canceled:
+    with pytest.raises(AttemptCanceled, match=r"being canceled \(reason: shutdown\)") as canceled:
         ctx.check_canceled()
     assert canceled.value.reason == "shutdown"
     assert not isinstance(canceled.value, Exception | ActorJobsError), "`except Exception` must let it through"
 
 
-# --- the current one -------------------------------------------------------------------------------------------------
+# --- current context -------------------------------------------------------------------------------------------------
 
 
-async def test_the_current_context_is_known_below_a_handler_only() -> None:
+async def test_current_context_is_available_only_inside_a_handler() -> None:
     with pytest.raises(ContextMissing):
         current_context()
     assert running_context() is None
-    ctx = a_context()
+    ctx = make_context()
 
-    async def below() -> JobContext[Any]:
+    async def nested() -> JobContext[Any]:
         return await asyncio.to_thread(current_context)
 
     async def handler() -> None:
         bind_handler(ContextInternals(ctx), RecordingDispatcher())
         assert current_context() is running_context() is ctx
-        assert await asyncio.create_task(below()) is ctx
+        assert await asyncio.create_task(nested()) is ctx
 
     await asyncio.create_task(handler())
     assert running_context() is None
 
 
-# --- the fake --------------------------------------------------------------------------------------------------------
+# --- fake context ----------------------------------------------------------------------------------------------------
 
 
-async def test_a_fake_records_what_a_handler_does() -> None:
+async def test_fake_records_progress_checkpoints_and_dispatches() -> None:
     ctx = fake_context(app="app", attempt=2, state={"page": 1})
     assert isinstance(ctx, FakeContext)
     assert (ctx.app, ctx.attempt, ctx.state) == ("app", 2, {"page": 1})
@@ -307,7 +308,7 @@ async def test_a_fake_records_what_a_handler_does() -> None:
     assert handle.id == envelope.id
 
 
-def test_a_fake_serves_functions_too() -> None:
+def test_fake_supports_sync_methods() -> None:
     ctx = fake_context(cancel_reason=CancelReason.TIMEOUT)
     ctx.progress_sync(1)
     ctx.checkpoint_sync(a=1)
@@ -329,15 +330,15 @@ def test_a_fake_has_sensible_defaults() -> None:
 def test_a_fake_has_messages_and_results(is_async: bool) -> None:
     def handler(ctx: JobContext) -> tuple[str | None, int | None, int | None]:
         run = ctx.dispatch_sync(count, 5)
-        return ctx.wait_for_sync("answer", str), ctx.wait_for_sync(run), ctx.wait_for_sync("late", int, timeout=5)
+        return ctx.wait_for_sync("approval", str), ctx.wait_for_sync(run), ctx.wait_for_sync("late", int, timeout=5)
 
     async def main() -> tuple[str | None, int | None, int | None]:
         return handler(ctx)
 
-    ctx = fake_context(messages={"answer": ["yes"]}, results={"note:count": [6]})
+    ctx = fake_context(messages={"approval": ["yes"]}, results={"note:count": [6]})
     assert (asyncio.run(main()) if is_async else handler(ctx)) == ("yes", 6, None)
 
 
-def test_a_fake_refuses_fields_it_does_not_have() -> None:
-    with pytest.raises(TypeError, match="has no field atempt"):
+def test_fake_rejects_unknown_fields() -> None:
+    with pytest.raises(TypeError, match="unexpected keyword arguments: atempt"):
         fake_context(atempt=2)  # type: ignore[call-overload]

@@ -1,4 +1,4 @@
-"""From a call to an envelope to a handle: what is asked for, through whom, and in whose tenant and trace."""
+"""Tests for building envelopes, dispatching them, and using run handles."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Session:
 
 
 class Recorder:
-    """A dispatcher that only takes note, and a reader of one prepared run."""
+    """A dispatcher that records calls and returns one prepared run."""
 
     def __init__(self, run: Run | Exception | None = None) -> None:
         self.accepted: list[tuple[Envelope, Transaction | None, str]] = []
@@ -111,7 +111,7 @@ def recorder() -> Iterator[Recorder]:
         yield recorder
 
 
-def a_run(state: RunState = RunState.SUCCEEDED, **fields: Any) -> Run:
+def make_run(state: RunState = RunState.SUCCEEDED, **fields: Any) -> Run:
     values: dict[str, Any] = dict.fromkeys(Run.__dataclass_fields__)
     values |= {"id": "r1", "job": "mail:welcome", "state": state, "attempt": 1, "errors": ()}
     return Run(**(values | fields))
@@ -120,7 +120,7 @@ def a_run(state: RunState = RunState.SUCCEEDED, **fields: Any) -> Run:
 # --- envelopes -------------------------------------------------------------------------------------------------------
 
 
-def test_an_envelope_holds_what_the_job_declares() -> None:
+def test_envelope_includes_declared_options() -> None:
     envelope = welcome.envelope(Welcome(email="a"))
     assert (envelope.job, envelope.queue, envelope.payload) == (
         "mail:welcome",
@@ -133,7 +133,7 @@ def test_an_envelope_holds_what_the_job_declares() -> None:
     assert (envelope.delay, envelope.run_at, envelope.meta, envelope.constructor_args) == (None, None, {}, {})
 
 
-def test_options_of_a_dispatch_overlay_those_of_the_job() -> None:
+def test_dispatch_options_override_job_options() -> None:
     envelope = welcome.envelope(
         Welcome(email="a"),
         delay=timedelta(minutes=5),
@@ -163,7 +163,7 @@ def test_an_envelope_survives_json() -> None:
     assert Envelope.model_validate_json(envelope.model_dump_json()) == envelope
 
 
-def test_options_may_be_set_beforehand_and_later_ones_win() -> None:
+def test_later_options_override_earlier_ones() -> None:
     bulk = welcome.options(queue="bulk", delay=5).options(delay=6, priority=1)
     envelope = bulk.envelope(Welcome(email="a"), priority=2)
     assert (envelope.queue, envelope.delay, envelope.priority) == ("bulk", 6, 2)
@@ -172,8 +172,8 @@ def test_options_may_be_set_beforehand_and_later_ones_win() -> None:
     assert Build.options(delay=5).envelope(Welcome(email="a")).delay == 5
 
 
-def test_bad_options_are_refused_when_they_are_set() -> None:
-    for act in (
+def test_invalid_options_are_rejected_immediately() -> None:
+    for action in (
         lambda: welcome.options(delay=-1),
         lambda: export.options(dely=3),  # type: ignore[call-arg]
         lambda: Build.options(priority=77),
@@ -181,23 +181,23 @@ def test_bad_options_are_refused_when_they_are_set() -> None:
         lambda: welcome.options(delay=1).envelope(Welcome(email="a"), run_at=WHEN),
     ):
         with pytest.raises(InvalidOption):
-            act()
+            action()
 
 
-def test_every_envelope_has_an_id_and_a_trace_of_its_own() -> None:
-    one, two = (welcome.envelope(Welcome(email="a")) for _ in range(2))
-    assert one.id != two.id
-    assert one.trace_id != two.trace_id
-    assert re.fullmatch(r"00-[0-9a-f]{32}-[0-9a-f]{16}-01", one.traceparent or "")
+def test_every_envelope_has_its_own_id_and_trace() -> None:
+    first, second = (welcome.envelope(Welcome(email="a")) for _ in range(2))
+    assert first.id != second.id
+    assert first.trace_id != second.trace_id
+    assert re.fullmatch(r"00-[0-9a-f]{32}-[0-9a-f]{16}-01", first.traceparent or "")
 
 
-def test_schedule_is_another_word_for_envelope() -> None:
+def test_schedule_is_an_alias_of_envelope() -> None:
     assert welcome.schedule(Welcome(email="a"), delay=1).delay == 1
     assert export.schedule(7).payload == {"report_id": 7, "fmt": "pdf"}
     assert Build.schedule(Welcome(email="a")).job == "build:it"
 
 
-def test_the_tenant_at_hand_is_taken_along() -> None:
+def test_envelope_uses_the_current_tenant() -> None:
     with tenant("acme"):
         assert welcome.envelope(Welcome(email="a")).tenant == "acme"
         assert welcome.envelope(Welcome(email="a"), tenant="other").tenant == "other"
@@ -206,7 +206,7 @@ def test_the_tenant_at_hand_is_taken_along() -> None:
         welcome.envelope(Welcome(email="a"))
 
 
-async def test_within_a_handler_the_trace_goes_on() -> None:
+async def test_envelope_continues_the_trace_of_the_running_handler() -> None:
     context = fake_context()
     bind_handler(ContextInternals(context), RecordingDispatcher())
     envelope = welcome.envelope(Welcome(email="a"))
@@ -217,7 +217,7 @@ async def test_within_a_handler_the_trace_goes_on() -> None:
 def test_a_payload_is_validated_before_anything_else() -> None:
     with pytest.raises(PayloadInvalid, match=r"payload\.title: String should have at least 3 characters"):
         welcome.envelope(Welcome.model_construct(email=SECRET, title="x"))
-    with pytest.raises(PayloadInvalid, match="payload must be Welcome, not Receipt"):
+    with pytest.raises(PayloadInvalid, match="Expected a payload of type Welcome, got Receipt"):
         welcome.envelope(Receipt(to=SECRET))  # type: ignore[arg-type]
 
 
@@ -228,47 +228,50 @@ def test_a_payload_is_validated_before_anything_else() -> None:
         ((1, "a", 2), {}, "payload: too many positional arguments"),
         ((1,), {"report_id": 1}, "payload: multiple values for argument 'report_id'"),
         ((1,), {"format": SECRET}, "payload: got an unexpected keyword argument 'format'"),
-        ((1,), {"delay": 5}, "(set options first: .options(delay=...).dispatch(...))"),
+        ((1,), {"delay": 5}, "Set dispatch options first, as in .options(delay=...).dispatch(...)."),
         ((SECRET,), {}, "payload.report_id: Input should be a valid integer"),
         ((1,), {"fmt": 5}, "payload.fmt: Input should be a valid string"),
-        ((True,), {"fmt": SECRET + "\x00"}, "payload.fmt holds a NUL"),
+        ((True,), {"fmt": SECRET + "\x00"}, "payload.fmt contains a NUL"),
     ],
 )
-def test_plain_arguments_that_do_not_fit_are_refused(args: Any, kwargs: Any, message: str) -> None:
-    with pytest.raises(PayloadInvalid) as refusal:
+def test_rejects_invalid_plain_arguments(args: Any, kwargs: Any, message: str) -> None:
+    with pytest.raises(PayloadInvalid) as raised:
         export.envelope(*args, **kwargs)
-    assert message in str(refusal.value)
-    assert SECRET not in str(refusal.value)
-    assert refusal.value.__cause__ is None
+    assert message in str(raised.value)
+    assert SECRET not in str(raised.value)
+    assert raised.value.__cause__ is None
 
 
 def test_an_envelope_carries_no_transaction() -> None:
-    for act in (
+    for action in (
         lambda: welcome.envelope(Welcome(email="a"), tx=Session()),  # type: ignore[call-arg]
         lambda: export.options(tx=Session()).envelope(1),
         lambda: Build.options(tx=Session()).envelope(Welcome(email="a")),
     ):
-        with pytest.raises(InvalidOption, match="an envelope cannot hold a transaction"):
-            act()
+        with pytest.raises(InvalidOption, match="An envelope cannot hold a transaction"):
+            action()
 
 
 # --- dispatching -----------------------------------------------------------------------------------------------------
 
 
-async def test_dispatch_goes_through_the_dispatcher_at_hand(recorder: Recorder) -> None:
+async def test_dispatch_uses_the_current_dispatcher(recorder: Recorder) -> None:
     session = Session()
     run = await welcome.dispatch(Welcome(email="a"), delay=1, tx=session)
     await export.options(tx=session).dispatch(7)
     await Build.dispatch(Welcome(email="a"))
     await Build.build(locale="de").dispatch(Welcome(email="a"))
     assert (run.id, run.existing) == ("run-mail:welcome", True)
-    assert [(e.job, tx, how) for e, tx, how in recorder.accepted] == [
+    assert [(envelope.job, tx, mode) for envelope, tx, mode in recorder.accepted] == [
         ("mail:welcome", session, "async"),
         ("reports:export", session, "async"),
         ("build:it", None, "async"),
         ("build:it", None, "async"),
     ]
-    assert [e.constructor_args for e, _, _ in recorder.accepted[2:]] == [{"locale": "en"}, {"locale": "de"}]
+    assert [envelope.constructor_args for envelope, _, _ in recorder.accepted[2:]] == [
+        {"locale": "en"},
+        {"locale": "de"},
+    ]
 
 
 async def test_dispatch_to_names_the_queue(recorder: Recorder) -> None:
@@ -276,27 +279,27 @@ async def test_dispatch_to_names_the_queue(recorder: Recorder) -> None:
     await export.dispatch_to("bulk", 7, fmt="csv")
     await Build.dispatch_to("bulk", Welcome(email="a"))
     assert [envelope.queue for envelope, _, _ in recorder.accepted] == ["bulk"] * 3
-    with pytest.raises(InvalidOption, match="already names the queue"):
+    with pytest.raises(InvalidOption, match="already specifies the queue"):
         await welcome.dispatch_to("bulk", Welcome(email="a"), queue="other")
-    with pytest.raises(InvalidOption, match="a queue name"):
+    with pytest.raises(InvalidOption, match="A queue name must"):
         await export.dispatch_to("No Queue", 7)
 
 
-def test_dispatch_sync_is_the_same_from_a_thread(recorder: Recorder) -> None:
+def test_dispatch_sync_uses_the_sync_dispatcher_method(recorder: Recorder) -> None:
     assert welcome.dispatch_sync(Welcome(email="a")).existing is False
     assert export.dispatch_sync(7).id == "run-reports:export"
     assert Build.dispatch_sync(Welcome(email="a")).id == "run-build:it"
-    assert {how for _, _, how in recorder.accepted} == {"sync"}
+    assert {mode for _, _, mode in recorder.accepted} == {"sync"}
 
 
-async def test_without_a_runtime_a_dispatch_says_so() -> None:
+async def test_dispatch_without_a_runtime_raises() -> None:
     with pytest.raises(NoRuntime, match="'mail:welcome'"):
         await welcome.dispatch(Welcome(email="a"))
     with pytest.raises(NoRuntime):
         await welcome.handle("x").run()
 
 
-def test_an_order_can_be_made_of_whatever_can_be_dispatched() -> None:
+def test_build_request_accepts_every_dispatchable() -> None:
     envelope = welcome.envelope(Welcome(email="a"))
     session = Session()
     assert build_request(welcome, Welcome(email="a"), delay=1).envelope.delay == 1
@@ -305,9 +308,9 @@ def test_an_order_can_be_made_of_whatever_can_be_dispatched() -> None:
     assert build_request(Build.build(locale="x"), Welcome(email="a")).envelope.constructor_args == {"locale": "x"}
     assert build_request(envelope, tx=session).envelope is envelope
     assert build_request(envelope, tx=session).tx is session
-    for stranger in (5, "mail:welcome", None, Welcome, object()):
-        with pytest.raises(InvalidOption, match="dispatch takes a job or an envelope"):
-            build_request(stranger)
+    for invalid in (5, "mail:welcome", None, Welcome, object()):
+        with pytest.raises(InvalidOption, match="Expected a job or an envelope to dispatch"):
+            build_request(invalid)
     with pytest.raises(InvalidOption, match="tx must be"):
         build_request(envelope, tx="nonsense")
 
@@ -326,15 +329,15 @@ def test_a_reference_dispatches_what_another_service_implements() -> None:
 @pytest.mark.parametrize(
     ("args", "queue", "message"),
     [
-        (("Bad", Welcome, None), "q", "a job name"),
-        (("a:b", int, None), "q", "the payload of a JobRef is a pydantic model"),
-        (("a:b", list[int], None), "q", "the payload of a JobRef is a pydantic model"),
-        (("a:b", None, None), "q", "the payload of a JobRef is a pydantic model"),
-        (("a:b", Welcome, Session), "q", "result: this type cannot become JSON"),
-        (("a:b", Welcome, None), "No Queue", "a queue name"),
+        (("Bad", Welcome, None), "q", "A job name must"),
+        (("a:b", int, None), "q", "The payload of a JobRef must be a Pydantic model"),
+        (("a:b", list[int], None), "q", "The payload of a JobRef must be a Pydantic model"),
+        (("a:b", None, None), "q", "The payload of a JobRef must be a Pydantic model"),
+        (("a:b", Welcome, Session), "q", "Cannot serialize the type declared for result as JSON"),
+        (("a:b", Welcome, None), "No Queue", "A queue name must"),
     ],
 )
-def test_a_bad_reference_is_refused(args: Any, queue: str, message: str) -> None:
+def test_rejects_invalid_reference(args: Any, queue: str, message: str) -> None:
     with pytest.raises(InvalidOption, match=message):
         JobRef(*args, queue=queue)
 
@@ -342,74 +345,74 @@ def test_a_bad_reference_is_refused(args: Any, queue: str, message: str) -> None
 # --- handles ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_result_is_typed_again() -> None:
-    recorder = Recorder(a_run(result={"to": "a"}))
+async def test_result_is_decoded_to_its_declared_type() -> None:
+    recorder = Recorder(make_run(result={"to": "a"}))
     with dispatching_through(recorder):
         assert await welcome.handle("r1").result(timeout=timedelta(seconds=2)) == Receipt(to="a")
         assert await (await welcome.dispatch(Welcome(email="a"))).result() == Receipt(to="a")
     assert recorder.calls == [("wait", "r1", 2.0), ("wait", "run-mail:welcome", None)]
 
 
-async def test_a_result_that_no_longer_fits_is_refused() -> None:
-    with dispatching_through(Recorder(a_run(result={"other": SECRET}))), pytest.raises(ResultInvalid) as refusal:
+async def test_rejects_result_that_no_longer_matches_its_type() -> None:
+    with dispatching_through(Recorder(make_run(result={"other": SECRET}))), pytest.raises(ResultInvalid) as raised:
         await welcome.handle("r1").result()
-    assert str(refusal.value) == "result.to: Field required"
+    assert str(raised.value) == "result.to: Field required"
 
 
 @pytest.mark.parametrize(
     ("run", "message"),
     [
         (
-            a_run(
+            make_run(
                 RunState.DEAD_LETTERED,
                 attempt=2,
                 errors=(ErrorInfo(name="A", message="first"), ErrorInfo(name="ValueError", message="boom")),
             ),
-            "run r1 of 'mail:welcome' is dead_lettered after 2 attempts: ValueError: boom",
+            "Run r1 of 'mail:welcome' was dead-lettered after 2 attempts: ValueError: boom",
         ),
-        (a_run(RunState.CANCELED, reason="user left"), "run r1 of 'mail:welcome' is canceled: user left"),
-        (a_run(RunState.EXPIRED, attempt=0), "run r1 of 'mail:welcome' is expired"),
+        (make_run(RunState.CANCELED, reason="user left"), "Run r1 of 'mail:welcome' was canceled: user left"),
+        (make_run(RunState.EXPIRED, attempt=0), "Run r1 of 'mail:welcome' has expired."),
     ],
 )
-async def test_a_run_that_ended_otherwise_raises(run: Run, message: str) -> None:
+async def test_result_raises_if_the_run_did_not_succeed(run: Run, message: str) -> None:
     with dispatching_through(Recorder(run)), pytest.raises(RunFailed) as failure:
         await welcome.handle("r1").result()
     assert str(failure.value) == message
     assert (failure.value.run_id, failure.value.state) == ("r1", run.state)
 
 
-async def test_a_time_out_is_passed_on() -> None:
+async def test_result_timeout_is_propagated() -> None:
     with dispatching_through(Recorder(ResultTimeout("late"))), pytest.raises(ResultTimeout):
         await welcome.handle("r1").result(timeout=0)
-    with dispatching_through(Recorder(a_run())), pytest.raises(InvalidOption, match="timeout"):
+    with dispatching_through(Recorder(make_run())), pytest.raises(InvalidOption, match="timeout"):
         await welcome.handle("r1").result(timeout=-1)
 
 
 async def test_a_handle_manages_its_run() -> None:
-    run = a_run()
+    run = make_run()
     recorder = Recorder(run)
     with dispatching_through(recorder):
         handle = welcome.handle("r1")
         assert await handle.run() is run
         assert await handle.cancel("enough") is run
-        again = await handle.replay(delay=timedelta(seconds=5), reason="fixed")
-        assert [entry.event async for entry in again.events()] == ["replayed"]
-    assert isinstance(again, RunHandle)
+        replayed = await handle.replay(delay=timedelta(seconds=5), reason="fixed")
+        assert [entry.event async for entry in replayed.events()] == ["replayed"]
+    assert isinstance(replayed, RunHandle)
     assert recorder.calls == [("get", "r1"), ("cancel", "r1", "enough"), ("replay", "r1", 5.0, "fixed")]
     assert repr(handle) == "<run r1 of 'mail:welcome'>"
 
 
 async def test_a_handle_from_a_dispatch_stays_with_its_runtime(recorder: Recorder) -> None:
     run = await welcome.dispatch(Welcome(email="a"))
-    recorder.prepared = a_run()
+    recorder.prepared = make_run()
     with dispatching_through(None):
         assert await run.run() is recorder.prepared
 
 
-# --- defaults of a runtime -------------------------------------------------------------------------------------------
+# --- runtime defaults ------------------------------------------------------------------------------------------------
 
 
-def test_defaults_fill_in_what_neither_job_nor_dispatch_says() -> None:
+def test_defaults_apply_only_to_unset_options() -> None:
     defaults = JobDefaults(retry=Retry(9), timeout=timedelta(minutes=1), expires_in=5, retention=6, tags=["d"])
     bare = defaults.complete(export.envelope(1))
     assert (bare.max_attempts, bare.timeout, bare.expires_in, bare.retention, bare.tags) == (9, 60, 5, 6, ("d",))
@@ -430,10 +433,10 @@ def test_defaults_fill_in_a_definition() -> None:
 @pytest.mark.parametrize(
     "bad", [{"retry": 5}, {"timeout": 0}, {"expires_in": -1}, {"retention": "x"}, {"tags": "x"}, {"timeout": True}]
 )
-def test_bad_defaults_are_refused(bad: Any) -> None:
+def test_rejects_invalid_defaults(bad: Any) -> None:
     with pytest.raises(InvalidOption):
         JobDefaults(**bad)
 
 
-def test_a_queue_has_ten_actors() -> None:
+def test_default_queue_concurrency_is_ten() -> None:
     assert Queue().concurrency == 10

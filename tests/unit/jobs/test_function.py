@@ -1,4 +1,4 @@
-"""`@job`: which functions can be jobs, what their definitions say, and how they are called."""
+"""Tests for `@job`: valid handlers, their definitions, and how they are invoked."""
 
 from __future__ import annotations
 
@@ -83,10 +83,10 @@ def fake() -> JobContext[Services]:
     return fake_context(app=Services())
 
 
-# --- what a definition says ------------------------------------------------------------------------------------------
+# --- definitions -----------------------------------------------------------------------------------------------------
 
 
-def test_a_definition_holds_what_the_decorator_was_told() -> None:
+def test_definition_reflects_decorator_options() -> None:
     definition = send_welcome.definition
     assert (definition.name, definition.queue, definition.aliases) == ("mail:welcome", "emails", ("mail:greet",))
     assert definition.retry == Retry(attempts=3)
@@ -106,14 +106,14 @@ def test_a_definition_has_safe_defaults() -> None:
     assert not definition.is_async
 
 
-def test_a_job_looks_like_its_function() -> None:
+def test_job_keeps_the_metadata_of_its_function() -> None:
     assert (send_welcome.__name__, send_welcome.__doc__) == ("send_welcome", "Send it.")  # type: ignore[attr-defined]
     assert inspect.signature(export).parameters.keys() == {"ctx", "report_id", "fmt"}
     assert repr(send_welcome) == "<job 'mail:welcome'>"
     assert send_welcome.name == "mail:welcome"
 
 
-async def test_a_job_is_plainly_callable() -> None:
+async def test_job_can_be_called_directly() -> None:
     assert await send_welcome(Welcome(email="a", title="abc"), fake()) == Receipt(to="a")
     assert export(fake(), 7, fmt="csv") == "7.csv"
     assert await count(datetime.now(UTC), ids=[1, 2]) == 2
@@ -127,7 +127,7 @@ def test_defining_imports_and_registers_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "retry"),
+    ("options", "retry"),
     [
         ({"retries": 1, "retry_delay": 5}, Retry(2, Fixed(5))),
         ({"retries": 0}, Retry(1)),
@@ -137,14 +137,14 @@ def test_defining_imports_and_registers_nothing() -> None:
         ({}, Retry()),
     ],
 )
-def test_retries_do_not_count_the_first_try(words: Any, retry: Retry) -> None:
-    assert job("a:b", **words)(lambda_free).definition.retry == retry
+def test_retries_exclude_the_first_attempt(options: Any, retry: Retry) -> None:
+    assert job("a:b", **options)(noop).definition.retry == retry
 
 
-def lambda_free() -> None: ...
+def noop() -> None: ...
 
 
-# --- the way in and out ----------------------------------------------------------------------------------------------
+# --- payloads and results --------------------------------------------------------------------------------------------
 
 
 async def call(definition: Definition, payload: str, ctx: JobContext[Any] | None = None) -> Any:
@@ -160,7 +160,7 @@ async def test_a_worker_calls_a_handler_from_stored_json() -> None:
     assert await call(tick.definition, "{}") is None
 
 
-async def test_a_parameter_that_came_later_takes_its_default() -> None:
+async def test_parameter_missing_from_stored_json_uses_its_default() -> None:
     assert await call(export.definition, '{"report_id": 7}') == "7.pdf"
 
 
@@ -178,22 +178,22 @@ async def test_a_parameter_that_came_later_takes_its_default() -> None:
     ],
 )
 def test_stored_json_is_validated_again(definition: Definition, text: str, path: str) -> None:
-    with pytest.raises(PayloadInvalid) as refusal:
+    with pytest.raises(PayloadInvalid) as raised:
         definition.decode_payload(text)
-    assert str(refusal.value).startswith(path)
-    assert SECRET not in str(refusal.value)
-    assert refusal.value.__suppress_context__
+    assert str(raised.value).startswith(path)
+    assert SECRET not in str(raised.value)
+    assert raised.value.__suppress_context__
 
 
 def test_a_function_takes_no_constructor_arguments() -> None:
     good = '{"email": "a", "title": "abc"}'
-    for nothing in (None, "", "{}", "null"):
-        send_welcome.definition.decode_payload(good, nothing)
-    with pytest.raises(PayloadInvalid, match="constructor_args: this job takes none"):
+    for empty in (None, "", "{}", "null"):
+        send_welcome.definition.decode_payload(good, empty)
+    with pytest.raises(PayloadInvalid, match="has constructor_args, but this job takes no constructor"):
         send_welcome.definition.decode_payload(good, '{"locale": "en"}')
 
 
-def test_json_from_outside_becomes_a_payload() -> None:
+def test_external_json_is_encoded_as_a_payload() -> None:
     assert send_welcome.definition.encode_payload({"email": "a", "title": "abc"}) == {"email": "a", "title": "abc"}
     assert export.definition.encode_payload({"report_id": "7"}) == {"report_id": 7, "fmt": "pdf"}
     assert tick.definition.encode_payload({}) == {}
@@ -202,21 +202,21 @@ def test_json_from_outside_becomes_a_payload() -> None:
 @pytest.mark.parametrize(
     ("definition", "value", "message"),
     [
-        (send_welcome.definition, Receipt(to=SECRET), "payload must be Welcome, not Receipt"),
+        (send_welcome.definition, Receipt(to=SECRET), "Expected a payload of type Welcome, got Receipt"),
         (send_welcome.definition, {"email": SECRET}, "payload.title: Field required"),
         (send_welcome.definition, SECRET, "payload: Input should be an object"),
         (send_welcome.definition, None, "payload: Input should be an object"),
-        (send_welcome.definition, object(), "payload has the type object"),
+        (send_welcome.definition, object(), "payload is of type object, which cannot"),
         (export.definition, [7], "payload: Input should be an object"),
         (export.definition, {"report_id": SECRET}, "payload.report_id: Input should be a valid integer"),
         (export.definition, {"report_id": math.nan}, "payload.report_id is NaN"),
     ],
 )
-def test_json_from_outside_that_does_not_fit_is_refused(definition: Definition, value: Any, message: str) -> None:
-    with pytest.raises(PayloadInvalid) as refusal:
+def test_rejects_invalid_external_json(definition: Definition, value: Any, message: str) -> None:
+    with pytest.raises(PayloadInvalid) as raised:
         definition.encode_payload(value)
-    assert message in str(refusal.value)
-    assert SECRET not in str(refusal.value)
+    assert message in str(raised.value)
+    assert SECRET not in str(raised.value)
 
 
 def returning(annotation: Any) -> Definition:
@@ -227,7 +227,7 @@ def returning(annotation: Any) -> Definition:
 
 
 @pytest.mark.parametrize(
-    ("annotation", "value", "text", "back"),
+    ("annotation", "value", "text", "expected"),
     [
         (Receipt, Receipt(to="a"), '{"to":"a"}', Receipt(to="a")),
         (Receipt, {"to": "a"}, '{"to":"a"}', Receipt(to="a")),
@@ -243,13 +243,13 @@ def returning(annotation: Any) -> Definition:
         (tuple[int, Receipt], (1, Receipt(to="x")), '[1,{"to":"x"}]', (1, Receipt(to="x"))),
     ],
 )
-def test_a_result_is_stored_and_read_back_typed(annotation: Any, value: Any, text: str | None, back: Any) -> None:
+def test_a_result_is_stored_and_read_back_typed(annotation: Any, value: Any, text: str | None, expected: Any) -> None:
     definition = returning(annotation)
     assert definition.encode_result(value) == text
     stored = None if text is None else __import__("json").loads(text)
     restored = definition.decode_result(stored)
-    assert restored == back
-    assert type(restored) is type(back)
+    assert restored == expected
+    assert type(restored) is type(expected)
 
 
 @pytest.mark.parametrize(
@@ -263,23 +263,23 @@ def test_a_result_is_stored_and_read_back_typed(annotation: Any, value: Any, tex
         (float, math.nan, "result is NaN or infinite"),
         (dict[str, float], {"a": math.inf, "b": 1}, "result.a is NaN or infinite"),
         (Any, {"a": math.nan}, "result.a is NaN or infinite"),
-        (Any, object(), "result has the type object"),
-        (Any, b"x", "result has the type bytes"),
-        (Any, {"a": {SECRET}}, "result.a has the type set"),
-        (bytes, b"\xff", "result has the type bytes"),
-        (str, SECRET * 20_000, "result takes 280,002 bytes"),
-        (str, SECRET + "\x00", "result holds a NUL"),
+        (Any, object(), "result is of type object, which cannot"),
+        (Any, b"x", "result is of type bytes, which cannot"),
+        (Any, {"a": {SECRET}}, "result.a is of type set, which cannot"),
+        (bytes, b"\xff", "result is of type bytes, which cannot"),
+        (str, SECRET * 20_000, "Expected result to be at most 262,144 bytes as JSON, got 280,002."),
+        (str, SECRET + "\x00", "result contains a NUL"),
     ],
 )
-def test_a_result_that_does_not_fit_is_refused(annotation: Any, value: Any, message: str) -> None:
-    with pytest.raises(ResultInvalid) as refusal:
+def test_rejects_invalid_result(annotation: Any, value: Any, message: str) -> None:
+    with pytest.raises(ResultInvalid) as raised:
         returning(annotation).encode_result(value)
-    assert message in str(refusal.value)
-    assert SECRET not in str(refusal.value)
-    assert refusal.value.__context__ is None or refusal.value.__suppress_context__
+    assert message in str(raised.value)
+    assert SECRET not in str(raised.value)
+    assert raised.value.__context__ is None or raised.value.__suppress_context__
 
 
-def test_a_stored_result_that_no_longer_fits_is_refused() -> None:
+def test_rejects_stored_result_that_no_longer_matches_its_type() -> None:
     with pytest.raises(ResultInvalid, match=r"result\.to: Field required"):
         returning(Receipt).decode_result({"a": 1})
     with pytest.raises(ResultInvalid, match="result: Input should be an object"):
@@ -308,7 +308,7 @@ def test_types_of_the_enclosing_function_are_found() -> None:
     assert handler.definition.decode_payload('{"x": 1}') == Local(x=1)
 
 
-def test_the_apps_own_type_may_be_known_to_checkers_only() -> None:
+def test_app_type_may_be_imported_for_type_checking_only() -> None:
     @job("a:b")
     async def handler(payload: Welcome, ctx: JobContext[Elsewhere]) -> None: ...
 
@@ -331,7 +331,7 @@ def test_a_union_of_models_and_an_annotated_model_are_one_payload() -> None:
     assert annotated.definition.decode_payload('{"to": "x"}') == Receipt(to="x")
 
 
-def test_constraints_of_a_parameter_count() -> None:
+def test_parameter_constraints_are_enforced() -> None:
     @job("a:b")
     def handler(count: Annotated[int, Field(gt=0)]) -> None: ...
 
@@ -359,7 +359,7 @@ def test_parameters_may_have_any_name() -> None:
     assert handler.definition.invoke(payload, None, fake()) == 10
 
 
-# --- what cannot be a job --------------------------------------------------------------------------------------------
+# --- invalid jobs ----------------------------------------------------------------------------------------------------
 
 
 def two_models(payload: Welcome, other: Receipt) -> None: ...
@@ -379,8 +379,8 @@ def unannotated(count) -> None: ...  # type: ignore[no-untyped-def]
 def method(self, count: int) -> None: ...  # type: ignore[no-untyped-def]
 def unknown_type(count: Elsewhere) -> None: ...
 def unknown_result() -> Elsewhere: ...
-def strange_type(count: Services) -> None: ...
-def strange_result() -> Services: ...
+def unsupported_type(count: Services) -> None: ...
+def unsupported_result() -> Services: ...
 def secret(password: SecretStr) -> None: ...
 def bad_default(count: int = "x") -> None: ...  # type: ignore[assignment]
 def none_default(count: int = None) -> None: ...  # type: ignore[assignment]  # noqa: RUF013
@@ -410,125 +410,125 @@ def secret_payload(payload: SecretModel) -> None: ...
 @pytest.mark.parametrize(
     ("function", "message"),
     [
-        (two_models, "a model cannot be combined with other parameters"),
-        (model_and_scalar, "a model cannot be combined with other parameters"),
-        (model_ctx_scalar, "a model cannot be combined with other parameters"),
-        (context_first, "ctx comes after the payload"),
+        (two_models, "A model cannot be combined with other parameters"),
+        (model_and_scalar, "A model cannot be combined with other parameters"),
+        (model_ctx_scalar, "A model cannot be combined with other parameters"),
+        (context_first, "ctx must come after the payload"),
         (keyword_payload, "cannot be keyword-only"),
         (keyword_context, "cannot be keyword-only"),
         (context_last, "ctx must be the first parameter"),
         (keyword_only_context, "cannot be keyword-only"),
         (two_contexts, "the only JobContext"),
-        (optional_context, "this type cannot become JSON"),
-        (star_args, r"\*args"),
-        (star_kwargs, r"\*kwargs"),
+        (optional_context, "Cannot serialize the type declared for payload as JSON"),
+        (star_args, r"'args' is variadic, and \*args"),
+        (star_kwargs, r"'kwargs' is variadic, .*\*kwargs"),
         (positional_only, "'count' is positional-only"),
         (unannotated, "'count' has no annotation"),
-        (method, "a method cannot be a job"),
-        (unknown_type, "'count' is annotated with 'Elsewhere', which is not known at run time"),
-        (unknown_result, "the result is annotated with 'Elsewhere'"),
-        (strange_type, "payload: this type cannot become JSON"),
-        (strange_result, "result: this type cannot become JSON"),
+        (method, "A method cannot be a job"),
+        (unknown_type, "'count' uses 'Elsewhere', which is not defined at runtime"),
+        (unknown_result, "the result uses 'Elsewhere'"),
+        (unsupported_type, "Cannot serialize the type declared for payload as JSON"),
+        (unsupported_result, "Cannot serialize the type declared for result as JSON"),
         (secret, r"payload\.password is a secret"),
         (secret_payload, r"payload\.password is a secret"),
-        (bad_default, "the default of 'count': Input should be a valid integer"),
-        (none_default, "the default of 'count': Input should be a valid integer"),
+        (bad_default, "The default of 'count': Input should be a valid integer"),
+        (none_default, "The default of 'count': Input should be a valid integer"),
         (generator, "cannot be a generator"),
         (async_generator, "cannot be a generator"),
-        (lambda: None, "a lambda has no name"),
-        (functools.partial(lambda_free), "not a value of type partial"),
-        (functools.partial(functools.partial(lambda_free)), "not a value of type partial"),
-        (Callable_(), "not a value of type Callable_"),
-        (Callable_().bound, "not a value of type method"),
-        (Callable_, "for a class derive from Job"),
-        (BaseModel, "for a class derive from Job"),
-        (len, "not a value of type builtin_function_or_method"),
-        (send_welcome, "not a value of type PayloadJob"),
-        (staticmethod(lambda_free), "not a value of type staticmethod"),
-        (5, "not a value of type int"),
-        (None, "not a value of type NoneType"),
+        (lambda: None, "A lambda cannot be a handler, because it has no name"),
+        (functools.partial(noop), "got a value of type partial"),
+        (functools.partial(functools.partial(noop)), "got a value of type partial"),
+        (Callable_(), "got a value of type Callable_"),
+        (Callable_().bound, "got a value of type method"),
+        (Callable_, "Subclass Job"),
+        (BaseModel, "Subclass Job"),
+        (len, "got a value of type builtin_function_or_method"),
+        (send_welcome, "got a value of type PayloadJob"),
+        (staticmethod(noop), "got a value of type staticmethod"),
+        (5, "got a value of type int"),
+        (None, "got a value of type NoneType"),
     ],
 )
-def test_what_cannot_be_a_job_is_refused_at_definition(function: Any, message: str) -> None:
-    with pytest.raises(InvalidOption, match=f"^job 'a:b': .*{message}") as refusal:
+def test_invalid_handler_is_rejected_at_definition(function: Any, message: str) -> None:
+    with pytest.raises(InvalidOption, match=f"^Invalid job 'a:b': .*{message}") as raised:
         job("a:b")(function)
-    assert refusal.value.__cause__ is None
+    assert raised.value.__cause__ is None
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"qeue": "emails"}, "there is no option 'qeue': did you mean 'queue'"),
-        ({"queue": "No Queue"}, "a queue name"),
-        ({"queue": 5}, "a queue name"),
-        ({"retry": 3}, r"retry must be a Retry\(...\)"),
-        ({"retries": -1}, "retries must be a whole number from 0"),
-        ({"retries": 10**9}, "retries must be a whole number"),
-        ({"retries": "3"}, "retries must be a whole number"),
-        ({"retries": 2.5}, "retries must be a whole number"),
-        ({"retries": True}, "retries must be a whole number"),
-        ({"retry_delay": -1}, "retry_delay must be"),
-        ({"retry_delay": math.nan}, "retry_delay must be"),
-        ({"retry": Retry(), "retries": 1}, "give one or the other"),
-        ({"retry": Retry(), "retry_delay": 1}, "give one or the other"),
-        ({"timeout": 0}, "timeout must be"),
-        ({"timeout": -1}, "timeout must be"),
-        ({"timeout": math.inf}, "timeout must be"),
-        ({"timeout": "30"}, "timeout must be"),
-        ({"priority": 10}, "priority must be"),
-        ({"priority": True}, "priority must be"),
-        ({"expires_in": 0}, "expires_in must be"),
-        ({"retention": -5}, "retention must be"),
+        ({"qeue": "emails"}, r"Unknown option 'qeue'\. Did you mean 'queue'"),
+        ({"queue": "No Queue"}, "A queue name must"),
+        ({"queue": 5}, "A queue name must"),
+        ({"retry": 3}, "retry must be a Retry, as in"),
+        ({"retries": -1}, "retries to be an integer from 0"),
+        ({"retries": 10**9}, "retries to be an integer"),
+        ({"retries": "3"}, "retries to be an integer"),
+        ({"retries": 2.5}, "retries to be an integer"),
+        ({"retries": True}, "retries to be an integer"),
+        ({"retry_delay": -1}, "retry_delay to be"),
+        ({"retry_delay": math.nan}, "retry_delay to be"),
+        ({"retry": Retry(), "retries": 1}, "Use one form or the other"),
+        ({"retry": Retry(), "retry_delay": 1}, "Use one form or the other"),
+        ({"timeout": 0}, "timeout to be"),
+        ({"timeout": -1}, "timeout to be"),
+        ({"timeout": math.inf}, "timeout to be"),
+        ({"timeout": "30"}, "timeout to be"),
+        ({"priority": 10}, "priority to be"),
+        ({"priority": True}, "priority to be"),
+        ({"expires_in": 0}, "expires_in to be"),
+        ({"retention": -5}, "retention to be"),
         ({"tags": "mail"}, "tags must be a list"),
         ({"tags": ["x" * 65]}, "1 to 64 characters"),
         ({"aliases": "mail:greet"}, "aliases must be a list"),
-        ({"aliases": ["Bad Name"]}, "a job name"),
+        ({"aliases": ["Bad Name"]}, "A job name must"),
         ({"aliases": ["a:b"]}, "aliases must differ"),
         ({"aliases": ["a:c", "a:c"]}, "aliases must differ"),
-        ({"aliases": [5]}, "a job name"),
-        ({"title": 5}, "title must be a string"),
-        ({"title": "a\nb"}, "title must not contain"),
+        ({"aliases": [5]}, "A job name must"),
+        ({"title": 5}, "title to be a string"),
+        ({"title": "a\nb"}, "title to contain no control characters"),
         ({"display_fields": "email"}, "display_fields must be a list of fields"),
-        ({"display_fields": [5]}, "a field of display_fields must be a string"),
-        ({"display_fields": ["customer.email"]}, "display_fields: there is no field 'customer'"),
+        ({"display_fields": [5]}, "each item of display_fields to be a string"),
+        ({"display_fields": ["customer.email"]}, "display_fields refers to an unknown field 'customer'"),
     ],
 )
-def test_a_bad_option_is_refused_at_definition(options: Any, message: str) -> None:
-    with pytest.raises(InvalidOption, match=f"^job 'a:b': .*{message}"):
-        job("a:b", **options)(lambda_free)
+def test_invalid_option_is_rejected_at_definition(options: Any, message: str) -> None:
+    with pytest.raises(InvalidOption, match=f"^Invalid job 'a:b': .*{message}"):
+        job("a:b", **options)(noop)
 
 
-def test_a_bad_name_is_refused_at_once() -> None:
-    with pytest.raises(InvalidOption, match="a job name"):
+def test_invalid_name_is_rejected_immediately() -> None:
+    with pytest.raises(InvalidOption, match="A job name must"):
         job("Mail Welcome")
 
 
-@pytest.mark.parametrize("value", [5, "mail:welcome", None, lambda_free, BaseModel])
+@pytest.mark.parametrize("value", [5, "mail:welcome", None, noop, BaseModel])
 def test_only_jobs_have_a_definition(value: Any) -> None:
-    with pytest.raises(InvalidOption, match="not a job"):
+    with pytest.raises(InvalidOption, match="Expected a job, got"):
         get_definition(value)
 
 
-def test_the_coroutine_is_made_but_not_run_by_invoke() -> None:
+def test_invoke_returns_the_coroutine_without_running_it() -> None:
     coroutine = tick.definition.invoke({}, None, fake())
     assert asyncio.iscoroutine(coroutine)
     coroutine.close()
 
 
-def test_a_type_alias_stands_for_its_model() -> None:
+def test_type_alias_resolves_to_its_model() -> None:
     @job("alias:mail")
     async def send(payload: late_annotations.Mail) -> None: ...
 
     assert send.envelope(late_annotations.Welcome(email="a@b")).payload == {"email": "a@b"}
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at once")
-def test_annotations_are_read_late() -> None:
-    """The type of `ctx.app` need not exist at run time, but that of the payload must."""
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated eagerly")
+def test_annotations_are_evaluated_lazily() -> None:
+    """The payload type must exist at runtime, but the type of `ctx.app` need not."""
     assert late_annotations.define_with_unknown_services().name == "late:services"
     assert late_annotations.define_class_with_unknown_services().name == "late:class"
     assert late_annotations.open_with_unknown_services().job_names == ()
-    with pytest.raises(InvalidOption, match="not known at run time"):
+    with pytest.raises(InvalidOption, match="not defined at runtime"):
         late_annotations.define_with_unknown_payload()
 
 
@@ -541,7 +541,7 @@ class Card:
 
 @dataclasses.dataclass
 class Account:
-    """Pydantic ignores this mark in a dataclass."""
+    """A dataclass, in which Pydantic ignores `Field(repr=False)`."""
 
     iban: Annotated[str, Field(repr=False)]
     owner: str = ""
@@ -552,12 +552,12 @@ class Order(BaseModel):
     code: str = Field(default="", repr=False)
 
 
-def test_what_is_not_printed_is_hidden_wherever_it_stands() -> None:
+def test_repr_false_fields_are_hidden_at_any_depth() -> None:
     @job("test:pay")
     async def pay(card: Card, amount: int) -> None: ...
 
     @job("test:order")
-    async def place(order: Order) -> None: ...
+    async def place_order(order: Order) -> None: ...
 
     @job("test:both")
     async def both(cards: list[Card], amount: int) -> Order: ...
@@ -567,7 +567,7 @@ def test_what_is_not_printed_is_hidden_wherever_it_stands() -> None:
 
     assert get_definition(transfer).hidden_fields == {"iban", "pin"}
     assert get_definition(pay).hidden_fields == {"number"}
-    assert get_definition(place).hidden_fields == get_definition(both).hidden_fields == {"number", "code"}
+    assert get_definition(place_order).hidden_fields == get_definition(both).hidden_fields == {"number", "code"}
 
 
 @pytest.mark.parametrize(
@@ -580,9 +580,9 @@ def test_a_dataclass_of_any_kind_is_a_parameter(options: str) -> None:
     async def pay(card: Any, amount: int) -> None: ...
 
     pay.__annotations__["card"] = kind
-    paying = job("test:pay")(pay)
-    assert get_definition(paying).hidden_fields == {"number"}
-    assert paying.envelope(kind(number="7"), 1).payload == {"card": {"number": "7", "holder": ""}, "amount": 1}
+    pay_job = job("test:pay")(pay)
+    assert get_definition(pay_job).hidden_fields == {"number"}
+    assert pay_job.envelope(kind(number="7"), 1).payload == {"card": {"number": "7", "holder": ""}, "amount": 1}
 
 
 @dataclasses.dataclass
@@ -594,7 +594,7 @@ class Scan:
         self.kind = self.path.rpartition(".")[2]
 
 
-def test_a_dataclass_may_have_fields_that_it_computes_itself() -> None:
+def test_dataclass_may_have_computed_fields() -> None:
     @job("test:scan")
     async def read(scan: Scan, pages: int = 1) -> Scan:
         return scan

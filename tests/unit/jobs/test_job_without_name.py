@@ -1,4 +1,4 @@
-"""`@job` without its name."""
+"""Tests for using `@job` without a name."""
 
 from typing import Any
 
@@ -7,10 +7,10 @@ import pytest
 import actorjobs as aj
 
 
-def test_a_decorator_without_a_name_says_how_to_write_it() -> None:
+def test_bare_decorator_error_shows_the_correct_usage() -> None:
     decorator: Any = aj.job
 
     def send(number: int) -> None: ...
 
-    with pytest.raises(aj.InvalidOption, match=r"write @job\('category:action'\) above send\(\)"):
+    with pytest.raises(aj.InvalidOption, match=r"Write @job\('category:action'\) above send\(\)"):
         decorator(send)

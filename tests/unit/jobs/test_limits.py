@@ -1,4 +1,4 @@
-"""Limits: what can be declared, in which lane a run waits, and what a gate lets through."""
+"""Tests for declaring limits, assigning partitions, and the rate limiter."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from actorjobs._store.limits.limiter import SECOND, Limiter
 from actorjobs.errors import InvalidOption
 
 
-def partitions(*limits: Limit, **queue: Any) -> Partitions:
+def make_partitions(*limits: Limit, **queue: Any) -> Partitions:
     @aj.job("of:job", limits=limits)
-    async def for_job(n: int = 0, customer: str | None = None) -> None: ...
+    async def limited(n: int = 0, customer: str | None = None) -> None: ...
 
-    return Partitions({"of:job": get_definition(for_job)}, {"default": aj.Queue(**queue)})
-
-
-def keys(book: Partitions, payload: Any = None, **fields: Any) -> tuple[str, ...]:
-    one = aj.Envelope(job="of:job", queue="default", payload=payload or {}, **fields)
-    return parse_limit_keys(book.assign(one).partition_key)
+    return Partitions({"of:job": get_definition(limited)}, {"default": aj.Queue(**queue)})
 
 
-async def unfinished(payload: Any) -> str:
+def keys(partitions: Partitions, payload: Any = None, **fields: Any) -> tuple[str, ...]:
+    envelope = aj.Envelope(job="of:job", queue="default", payload=payload or {}, **fields)
+    return parse_limit_keys(partitions.assign(envelope).partition_key)
+
+
+async def async_key(payload: Any) -> str:
     return "de"
 
 
@@ -53,50 +53,52 @@ def region(payload: Any) -> str:
         (aj.Concurrency(1), "job=of:job"),
     ],
 )
-def test_a_limit_counts_for_its_key(limit: Limit, expected: str) -> None:
-    assert keys(partitions(limit), {"customer": "dear"}, tenant="acme") == (expected,)
+def test_limit_key_is_derived_from_by_and_key(limit: Limit, expected: str) -> None:
+    assert keys(make_partitions(limit), {"customer": "dear"}, tenant="acme") == (expected,)
 
 
-def test_none_has_no_limit_and_strange_values_become_digests() -> None:
-    book = partitions(aj.Concurrency(1, by="customer"))
-    [none] = keys(book, {"customer": None})
-    assert book.rule(none) is None
-    assert book.rule(*keys(book, {"customer": "base64=="})) == Rule(concurrency=1)
-    for strange in ("x" * 41, "a\x1fb", "", "line\nline"):
-        [key] = keys(book, {"customer": strange})
+def test_none_is_unlimited_and_unusual_values_are_digested() -> None:
+    partitions = make_partitions(aj.Concurrency(1, by="customer"))
+    [none] = keys(partitions, {"customer": None})
+    assert partitions.rule(none) is None
+    assert partitions.rule(*keys(partitions, {"customer": "base64=="})) == Rule(concurrency=1)
+    for value in ("x" * 41, "a\x1fb", "", "line\nline"):
+        [key] = keys(partitions, {"customer": value})
         assert key.startswith("customer=#")
-        assert key == limit_key("customer", strange)
-        assert book.rule(key) == Rule(concurrency=1)
+        assert key == limit_key("customer", value)
+        assert partitions.rule(key) == Rule(concurrency=1)
 
 
-def test_a_function_that_fails_in_a_worker_ends_no_limit() -> None:
-    book = partitions(aj.Concurrency(1, by=failing))
-    [key] = parse_limit_keys(book.compute_key(aj.Envelope(job="of:job", queue="default", payload={}), strict=False))
-    assert book.rule(key) == Rule(concurrency=1)
+def test_failing_key_function_in_a_worker_keeps_the_limit() -> None:
+    partitions = make_partitions(aj.Concurrency(1, by=failing))
+    [key] = parse_limit_keys(
+        partitions.compute_key(aj.Envelope(job="of:job", queue="default", payload={}), strict=False)
+    )
+    assert partitions.rule(key) == Rule(concurrency=1)
 
 
-def test_a_secret_is_in_no_key() -> None:
+def test_limit_key_never_contains_a_secret() -> None:
     class Login(BaseModel):
         token: str = Field(repr=False)
 
     @aj.job("of:secret", limits=[aj.Concurrency(1, by="token")])
     async def login(payload: Login) -> None: ...
 
-    book = Partitions({"of:secret": get_definition(login)}, {})
-    one = login.envelope(Login(token="hunter2"))
-    assert "hunter2" not in book.assign(one).partition_key
+    partitions = Partitions({"of:secret": get_definition(login)}, {})
+    envelope = login.envelope(Login(token="hunter2"))
+    assert "hunter2" not in partitions.assign(envelope).partition_key
 
 
-def test_lanes_sort_by_priority_and_hold_what_is_due() -> None:
-    book = partitions(aj.Rate(1, key="api"), fair_by="tenant")
+def test_partitions_sort_by_priority_and_hold_only_due_runs() -> None:
+    partitions = make_partitions(aj.Rate(1, key="api"), fair_by="tenant")
     urgent, late = (aj.Envelope(job="of:job", queue="default", priority=p, tenant="acme") for p in (9, 0))
-    assert book.assign(urgent).partition_key < book.assign(late).partition_key
-    assert book.assign(urgent).partition_key == "0=acme\x1fapi"
-    assert keys(book, delay=5) == ()
+    assert partitions.assign(urgent).partition_key < partitions.assign(late).partition_key
+    assert partitions.assign(urgent).partition_key == "0=acme\x1fapi"
+    assert keys(partitions, delay=5) == ()
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "declare",
     [
         lambda: aj.Concurrency(0),
         lambda: aj.Rate(10, per=0),
@@ -104,67 +106,75 @@ def test_lanes_sort_by_priority_and_hold_what_is_due() -> None:
         lambda: aj.Concurrency(1, key="two words"),
         lambda: aj.Concurrency(1, by=lambda payload: payload),
         lambda: aj.Concurrency(1, by=3),  # type: ignore[arg-type]
-        lambda: aj.Concurrency(1, by=unfinished),
-        lambda: partitions(aj.Rate(10, key="crm"), aj.Concurrency(2, by="customer", key="crm")),
+        lambda: aj.Concurrency(1, by=async_key),
+        lambda: make_partitions(aj.Rate(10, key="crm"), aj.Concurrency(2, by="customer", key="crm")),
         lambda: aj.Queue(fair_by="tenant", weights=[1]),  # type: ignore[arg-type]
-        lambda: partitions(fair_by="tenent"),
+        lambda: make_partitions(fair_by="tenent"),
         lambda: aj.Queue(weights={"a": 2}),
-        lambda: keys(partitions(aj.Concurrency(1, by=failing))),
-        lambda: keys(partitions(aj.Concurrency(1, by=lambda payload: object(), key="object"))),
+        lambda: keys(make_partitions(aj.Concurrency(1, by=failing))),
+        lambda: keys(make_partitions(aj.Concurrency(1, by=lambda payload: object(), key="object"))),
         lambda: aj.Queue(limit=3),  # type: ignore[arg-type]
         lambda: aj.Queue(fair_by="tenant", weights={"a": 0}),
-        lambda: partitions(aj.Concurrency(1, by="unknown")),
-        lambda: partitions(*[aj.Concurrency(1, key=f"k{n}") for n in range(6)]),
-        lambda: partitions(aj.Concurrency(1, key="k"), aj.Concurrency(2, key="k")),
+        lambda: make_partitions(aj.Concurrency(1, by="unknown")),
+        lambda: make_partitions(*[aj.Concurrency(1, key=f"k{n}") for n in range(6)]),
+        lambda: make_partitions(aj.Concurrency(1, key="k"), aj.Concurrency(2, key="k")),
     ],
 )
-def test_what_cannot_work_is_refused(wrong: Any) -> None:
+def test_rejects_invalid_limit(declare: Any) -> None:
     with pytest.raises(InvalidOption):
-        wrong()
+        declare()
 
 
-def test_two_jobs_agree_on_the_limits_of_a_key() -> None:
+def test_rejects_conflicting_limits_for_one_key() -> None:
     @aj.job("of:one", limits=[aj.Rate(10, key="api")])
-    async def one() -> None: ...
+    async def first() -> None: ...
 
     @aj.job("of:other", limits=[aj.Rate(20, key="api")])
-    async def other() -> None: ...
+    async def second() -> None: ...
 
     registry = Registry({})
-    with pytest.raises(InvalidOption, match=r"'api' has two different limits of one kind \(10 in 1 s; 20 in 1 s\)"):
-        registry.add([one, other])
+    with pytest.raises(InvalidOption, match=r"'api' of job .* has conflicting limits \(10 per 1 s; 20 per 1 s\)"):
+        registry.add([first, second])
 
 
-def test_operators_replace_what_is_declared() -> None:
-    book = partitions(aj.Concurrency(2, by="customer"), aj.Rate(5, key="api"))
-    book.settings = {"customer": Rule(concurrency=4), "customer=1": Rule(concurrency=0), "api": Rule(concurrency=9)}
-    assert book.rule("customer=2") == Rule(concurrency=4)
-    assert book.rule("customer=1") == Rule(concurrency=0)
-    assert book.rule("api") == Rule(concurrency=9, rate=(5, 1.0))
+def test_overrides_replace_declared_limits() -> None:
+    partitions = make_partitions(aj.Concurrency(2, by="customer"), aj.Rate(5, key="api"))
+    partitions.settings = {
+        "customer": Rule(concurrency=4),
+        "customer=1": Rule(concurrency=0),
+        "api": Rule(concurrency=9),
+    }
+    assert partitions.rule("customer=2") == Rule(concurrency=4)
+    assert partitions.rule("customer=1") == Rule(concurrency=0)
+    assert partitions.rule("api") == Rule(concurrency=9, rate=(5, 1.0))
 
 
-def test_a_rate_holds_in_every_period_whenever_runs_start() -> None:
-    dice = random.Random(20)
+def test_rate_holds_in_every_sliding_window() -> None:
+    rng = random.Random(20)
     for _ in range(50):
-        limit, per = dice.randint(1, 40), dice.choice((0.5, 1.0, 60.0))
-        gate, starts, now = Limiter(rule=Rule(rate=(limit, per))), list[int](), 0
+        limit = rng.randint(1, 40)
+        per = rng.choice((0.5, 1.0, 60.0))
+        limiter = Limiter(rule=Rule(rate=(limit, per)))
+        starts: list[int] = []
+        now = 0
         for _ in range(300):
-            now += round(dice.expovariate(8 / per) * SECOND)
-            gate = Limiter.load(gate.rule, gate.dump())
-            gate.now = now
-            if taken := min(gate.available, dice.randint(1, limit)):
-                gate.take(taken)
+            now += round(rng.expovariate(8 / per) * SECOND)
+            limiter = Limiter.load(limiter.rule, limiter.dump())
+            limiter.now = now
+            taken = min(limiter.available, rng.randint(1, limit))
+            if taken:
+                limiter.take(taken)
                 starts += [now] * taken
             else:
-                assert gate.available_at is not None
-                assert now < gate.available_at <= now + 1.1 * per * SECOND
+                assert limiter.available_at is not None
+                assert now < limiter.available_at <= now + 1.1 * per * SECOND
         for first, start in enumerate(starts):
             assert bisect_left(starts, start + per * SECOND) - first <= limit
 
 
 def test_the_state_of_a_rate_stays_small() -> None:
-    gate = Limiter(rule=Rule(rate=(1_000_000, 3600.0)))
+    limiter = Limiter(rule=Rule(rate=(1_000_000, 3600.0)))
     for second in range(3600):
-        gate.now = second * SECOND
-        gate.take(200)
-    assert len(gate.dump()) < 8000
+        limiter.now = second * SECOND
+        limiter.take(200)
+    assert len(limiter.dump()) < 8000

@@ -1,4 +1,4 @@
-"""Options: what each is turned into, and every value that is refused before anything is written."""
+"""Tests for normalizing and validating options."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from actorjobs._model.retry import Retry
 from actorjobs.errors import InvalidOption
 
 SECRET = "s3cr3t-hunter2"
-EARLY, LATE = timezone(timedelta(hours=14)), timezone(-timedelta(hours=12))
+EARLY = timezone(timedelta(hours=14))
+LATE = timezone(-timedelta(hours=12))
 
 
 class Session:
@@ -30,12 +31,12 @@ class Session:
         return True
 
 
-def refusal_of(**options: Any) -> str:
-    with pytest.raises(InvalidOption) as refusal:
+def error_message(**options: Any) -> str:
+    with pytest.raises(InvalidOption) as raised:
         check_options(options)
-    assert SECRET not in str(refusal.value)
-    assert refusal.value.__cause__ is None
-    return str(refusal.value)
+    assert SECRET not in str(raised.value)
+    assert raised.value.__cause__ is None
+    return str(raised.value)
 
 
 @pytest.mark.parametrize(
@@ -65,19 +66,19 @@ def refusal_of(**options: Any) -> str:
         ("meta", UserDict({"a": (1, None)}), {"a": [1, None]}),
     ],
 )
-def test_a_good_option_is_normalised(name: str, value: Any, checked: Any) -> None:
+def test_valid_option_is_normalized(name: str, value: Any, checked: Any) -> None:
     result = check_options({name: value})[name]
     assert result == checked
     assert type(result) is type(checked)
 
 
-def test_every_option_may_say_nothing() -> None:
+def test_every_option_accepts_none() -> None:
     names = [*EnvelopeOptions.__annotations__, "tx"]
     assert len(names) == 18
     assert check_options(dict.fromkeys(names)) == {}
 
 
-def test_a_transaction_is_taken_as_it_is() -> None:
+def test_transaction_is_passed_through_unchanged() -> None:
     session = Session()
     assert check_options({"tx": session})["tx"] is session
 
@@ -94,20 +95,20 @@ BAD_DURATIONS: list[Any] = [
 
 
 @pytest.mark.parametrize("value", [*BAD_DURATIONS, timedelta(days=365, seconds=1), 31_536_001])
-def test_a_bad_delay_is_refused(value: Any) -> None:
-    assert refusal_of(delay=value).startswith("delay must be a number of seconds or a timedelta from 0 to 31,536,000")
+def test_rejects_invalid_delay(value: Any) -> None:
+    assert error_message(delay=value).startswith("Expected delay to be a number of seconds from 0 to 31,536,000")
 
 
 @pytest.mark.parametrize("value", [*BAD_DURATIONS, 0, 0.0, timedelta(0)])
 @pytest.mark.parametrize("name", ["timeout", "expires_in", "retention"])
-def test_a_bad_positive_duration_is_refused(name: str, value: Any) -> None:
-    assert refusal_of(**{name: value}).startswith(f"{name} must be a number of seconds or a timedelta above 0")
+def test_rejects_invalid_positive_duration(name: str, value: Any) -> None:
+    assert error_message(**{name: value}).startswith(f"Expected {name} to be a number of seconds greater than 0")
 
 
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        (datetime(2030, 1, 1), "time zone"),  # noqa: DTZ001 - naive is what is refused here
+        (datetime(2030, 1, 1), "must be timezone-aware"),  # noqa: DTZ001 - deliberately naive
         (datetime(1, 1, 1, tzinfo=EARLY), "years 1970 to 9998"),
         (datetime(1, 1, 1, tzinfo=UTC), "years 1970 to 9998"),
         (datetime(1969, 12, 31, tzinfo=UTC), "years 1970 to 9998"),
@@ -120,51 +121,51 @@ def test_a_bad_positive_duration_is_refused(name: str, value: Any) -> None:
         (SECRET, "must be a datetime"),
     ],
 )
-def test_a_bad_run_at_is_refused(value: Any, message: str) -> None:
-    assert message in refusal_of(run_at=value)
+def test_rejects_invalid_run_at(value: Any, message: str) -> None:
+    assert message in error_message(run_at=value)
 
 
 def test_delay_and_run_at_exclude_each_other() -> None:
     later = datetime(2030, 1, 1, tzinfo=UTC)
-    assert "give one of them" in refusal_of(delay=1, run_at=later)
-    with pytest.raises(InvalidOption, match="give one of them"):
+    assert "Use only one of them" in error_message(delay=1, run_at=later)
+    with pytest.raises(InvalidOption, match="Use only one of them"):
         check_options({"delay": 1}, {"run_at": later})
     assert check_options({"delay": None}, {"run_at": later}) == {"run_at": later}
 
 
 @pytest.mark.parametrize("value", [-1, 10, 300, True, "high", 4.0, math.nan, 10**30, SECRET])
-def test_a_bad_priority_is_refused(value: Any) -> None:
-    assert "priority must be a whole number from 0 to 9" in refusal_of(priority=value)
+def test_rejects_invalid_priority(value: Any) -> None:
+    assert "Expected priority to be an integer from 0 to 9" in error_message(priority=value)
 
 
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        ("", "1 to 255 characters, not 0"),
-        (SECRET * 1_000, "1 to 255 characters, not 14000"),
+        ("", "1 to 255 characters, got 0"),
+        (SECRET * 1_000, "1 to 255 characters, got 14000"),
         (SECRET + "\x00", "control characters"),
         (SECRET + "\n", "control characters"),
         ("\x7f", "control characters"),
         ("\x85", "control characters"),
         ("\ud800", "lone surrogates"),
         ("\u2028", "line separators"),
-        (5, "must be a string"),
-        (b"k", "must be a string"),
-        (True, "must be a string"),
+        (5, "to be a string"),
+        (b"k", "to be a string"),
+        (True, "to be a string"),
     ],
 )
-def test_a_bad_idempotency_key_is_refused(value: Any, message: str) -> None:
-    assert message in refusal_of(idempotency_key=value)
+def test_rejects_invalid_idempotency_key(value: Any, message: str) -> None:
+    assert message in error_message(idempotency_key=value)
 
 
 @pytest.mark.parametrize("value", ["", SECRET * 10, "t" * 129, "a\x00", "a\r", "\ud800", 5, b"t", object()])
-def test_a_bad_tenant_is_refused(value: Any) -> None:
-    assert refusal_of(tenant=value).startswith("tenant must")
+def test_rejects_invalid_tenant(value: Any) -> None:
+    assert error_message(tenant=value).startswith("Expected tenant to ")
 
 
 @pytest.mark.parametrize("value", [3, "3", {"attempts": 3}, Retry, True])
-def test_a_bad_retry_is_refused(value: Any) -> None:
-    assert "retry must be a Retry(...)" in refusal_of(retry=value)
+def test_rejects_invalid_retry(value: Any) -> None:
+    assert "retry must be a Retry, as in" in error_message(retry=value)
 
 
 @pytest.mark.parametrize(
@@ -177,14 +178,14 @@ def test_a_bad_retry_is_refused(value: Any) -> None:
         ([SECRET * 5], "1 to 64 characters"),
         ([""], "1 to 64 characters"),
         (["a\n"], "control characters"),
-        ([5], "must be a string"),
-        ({"a", 5}, "must be a string"),
-        ([None], "must be a string"),
-        ([f"t{n}" for n in range(21)], "at most 20 tags, not 21"),
+        ([5], "to be a string"),
+        ({"a", 5}, "to be a string"),
+        ([None], "to be a string"),
+        ([f"t{n}" for n in range(21)], "at most 20 tags, got 21"),
     ],
 )
-def test_bad_tags_are_refused(value: Any, message: str) -> None:
-    assert message in refusal_of(tags=value)
+def test_rejects_invalid_tags(value: Any, message: str) -> None:
+    assert message in error_message(tags=value)
 
 
 @pytest.mark.parametrize(
@@ -194,19 +195,19 @@ def test_bad_tags_are_refused(value: Any, message: str) -> None:
         ("{}", "must be a JSON object"),
         (SECRET, "must be a JSON object"),
         ({"a": math.nan}, "meta.a is NaN"),
-        ({"a": {SECRET}}, "meta.a has the type set"),
+        ({"a": {SECRET}}, "meta.a is of type set, which cannot"),
         ({1: 2}, "has a key of type int"),
-        ({"a": SECRET + "\x00"}, "meta.a holds a NUL"),
-        ({"a": SECRET * 1_200}, "meta takes 16,808 bytes as JSON, but at most 16,384 are allowed"),
+        ({"a": SECRET + "\x00"}, "meta.a contains a NUL"),
+        ({"a": SECRET * 1_200}, "Expected meta to be at most 16,384 bytes as JSON, got 16,808."),
     ],
 )
-def test_bad_meta_is_refused(value: Any, message: str) -> None:
-    assert message in refusal_of(meta=value)
+def test_rejects_invalid_meta(value: Any, message: str) -> None:
+    assert message in error_message(meta=value)
 
 
 @pytest.mark.parametrize("value", ["nonsense", 5, object(), SECRET])
-def test_a_bad_transaction_is_refused(value: Any) -> None:
-    assert "tx must be a SQLAlchemy" in refusal_of(tx=value)
+def test_rejects_invalid_transaction(value: Any) -> None:
+    assert "tx must be a SQLAlchemy" in error_message(tx=value)
 
 
 @pytest.mark.parametrize(
@@ -214,32 +215,32 @@ def test_a_bad_transaction_is_refused(value: Any) -> None:
     [("dely", "delay"), ("timout", "timeout"), ("idempotencykey", "idempotency_key"), ("qeue", "queue")],
 )
 def test_an_unknown_option_suggests_the_nearest(name: str, nearest: str) -> None:
-    assert refusal_of(**{name: SECRET}) == f"there is no option '{name}': did you mean '{nearest}'?"
+    assert error_message(**{name: SECRET}) == f"Unknown option '{name}'. Did you mean '{nearest}'?"
 
 
-def test_an_unknown_option_like_no_other_lists_them_all() -> None:
-    message = refusal_of(zzzzz=1)
+def test_unknown_option_without_a_close_match_lists_valid_options() -> None:
+    message = error_message(zzzzz=1)
     assert message.startswith(
-        "there is no option 'zzzzz': known are after, delay, expires_in, idempotency_key, key_expires_in, "
+        "Unknown option 'zzzzz'. Valid options: after, delay, expires_in, idempotency_key, key_expires_in, "
     )
 
 
-QUEUES_THAT_ARE_NONE: list[Any] = [
+INVALID_QUEUE_NAMES: list[Any] = [
     "", "a" * 101, "a" * 256, "a/b", "a#b", "a b", "a\n", "\na", "A", "é", "😀", "-a", ".a", "_a", "a:b", "a*b",
     "amq.x", "amq.gen-1", 5, None, b"a", True,
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("name", QUEUES_THAT_ARE_NONE)
-def test_a_bad_queue_name_is_refused(name: Any) -> None:
-    with pytest.raises(InvalidOption, match="a queue name"):
+@pytest.mark.parametrize("name", INVALID_QUEUE_NAMES)
+def test_rejects_invalid_queue_name(name: Any) -> None:
+    with pytest.raises(InvalidOption, match="A queue name must"):
         check_queue_name(name)
     if name is not None:
-        assert "a queue name" in refusal_of(queue=name)
+        assert "A queue name must" in error_message(queue=name)
 
 
 @pytest.mark.parametrize("name", ["a", "0", "emails", "amqp.x", "a" * 100, "a.b_c-d"])
-def test_a_good_queue_name_is_kept(name: str) -> None:
+def test_accepts_valid_queue_name(name: str) -> None:
     assert check_queue_name(name) == name
 
 
@@ -250,39 +251,39 @@ def test_a_good_queue_name_is_kept(name: str) -> None:
         5, None, True, b"a", [],
     ],
 )  # fmt: skip
-def test_a_bad_job_name_is_refused(name: Any) -> None:
-    with pytest.raises(InvalidOption, match="a job name"):
+def test_rejects_invalid_job_name(name: Any) -> None:
+    with pytest.raises(InvalidOption, match="A job name must"):
         check_job_name(name)
 
 
 @pytest.mark.parametrize("name", ["a", "mail:welcome", "os.system", "0", "a" * 128, "a.b_c-d:e"])
-def test_a_good_job_name_is_kept(name: str) -> None:
+def test_accepts_valid_job_name(name: str) -> None:
     assert check_job_name(name) == name
 
 
-def test_a_name_in_a_message_is_short_and_plain() -> None:
-    with pytest.raises(InvalidOption) as refusal:
+def test_name_in_an_error_is_truncated_and_escaped() -> None:
+    with pytest.raises(InvalidOption) as raised:
         check_job_name("Ключ\n" * 100)
-    message = str(refusal.value)
+    message = str(raised.value)
     assert message.isascii()
     assert "\n" not in message
     assert len(message) < 400
 
 
 @pytest.mark.parametrize("value", [0, -1, 10_001, 10**9, True, "10", 2.5, math.nan, None])
-def test_a_bad_concurrency_is_refused(value: Any) -> None:
-    with pytest.raises(InvalidOption, match="concurrency must be a whole number from 1 to 10,000"):
+def test_rejects_invalid_concurrency(value: Any) -> None:
+    with pytest.raises(InvalidOption, match="Expected concurrency to be an integer from 1 to 10,000"):
         Queue(concurrency=value)
     with pytest.raises(InvalidOption, match="concurrency"):
         check_concurrency(value)
 
 
-def test_a_queue_is_a_value() -> None:
+def test_queues_compare_by_value() -> None:
     assert Queue() == Queue(concurrency=10)
     assert (Queue(1).concurrency, Queue(10_000).concurrency) == (1, 10_000)
 
 
-def test_a_child_needs_room_for_itself() -> None:
+def test_process_memory_limit_has_a_minimum() -> None:
     assert Process(memory=256 * 1024 * 1024).memory == 256 * 1024 * 1024
-    with pytest.raises(InvalidOption, match=r"from 268,435,456 to .*; a child process takes about 160 MB"):
+    with pytest.raises(InvalidOption, match=r"from 268,435,456 to .*\. A child process uses about 160 MB"):
         Process(memory=256 * 1024 * 1024 - 1)

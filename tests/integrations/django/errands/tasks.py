@@ -1,4 +1,4 @@
-"""Tasks as Django has them."""
+"""Tasks defined with `django.tasks`."""
 
 from __future__ import annotations
 
@@ -55,12 +55,12 @@ def give_up() -> None:
     raise Declined("no such order")
 
 
-has_begun = threading.Event()
+has_started = threading.Event()
 
 
 @task
 async def linger() -> None:
-    has_begun.set()
+    has_started.set()
     await asyncio.Event().wait()
 
 

@@ -1,4 +1,4 @@
-"""Jobs of actorjobs that use Django's models."""
+"""Jobs that use Django models."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import actorjobs as aj
 from tests.integrations.django.shop.models import Order
 
 
-@aj.job("shop:double", queue="mails")
+@aj.job("shop:double", queue="emails")
 async def double(n: int) -> int:
     return 2 * n
 
 
-@aj.job("shop:upsert_counters")
-async def upsert_counters() -> int:
+@aj.job("shop:sum_totals")
+async def sum_totals() -> int:
     return sum([order.total async for order in Order.objects.all()])
 
 
@@ -39,24 +39,24 @@ async def order(total: int) -> None:
 
 @aj.job("shop:walk")
 async def walk() -> list[int]:
-    """Has other runs start and end while it reads."""
-    found = []
-    async for one in Order.objects.order_by("total").aiterator(chunk_size=1):
-        found.append(await (await count_async.dispatch()).result())
-        found.append(one.total)
-    return found
+    """Iterate over a query while other runs start and finish."""
+    values = []
+    async for row in Order.objects.order_by("total").aiterator(chunk_size=1):
+        values.append(await (await count_async.dispatch()).result())
+        values.append(row.total)
+    return values
 
 
 @aj.job("shop:undo")
 async def undo() -> None:
-    """Roll back what this run has done. Another one has written meanwhile."""
+    """Roll back this run's transaction after another run has written."""
     await sync_to_async(transaction.set_autocommit)(False)
     await (await order.dispatch(5)).result()
     await sync_to_async(transaction.rollback)()
 
 
 used: list[Any] = []
-"""The connections of the runs below, in their process."""
+"""The connections that the jobs below have used in this process."""
 
 
 def use_connection() -> None:
@@ -67,15 +67,15 @@ def use_connection() -> None:
 
 
 def count_open() -> int:
-    return sum(one.connection is not None for one in used)
+    return sum(connection.connection is not None for connection in used)
 
 
 @aj.job("shop:count_async")
 async def count_async() -> int:
-    """How many connections other runs have open."""
-    number = count_open()
+    """Return the number of connections that other runs have open."""
+    open_count = count_open()
     await sync_to_async(use_connection)()
-    return number
+    return open_count
 
 
 @aj.job("shop:count_isolated", queue="isolated", isolation="process")
@@ -83,32 +83,34 @@ async def count_isolated() -> int:
     return await count_async()
 
 
-EIGHT = 8
-together = threading.Barrier(EIGHT)
+CONCURRENT_RUNS = 8
+barrier = threading.Barrier(CONCURRENT_RUNS)
 
 
 @aj.job("shop:meet")
 async def meet() -> None:
-    """Ends if eight runs use the database at the same time."""
+    """Finish only if `CONCURRENT_RUNS` runs use the database concurrently."""
 
     def query() -> None:
         use_connection()
-        together.wait(60)
+        barrier.wait(60)
 
     await sync_to_async(query)()
 
 
-has_begun, was_canceled, may_end = threading.Event(), threading.Event(), threading.Event()
+has_started = threading.Event()
+was_canceled = threading.Event()
+release = threading.Event()
 
 
 @aj.job("shop:linger")
 async def linger() -> None:
-    """Its query goes on when it is canceled."""
+    """Run a query that continues after the run is canceled."""
 
     def query() -> None:
         use_connection()
-        has_begun.set()
-        may_end.wait(60)
+        has_started.set()
+        release.wait(60)
 
     try:
         await sync_to_async(query)()
@@ -121,7 +123,7 @@ SCHEDULES = [aj.Schedule("shop:nightly", job=double, payload={"n": 1}, cron="0 3
 
 @aj.job("shop:count_logged")
 def count_logged() -> int:
-    """How many queries Django has kept from earlier runs."""
-    kept = len(connections["default"].queries)
+    """Return the number of queries that Django has logged for earlier runs."""
+    logged = len(connections["default"].queries)
     Order.objects.count()
-    return kept
+    return logged

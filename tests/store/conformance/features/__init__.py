@@ -1,1 +1,1 @@
-"""The conformance tests for optional features."""
+"""Conformance tests for optional features."""

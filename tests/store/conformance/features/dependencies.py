@@ -1,4 +1,4 @@
-"""Waiting for other runs and for batches."""
+"""Conformance tests for dependencies and batches."""
 
 from __future__ import annotations
 
@@ -13,128 +13,129 @@ from actorjobs._store.records import UnblockResult
 from actorjobs._support.clock import Clock
 from actorjobs.errors import RunNotFound, RunStateConflict
 from tests.store.conformance.retention import KEEP_NOTHING, purge
-from tests.store.conformance.support import StoreSetting, Travel, accepted, end, envelope, take, taken
+from tests.store.conformance.support import StoreFixtures, Travel, accepted, end, envelope, take, taken
 
 
 def after(*ids: str, input_fields: tuple[str, ...] | None = None, **fields: Any) -> Envelope:
-    return envelope(after=[After(id=one, input_fields=input_fields) for one in ids], **fields)
+    return envelope(after=[After(id=run_id, input_fields=input_fields) for run_id in ids], **fields)
 
 
-async def release(store: Store, *run_ids: str) -> UnblockResult:
+async def unblock(store: Store, *run_ids: str) -> UnblockResult:
     return await store.dependencies.unblock(run_ids, ())
 
 
-async def settled(store: Store, *batch_ids: str) -> None:
-    """Look after these batches until there is nothing to do."""
+async def advance_batches(store: Store, *batch_ids: str) -> None:
+    """Process the batches until no work remains."""
     while batch_ids:
         batch_ids = tuple((await store.dependencies.unblock((), batch_ids)).batches)
 
 
-class Waiting(StoreSetting):
+class Waiting(StoreFixtures):
     @pytest.mark.core
-    async def test_a_run_starts_once_after_the_last_it_waits_for(self, store: Store, twin: Store) -> None:
-        first, second = await taken(store), await taken(store)
-        [later] = await accepted(store, after(first.run_id, second.run_id, payload={"n": 2}))
-        assert (await store.runs.get(later)).is_blocked
+    async def test_dependent_starts_once_after_last_dependency(self, store: Store, peer: Store) -> None:
+        first = await taken(store)
+        second = await taken(store)
+        [dependent] = await accepted(store, after(first.run_id, second.run_id, payload={"n": 2}))
+        assert (await store.runs.get(dependent)).is_blocked
         await end(store, first)
-        assert await release(store, first.run_id) == UnblockResult()
+        assert await unblock(store, first.run_id) == UnblockResult()
         assert await take(store) == []
         await end(store, second)
-        # Whoever sees one of the ends may look at the same moment.
-        looks = [release(one, claim.run_id) for one in (store, twin) for claim in (first, second)]
-        released = await asyncio.gather(*looks)
-        assert sum(len(one.queues) for one in released) >= 1
+        # Any process that sees a dependency finish may try to unblock concurrently.
+        calls = [unblock(client, claim.run_id) for client in (store, peer) for claim in (first, second)]
+        unblocked = await asyncio.gather(*calls)
+        assert sum(len(result.queues) for result in unblocked) >= 1
         [claim] = await take(store)
-        assert (claim.run_id, claim.attempt) == (later, 1)
+        assert (claim.run_id, claim.attempt) == (dependent, 1)
         await end(store, claim)
-        assert await release(store, first.run_id, second.run_id) == UnblockResult()
+        assert await unblock(store, first.run_id, second.run_id) == UnblockResult()
         assert await take(store) == []
 
     @pytest.mark.core
-    async def test_a_sweep_finds_what_was_not_released(self, store: Store, foreign: Store) -> None:
-        one = await taken(store)
-        [later] = await accepted(store, after(one.run_id))
+    async def test_sweep_unblocks_missed_dependents(self, store: Store, foreign: Store) -> None:
+        dependency = await taken(store)
+        [dependent] = await accepted(store, after(dependency.run_id))
         assert await store.dependencies.sweep() == UnblockResult()
-        await end(store, one)
+        await end(store, dependency)
         assert await foreign.dependencies.sweep() == UnblockResult()
         assert (await store.dependencies.sweep()).queues == {"suite": 1}
-        assert [claim.run_id for claim in await take(store)] == [later]
+        assert [claim.run_id for claim in await take(store)] == [dependent]
         assert await store.dependencies.sweep() == UnblockResult()
 
-    async def test_what_can_never_come_cancels_those_that_wait(self, store: Store) -> None:
+    async def test_canceled_or_deleted_dependency_cancels_dependents(self, store: Store) -> None:
         canceled, deleted, dead = [await taken(store) for _ in range(3)]
-        waiting = await accepted(store, *(after(one.run_id) for one in (canceled, deleted, dead)))
+        waiting = await accepted(store, *(after(claim.run_id) for claim in (canceled, deleted, dead)))
         await store.runs.cancel(canceled.run_id, None, None)
         await end(store, canceled, Outcome.CANCELED)
         await end(store, deleted)
         await store.runs.delete(deleted.run_id)
         await end(store, dead, Outcome.FAILED, permanent=True)
-        released = await release(store, *(one.run_id for one in (canceled, deleted, dead)))
-        assert {mark.run_id for mark in released.canceled} == {*waiting[:2]}
+        unblocked = await unblock(store, *(claim.run_id for claim in (canceled, deleted, dead)))
+        assert {summary.run_id for summary in unblocked.canceled} == set(waiting[:2])
         runs = [await store.runs.get(run_id) for run_id in waiting]
         assert [run.state for run in runs] == [RunState.CANCELED, RunState.CANCELED, RunState.SCHEDULED]
         assert runs[0].reason == f"it waited for {canceled.run_id}, which was canceled"
         assert runs[1].reason == f"it waited for {deleted.run_id}, which was deleted"
-        # A dead letter can be retried, and then it goes on.
+        # A dead letter can still be retried, which unblocks its dependent.
         await store.runs.reopen(dead.run_id, None, None)
         [claim] = await take(store, queue=dead.queue)
         await end(store, claim)
-        assert (await release(store, dead.run_id)).queues == {"suite": 1}
+        assert (await unblock(store, dead.run_id)).queues == {"suite": 1}
 
-    async def test_a_canceled_run_that_is_retried_waits_again(self, store: Store) -> None:
-        one = await taken(store)
-        [later] = await accepted(store, after(one.run_id))
-        await store.runs.cancel(later, None, None)
-        assert (await store.runs.reopen(later, None, None)).is_blocked
+    async def test_retried_dependent_is_blocked_again(self, store: Store) -> None:
+        dependency = await taken(store)
+        [dependent] = await accepted(store, after(dependency.run_id))
+        await store.runs.cancel(dependent, None, None)
+        assert (await store.runs.reopen(dependent, None, None)).is_blocked
         assert await take(store) == []
-        await end(store, one)
+        await end(store, dependency)
         await store.dependencies.sweep()
         assert len(await take(store)) == 1
 
-    async def test_a_run_that_is_rescheduled_waits_for_nobody(self, store: Store, clock: Clock) -> None:
-        one = await taken(store)
-        [later] = await accepted(store, after(one.run_id))
-        await store.runs.reschedule(later, clock.now(), None)
+    async def test_rescheduling_removes_dependencies(self, store: Store, clock: Clock) -> None:
+        dependency = await taken(store)
+        [dependent] = await accepted(store, after(dependency.run_id))
+        await store.runs.reschedule(dependent, clock.now(), None)
         [claim] = await take(store)
         await end(store, claim, Outcome.FAILED, permanent=True)
-        assert not (await store.runs.reopen(later, None, None)).is_blocked
+        assert not (await store.runs.reopen(dependent, None, None)).is_blocked
 
-    async def test_only_what_exists_can_be_waited_for(self, store: Store, foreign: Store) -> None:
-        [theirs] = await accepted(foreign, envelope())
-        for unknown in (new_id(), theirs):
-            [refusal, other] = await store.dispatches.insert([after(unknown), envelope()])
-            assert isinstance(refusal, RunNotFound)
+    async def test_dependency_must_exist(self, store: Store, foreign: Store) -> None:
+        [foreign_id] = await accepted(foreign, envelope())
+        for unknown in (new_id(), foreign_id):
+            [error, other] = await store.dispatches.insert([after(unknown), envelope()])
+            assert isinstance(error, RunNotFound)
             assert not isinstance(other, Exception)
         chain = [envelope(idempotency_key="first"), envelope()]
         chain[1] = after(chain[0].id)
         [first, _] = await store.dispatches.insert_all(chain)
-        # A step that was there before is the one that the next step waits for.
+        # If a chain link already exists, the next link depends on the existing run.
         again = envelope(idempotency_key="first")
         await store.dispatches.insert_all([again, after(again.id, queue="again")])
         [claim] = [claim for claim in await take(store) if claim.run_id == first.run_id]
         await end(store, claim)
-        assert (await release(store, first.run_id)).queues == {"suite": 1, "again": 1}
+        assert (await unblock(store, first.run_id)).queues == {"suite": 1, "again": 1}
 
     @pytest.mark.core
-    async def test_a_result_completes_the_payload(self, store: Store) -> None:
-        one = await taken(store)
-        given = {"width": 800}
-        steps = {
-            "fields": after(one.run_id, input_fields=("url", "size"), payload=given, queue="fields"),
-            "whole": after(one.run_id, input_fields=(), payload=None, queue="whole"),
-            "nothing": after(one.run_id, payload=given, queue="nothing"),
+    async def test_dependency_result_is_merged_into_payload(self, store: Store) -> None:
+        dependency = await taken(store)
+        payload = {"width": 800}
+        links = {
+            "fields": after(dependency.run_id, input_fields=("url", "size"), payload=payload, queue="fields"),
+            "whole": after(dependency.run_id, input_fields=(), payload=None, queue="whole"),
+            "nothing": after(dependency.run_id, payload=payload, queue="nothing"),
         }
-        await accepted(store, *steps.values())
-        await end(store, one, result='{"url":"ä","width":1,"more":2}')
-        await release(store, one.run_id)
-        payloads = {queue: (await store.runs.get(step.id)).payload for queue, step in steps.items()}
+        await accepted(store, *links.values())
+        await end(store, dependency, result='{"url":"ä","width":1,"more":2}')
+        await unblock(store, dependency.run_id)
+        payloads = {queue: (await store.runs.get(link.id)).payload for queue, link in links.items()}
         assert payloads == {
             "fields": {"url": "ä", "width": 800},
             "whole": {"url": "ä", "width": 1, "more": 2},
-            "nothing": given,
+            "nothing": payload,
         }
 
-    async def test_a_purge_goes_past_runs_that_others_wait_for(self, store: Store, travel: Travel) -> None:
+    async def test_purge_skips_runs_with_dependents(self, store: Store, travel: Travel) -> None:
         awaited = [await taken(store) for _ in range(3)]
         await accepted(store, after(*(claim.run_id for claim in awaited)))
         for claim in awaited[:2]:
@@ -145,72 +146,76 @@ class Waiting(StoreSetting):
         assert await purge(store, KEEP_NOTHING, limit=1) == 3
 
     @pytest.mark.parametrize("outcome", [Outcome.SUCCEEDED, Outcome.FAILED])
-    async def test_a_run_is_kept_while_others_wait_for_it(self, store: Store, travel: Travel, outcome: Outcome) -> None:
-        first, second = await taken(store), await taken(store)
+    async def test_run_is_retained_while_it_has_dependents(
+        self, store: Store, travel: Travel, outcome: Outcome
+    ) -> None:
+        first = await taken(store)
+        second = await taken(store)
         await accepted(store, after(first.run_id, second.run_id))
         await end(store, first, outcome, permanent=True)
-        if outcome is Outcome.FAILED:  # it may be retried
+        if outcome is Outcome.FAILED:  # A dead letter can still be retried.
             await travel(1)
             assert await purge(store, KEEP_NOTHING) == 0
             return
         await travel(1)
         assert await purge(store, KEEP_NOTHING) == 0
         await end(store, second)
-        await release(store, second.run_id)
+        await unblock(store, second.run_id)
         await travel(1)
         assert await purge(store, KEEP_NOTHING) == 2
 
-    # batches
+    # Batches
 
     @pytest.mark.core
-    async def test_a_batch_is_over_when_it_is_sealed_and_all_its_runs_are(self, store: Store) -> None:
+    async def test_batch_finishes_when_sealed_and_all_runs_finish(self, store: Store) -> None:
         batch = await store.batches.open(new_id(), "import")
-        words = "then", "catch", "finally"
+        kinds = "then", "catch", "finally"
         await store.batches.set_callbacks(
-            batch, {word: [envelope(batch=f"{word}:{batch}", queue=word)] for word in words}
+            batch, {kind: [envelope(batch=f"{kind}:{batch}", queue=kind)] for kind in kinds}
         )
-        good, bad = await taken(store, batch=batch), await taken(store, batch=batch)
+        good = await taken(store, batch=batch)
+        bad = await taken(store, batch=batch)
         await end(store, good)
-        await settled(store, batch)
+        await advance_batches(store, batch)
         assert (await store.batches.get(batch)).state is BatchState.OPEN
         await end(store, bad, Outcome.FAILED, permanent=True)
-        await settled(store, batch)
+        await advance_batches(store, batch)
         [caught] = await take(store, queue="catch")
         assert caught.batch == f"catch:{batch}"
         await store.batches.seal(batch)
-        await settled(store, batch)
-        assert await take(store, queue="finally") == []  # `catch` has not ended
+        await advance_batches(store, batch)
+        assert await take(store, queue="finally") == []  # `catch` is still running.
         await end(store, caught)
-        await settled(store, batch)
+        await advance_batches(store, batch)
         [last] = await take(store, queue="finally")
         assert (await store.batches.get(batch)).state is BatchState.RUNNING
         await end(store, last)
-        await settled(store, batch)
+        await advance_batches(store, batch)
         info = await store.batches.get(batch)
         assert (info.state, info.done, info.failed, info.total) == (BatchState.FAILED, 1, 1, 2)
-        with pytest.raises(RunStateConflict, match="is over"):
+        with pytest.raises(RunStateConflict, match="has finished and cannot accept more runs"):
             await store.dispatches.insert_all([envelope(batch=batch)])
         await store.runs.reopen(bad.run_id, None, None)
         assert (await store.batches.get(batch)).state is BatchState.RUNNING
         [claim] = await take(store, queue=bad.queue)
         await end(store, claim)
-        await settled(store, batch)
+        await advance_batches(store, batch)
         [then] = await take(store, queue="then")
         await end(store, then)
-        await settled(store, batch)
+        await advance_batches(store, batch)
         assert await take(store, queue="catch") == []
-        [last] = await take(store, queue="finally")  # this was another end
+        [last] = await take(store, queue="finally")  # `finally` runs each time the batch finishes.
         await end(store, last)
-        await settled(store, batch)
+        await advance_batches(store, batch)
         assert (await store.batches.get(batch)).state is BatchState.SUCCEEDED
         assert await take(store, queue="then") == await take(store, queue="finally") == []
 
     @pytest.mark.core
-    async def test_only_a_key_finds_a_batch_again(self, store: Store, foreign: Store) -> None:
+    async def test_batch_is_reused_only_with_matching_key(self, store: Store, foreign: Store) -> None:
         key = {"tenant": "acme", "key": "2026-12"}
         first = await store.batches.open(new_id(), "import", **key)
         assert await store.batches.open(new_id(), "import", **key) == first
-        with pytest.raises(RunStateConflict, match="use another key"):
+        with pytest.raises(RunStateConflict, match=r"a different parent\. Use another key"):
             await store.batches.open(new_id(), "import", parent=await store.batches.open(new_id(), "outer"), **key)
         others = [
             await store.batches.open(new_id(), "another name", **key),
@@ -223,37 +228,38 @@ class Waiting(StoreSetting):
         assert len({first, *others}) == 7
 
     @pytest.mark.core
-    async def test_the_runs_of_a_batch_are_kept_as_long_as_the_batch(self, store: Store, travel: Travel) -> None:
+    async def test_batch_members_are_retained_as_long_as_the_batch(self, store: Store, travel: Travel) -> None:
         outer = await store.batches.open(new_id(), "outer")
         inner = await store.batches.open(new_id(), "inner", parent=outer)
         for claim in [await taken(store, batch=inner) for _ in range(5)]:
             await end(store, claim, Outcome.FAILED, permanent=True)
-        [foreign] = await accepted(store, after(inner))
+        [outsider] = await accepted(store, after(inner))
         await store.batches.seal(inner)
-        await settled(store, inner)
+        await advance_batches(store, inner)
         await travel(1)
         assert await purge(store, KEEP_NOTHING) == 0
         await store.batches.seal(outer)
-        await settled(store, outer)
+        await advance_batches(store, outer)
         await travel(1)
         assert await purge(store, KEEP_NOTHING | {RunState.DEAD_LETTERED: None}) == 0
-        assert await purge(store, KEEP_NOTHING) == 1  # the outer one: a run outside waits for the other
-        assert (await store.runs.get(foreign)).is_blocked
-        await store.runs.delete(foreign)
+        assert await purge(store, KEEP_NOTHING) == 1  # Only the outer batch, because the inner batch has a dependent.
+        assert (await store.runs.get(outsider)).is_blocked
+        await store.runs.delete(outsider)
         assert await purge(store, KEEP_NOTHING, limit=3) == 6
 
     @pytest.mark.core
-    async def test_a_batch_is_kept_while_others_wait_for_a_run_in_it(self, store: Store, travel: Travel) -> None:
+    async def test_batch_is_retained_while_a_member_has_dependents(self, store: Store, travel: Travel) -> None:
         batch = await store.batches.open(new_id(), "import")
-        member, other = await taken(store, batch=batch), await taken(store)
-        [later] = await accepted(store, after(member.run_id, other.run_id))
+        member = await taken(store, batch=batch)
+        other = await taken(store)
+        [dependent] = await accepted(store, after(member.run_id, other.run_id))
         await end(store, member)
         await store.batches.seal(batch)
-        await settled(store, batch)
+        await advance_batches(store, batch)
         await travel(1)
         assert await purge(store, KEEP_NOTHING) == 0
         await end(store, other)
-        assert (await release(store, other.run_id)).queues == {"suite": 1}
-        assert (await store.runs.get(later)).state is not RunState.CANCELED
+        assert (await unblock(store, other.run_id)).queues == {"suite": 1}
+        assert (await store.runs.get(dependent)).state is not RunState.CANCELED
         await travel(1)
         assert await purge(store, KEEP_NOTHING) == 3

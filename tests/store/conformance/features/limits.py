@@ -1,4 +1,4 @@
-"""Limits: runs wait in lanes until every limit of their keys lets them start."""
+"""Conformance tests for limits, which hold runs in partitions until they may start."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.store.conformance.support import (
     JOB,
     OWNER,
     QUEUE,
-    StoreSetting,
+    StoreFixtures,
     Travel,
     end,
     ending,
@@ -27,13 +27,13 @@ from tests.store.conformance.support import (
     take,
     worker,
 )
-from tests.store.conformance.support import accepted as plainly_accepted
+from tests.store.conformance.support import accepted as accepted_without_partition
 
 OTHER = "suite:other"
 
 
 def partitions(*limits: Any, **queue: Any) -> Partitions:
-    """The limits of the suite's job, and the options of its queue."""
+    """Build partitions from the limits of the suite's job and its queue options."""
 
     @aj.job(JOB, queue=QUEUE, limits=limits or None)
     async def limited(n: int = 0, customer_id: int | None = None) -> None: ...
@@ -44,252 +44,252 @@ def partitions(*limits: Any, **queue: Any) -> Partitions:
     return Partitions({JOB: get_definition(limited), OTHER: get_definition(free)}, {QUEUE: Queue(**queue)})
 
 
-async def limited(store: Store, *limits: Any, **queue: Any) -> Store:
-    """The store in a worker that knows these limits."""
+async def set_limits(store: Store, *limits: Any, **queue: Any) -> Store:
+    """Configure the limits on the store and register a worker."""
     store.limits.partitions = partitions(*limits, **queue)
-    if OWNER not in {one.id for one in await store.workers.list()}:
+    if OWNER not in {info.id for info in await store.workers.list()}:
         await store.workers.register(worker(OWNER))
     return store
 
 
 async def accepted(store: Store, *envelopes: Envelope) -> list[str]:
-    return await plainly_accepted(store, *(store.limits.partitions.assign(one) for one in envelopes))
+    return await accepted_without_partition(store, *(store.limits.partitions.assign(item) for item in envelopes))
 
 
-async def claimed(store: Store, limit: int = 100, **fields: Any) -> list[Claim]:
+async def claim_runs(store: Store, limit: int = 100, **fields: Any) -> list[Claim]:
     jobs = {JOB: 1, OTHER: 1}
     return await take(store, **{"jobs": jobs, "limit": limit, "partitioned": True} | fields)
 
 
-def of(customer: int | None, **fields: Any) -> Envelope:
+def for_customer(customer: int | None, **fields: Any) -> Envelope:
     return envelope(payload={"customer_id": customer}, **fields)
 
 
 def customers(claims: Sequence[Claim]) -> dict[str, int]:
-    return dict(Counter(one.payload.removeprefix('{"customer_id":').removesuffix("}") for one in claims))
+    return dict(Counter(claim.payload.removeprefix('{"customer_id":').removesuffix("}") for claim in claims))
 
 
-class Limiting(StoreSetting):
-    async def test_so_many_of_a_key_work_at_once(self, store: Store) -> None:
-        await limited(store, aj.Concurrency(2, by="customer_id"))
-        await accepted(store, *(of(customer) for customer in (1, 1, 1, 1, 2, 2, 2, None, None, None)))
-        first = await claimed(store)
+class Limiting(StoreFixtures):
+    async def test_concurrency_limit_applies_per_key(self, store: Store) -> None:
+        await set_limits(store, aj.Concurrency(2, by="customer_id"))
+        await accepted(store, *(for_customer(customer) for customer in (1, 1, 1, 1, 2, 2, 2, None, None, None)))
+        first = await claim_runs(store)
         assert customers(first) == {"1": 2, "2": 2, "null": 3}
-        assert await claimed(store) == []
-        await end(store, next(one for one in first if one.payload == '{"customer_id":1}'))
-        assert customers(await claimed(store)) == {"1": 1}
+        assert await claim_runs(store) == []
+        await end(store, next(claim for claim in first if claim.payload == '{"customer_id":1}'))
+        assert customers(await claim_runs(store)) == {"1": 1}
         assert (await store.runs.get(first[1].run_id)).limits == ("customer_id=1",)
 
-    async def test_a_run_that_is_tried_again_waits_in_line_again(self, store: Store, travel: Travel) -> None:
-        await limited(store, aj.Concurrency(1, key="one"))
+    async def test_retried_run_is_subject_to_limit_again(self, store: Store, travel: Travel) -> None:
+        await set_limits(store, aj.Concurrency(1, key="one"))
         await accepted(store, envelope(), envelope())
-        [first] = await claimed(store)
+        [first] = await claim_runs(store)
         await settle(store, ending(first, Outcome.FAILED, delay=10))
-        [second] = await claimed(store)
+        [second] = await claim_runs(store)
         assert second.run_id != first.run_id
         await travel(20)
-        assert await claimed(store) == []
+        assert await claim_runs(store) == []
         await end(store, second)
-        assert [one.run_id for one in await claimed(store)] == [first.run_id]
+        assert [claim.run_id for claim in await claim_runs(store)] == [first.run_id]
 
-    async def test_several_stores_at_once_never_exceed_it(self, store: Store, twin: Store) -> None:
-        for one in (store, twin):
-            await limited(one, aj.Concurrency(3, key="all"), aj.Concurrency(1, by="customer_id"))
-        await accepted(store, *(of(number % 5) for number in range(60)))
+    async def test_concurrent_stores_never_exceed_limit(self, store: Store, peer: Store) -> None:
+        for client in (store, peer):
+            await set_limits(client, aj.Concurrency(3, key="all"), aj.Concurrency(1, by="customer_id"))
+        await accepted(store, *(for_customer(number % 5) for number in range(60)))
         done = 0
         while done < 60:
-            groups = await asyncio.gather(*(claimed(one, 10) for one in (store, twin) for _ in range(3)))
+            groups = await asyncio.gather(*(claim_runs(client, 10) for client in (store, peer) for _ in range(3)))
             claims = [claim for group in groups for claim in group]
             assert 1 <= len(claims) <= 3
             assert max(customers(claims).values()) == 1
             await settle(store, *map(ending, claims))
             done += len(claims)
 
-    async def test_so_many_start_in_any_period(self, store: Store, travel: Travel) -> None:
-        await limited(store, aj.Rate(5, per=10, key="api"))
+    async def test_rate_limit_uses_sliding_window(self, store: Store, travel: Travel) -> None:
+        await set_limits(store, aj.Rate(5, per=10, key="api"))
         await accepted(store, *(envelope() for _ in range(12)))
-        assert len(await claimed(store, 2)) == 2
+        assert len(await claim_runs(store, 2)) == 2
         await travel(6)
-        assert len(await claimed(store)) == 3
+        assert len(await claim_runs(store)) == 3
         await travel(3.9)
-        assert await claimed(store) == []
+        assert await claim_runs(store) == []
         await travel(0.2)
-        assert len(await claimed(store)) == 2  # those of the first two are ten seconds ago
+        assert len(await claim_runs(store)) == 2  # The first two starts have left the window.
         await travel(6)
-        assert len(await claimed(store)) == 3
+        assert len(await claim_runs(store)) == 3
 
-    async def test_next_due_tells_when_a_rate_allows_more(self, store: Store, travel: Travel) -> None:
-        await limited(store, aj.Rate(1, per=10, key="api"))
+    async def test_next_due_is_when_rate_limit_allows_another_run(self, store: Store, travel: Travel) -> None:
+        await set_limits(store, aj.Rate(1, per=10, key="api"))
         await accepted(store, envelope(), envelope())
         request: dict[str, Any] = {"queue": QUEUE, "jobs": {JOB: 1}, "limit": 5, "partitioned": True}
         await take(store, **request)
         await travel(4)
-        [answer] = await store.attempts.claim_due([ClaimRequest(**request)], OWNER)
-        assert answer.next_due is not None
-        assert 5.9 < answer.next_due < 6.1
+        [result] = await store.attempts.claim_due([ClaimRequest(**request)], OWNER)
+        assert result.next_due is not None
+        assert 5.9 < result.next_due < 6.1
 
-    async def test_a_breaker_pauses_what_fails_and_lets_one_run_try(self, store: Store, travel: Travel) -> None:
-        await limited(store, aj.Breaker(key="api", after=3, of=4, pause=60))
+    async def test_open_breaker_pauses_runs_and_allows_one_probe(self, store: Store, travel: Travel) -> None:
+        await set_limits(store, aj.Breaker(key="api", after=3, of=4, pause=60))
         await accepted(store, *(envelope(max_attempts=1) for _ in range(20)))
         outcomes = [Outcome.FAILED, Outcome.SUCCEEDED, Outcome.TIMED_OUT, Outcome.FAILED]
-        for claim, outcome in zip(await claimed(store, 4), outcomes, strict=True):
+        for claim, outcome in zip(await claim_runs(store, 4), outcomes, strict=True):
             await settle(store, ending(claim, outcome))
-        assert await claimed(store) == []
+        assert await claim_runs(store) == []
         await travel(59)
-        assert await claimed(store) == []
+        assert await claim_runs(store) == []
         await travel(2)
-        [probe] = await claimed(store)
-        assert await claimed(store) == []
+        [probe] = await claim_runs(store)
+        assert await claim_runs(store) == []
         await settle(store, ending(probe, Outcome.FAILED))
-        assert await claimed(store) == []
+        assert await claim_runs(store) == []
         await travel(61)
-        [probe] = await claimed(store)
+        [probe] = await claim_runs(store)
         await settle(store, ending(probe))
-        assert len(await claimed(store)) == 14
+        assert len(await claim_runs(store)) == 14
         runs = await store.runs.list(aj.RunFilter(), limit=100, cursor=None)
         assert max(run.attempt for run in runs) == 1
 
-    async def test_only_the_trial_decides_about_a_breaker(self, store: Store, travel: Travel) -> None:
-        await limited(store, aj.Breaker(key="api", after=3, of=4, pause=60))
+    async def test_only_the_probe_closes_or_reopens_breaker(self, store: Store, travel: Travel) -> None:
+        await set_limits(store, aj.Breaker(key="api", after=3, of=4, pause=60))
         await accepted(store, *(envelope(max_attempts=1) for _ in range(20)))
-        good, bad, *others = await claimed(store, 5)  # these two take long
+        good, bad, *others = await claim_runs(store, 5)  # `good` and `bad` finish late.
         for claim in others:
             await settle(store, ending(claim, Outcome.FAILED))
         await travel(61)
-        [trial] = await claimed(store)
+        [probe] = await claim_runs(store)
         for claim, outcome in ((good, Outcome.SUCCEEDED), (bad, Outcome.FAILED)):
             await settle(store, ending(claim, outcome))
-            assert await claimed(store) == []
-        await travel(61)  # the trial takes long, too, or its worker is gone
-        [trial] = await claimed(store)
-        await settle(store, ending(trial))
-        assert len(await claimed(store)) == 13
+            assert await claim_runs(store) == []
+        await travel(61)  # The probe is slow too, or its worker has died.
+        [probe] = await claim_runs(store)
+        await settle(store, ending(probe))
+        assert len(await claim_runs(store)) == 13
 
-    async def test_what_has_no_limit_goes_on(self, store: Store) -> None:
-        await limited(store, aj.Concurrency(1, key="one"))
+    async def test_unlimited_job_is_not_held_up_by_limited_runs(self, store: Store) -> None:
+        await set_limits(store, aj.Concurrency(1, key="one"))
         await accepted(store, *(envelope() for _ in range(50)))
         [free] = await accepted(store, envelope(job=OTHER, payload={}))
-        assert free in {one.run_id for one in await claimed(store, 5)}
+        assert free in {claim.run_id for claim in await claim_runs(store, 5)}
 
-    async def test_the_highest_priority_goes_first(self, store: Store) -> None:
-        await limited(store, aj.Concurrency(100, by="customer_id"))
-        await accepted(store, *(of(number, priority=number % 10) for number in range(40)))
-        taken: list[int] = []
+    async def test_partitions_are_claimed_in_priority_order(self, store: Store) -> None:
+        await set_limits(store, aj.Concurrency(100, by="customer_id"))
+        await accepted(store, *(for_customer(number, priority=number % 10) for number in range(40)))
+        priorities: list[int] = []
         for _ in range(10):
-            taken += [one.priority for one in await claimed(store, 4)]
-        assert taken == sorted(taken, reverse=True)
+            priorities += [claim.priority for claim in await claim_runs(store, 4)]
+        assert priorities == sorted(priorities, reverse=True)
 
-    async def test_a_queue_has_a_limit_for_all_its_jobs(self, store: Store) -> None:
-        await limited(store, limit=[aj.Concurrency(3)])
+    async def test_queue_limit_applies_to_all_its_jobs(self, store: Store) -> None:
+        await set_limits(store, limit=[aj.Concurrency(3)])
         await accepted(store, *(envelope(job=job, payload={}) for job in (JOB, OTHER) * 3))
-        assert len(await claimed(store)) == 3
+        assert len(await claim_runs(store)) == 3
 
-    async def test_shares_are_fair_and_weighted(self, store: Store) -> None:
-        await limited(store, fair_by="tenant", weights={"big": 3})
+    async def test_fair_queue_respects_weights(self, store: Store) -> None:
+        await set_limits(store, fair_by="tenant", weights={"big": 3})
         await accepted(store, *(envelope(tenant=tenant) for tenant in ["a"] * 40 + ["big"] * 40))
-        served = Counter[str | None]()
+        served: Counter[str | None] = Counter()
         for _ in range(5):
-            served.update(one.tenant for one in await claimed(store, 4))
+            served.update(claim.tenant for claim in await claim_runs(store, 4))
         assert served == {"a": 5, "big": 15}
         await accepted(store, envelope(tenant="late"))
-        assert "late" in {one.tenant for one in await claimed(store, 4)}
+        assert "late" in {claim.tenant for claim in await claim_runs(store, 4)}
 
-    async def test_more_lanes_than_one_claim_looks_at_all_get_their_turn(self, store: Store) -> None:
-        await limited(store, aj.Concurrency(1, by="customer_id"))
-        await accepted(store, *(of(number % 60) for number in range(120)))
-        seen = Counter[str]()
+    async def test_no_partition_starves_when_there_are_many(self, store: Store) -> None:
+        await set_limits(store, aj.Concurrency(1, by="customer_id"))
+        await accepted(store, *(for_customer(number % 60) for number in range(120)))
+        seen: Counter[str] = Counter()
         while seen.total() < 120:
-            claims = await claimed(store, 4)
+            claims = await claim_runs(store, 4)
             seen.update(customers(claims))
             await settle(store, *map(ending, claims))
         assert set(seen.values()) == {2}
         assert len(seen) == 60
 
-    async def test_runs_that_were_dispatched_without_limits_get_them(self, store: Store) -> None:
-        await plainly_accepted(store, *(of(1) for _ in range(4)))
-        await limited(store, aj.Concurrency(2, by="customer_id"))
-        assert len(await claimed(store)) == 2
+    async def test_limits_apply_to_runs_dispatched_without_them(self, store: Store) -> None:
+        await accepted_without_partition(store, *(for_customer(1) for _ in range(4)))
+        await set_limits(store, aj.Concurrency(2, by="customer_id"))
+        assert len(await claim_runs(store)) == 2
 
-    async def test_runs_that_wait_get_their_shares_when_a_queue_becomes_fair(self, store: Store) -> None:
-        await limited(store, aj.Concurrency(9, key="all"))
+    async def test_enabling_fairness_applies_to_waiting_runs(self, store: Store) -> None:
+        await set_limits(store, aj.Concurrency(9, key="all"))
         await accepted(store, *(envelope(tenant="a") for _ in range(30)), envelope(tenant="b"))
-        await limited(store, aj.Concurrency(9, key="all"), fair_by="tenant")
-        served = [await claimed(store, 2) for _ in range(3)]
-        assert "b" in {one.tenant for claims in served for one in claims}
+        await set_limits(store, aj.Concurrency(9, key="all"), fair_by="tenant")
+        served = [await claim_runs(store, 2) for _ in range(3)]
+        assert "b" in {claim.tenant for claims in served for claim in claims}
 
-    async def test_new_limits_hold_for_runs_that_wait_for_others(self, store: Store) -> None:
-        await limited(store, aj.Concurrency(9, key="first"))
-        await accepted(store, *(of(1) for _ in range(4)))
-        await limited(store, aj.Concurrency(9, key="first"), aj.Concurrency(2, by="customer_id"))
-        assert sum([len(await claimed(store)) for _ in range(3)]) == 2
-        await limited(store)
-        assert await claimed(store) == []  # without limits, runs leave their lanes
-        assert len(await claimed(store, partitioned=False)) == 2
+    async def test_changed_limits_apply_to_waiting_runs(self, store: Store) -> None:
+        await set_limits(store, aj.Concurrency(9, key="first"))
+        await accepted(store, *(for_customer(1) for _ in range(4)))
+        await set_limits(store, aj.Concurrency(9, key="first"), aj.Concurrency(2, by="customer_id"))
+        assert sum([len(await claim_runs(store)) for _ in range(3)]) == 2
+        await set_limits(store)
+        assert await claim_runs(store) == []  # This claim only moves the runs out of their partitions.
+        assert len(await claim_runs(store, partitioned=False)) == 2
 
-    async def test_operators_limit_a_tenant_that_no_job_names(self, store: Store) -> None:
-        await limited(store)
-        known = store.limits.partitions
+    async def test_operator_can_pause_tenant_without_declared_limits(self, store: Store) -> None:
+        await set_limits(store)
+        config = store.limits.partitions
         await store.limits.set("tenant=acme", lambda _: Rule(is_paused=True), "unpaid")
-        known.settings = (await store.queues.poll(OWNER, [])).limits
-        assert known.settings == {"tenant=acme": Rule(is_paused=True)}
+        config.settings = (await store.queues.poll(OWNER, [])).limits
+        assert config.settings == {"tenant=acme": Rule(is_paused=True)}
         held, _ = await accepted(store, envelope(tenant="acme"), envelope(tenant="other"))
-        assert [one.tenant for one in await claimed(store)] == ["other"]
-        [use] = await store.limits.usage()
-        assert (use.key, use.is_full, use.waiting, use.reason) == ("tenant=acme", True, 1, "unpaid")
+        assert [claim.tenant for claim in await claim_runs(store)] == ["other"]
+        [usage] = await store.limits.usage()
+        assert (usage.key, usage.is_full, usage.waiting, usage.reason) == ("tenant=acme", True, 1, "unpaid")
         assert (await store.runs.get(held)).limits == ("tenant=acme",)
         [full] = await store.limits.exhausted(["tenant=acme", "queue=free"])
         assert (full.key, full.reason) == ("tenant=acme", "unpaid")
         await store.limits.set("tenant=acme", lambda _: Rule())
-        known.settings = (await store.queues.poll(OWNER, [])).limits
-        assert await claimed(store) == []
-        assert [one.run_id for one in await claimed(store, partitioned=False)] == [held]
+        config.settings = (await store.queues.poll(OWNER, [])).limits
+        assert await claim_runs(store) == []
+        assert [claim.run_id for claim in await claim_runs(store, partitioned=False)] == [held]
 
-    async def test_a_dead_workers_runs_count_until_they_are_rescued(self, store: Store) -> None:
-        await limited(store, aj.Concurrency(1, key="one"))
+    async def test_runs_of_dead_worker_count_until_rescued(self, store: Store) -> None:
+        await set_limits(store, aj.Concurrency(1, key="one"))
         await accepted(store, envelope(), envelope())
-        [lost] = await claimed(store)
+        [lost] = await claim_runs(store)
         [info] = await store.workers.list()
         await store.workers.declare_dead([info])
-        assert await claimed(store, owner="worker-2") == []
-        [found] = await store.attempts.lost(10)
-        await settle(store, ending(found, Outcome.LOST))
-        assert lost.run_id == found.run_id
-        assert len(await claimed(store, owner="worker-2")) == 1
+        assert await claim_runs(store, owner="worker-2") == []
+        [orphan] = await store.attempts.lost(10)
+        await settle(store, ending(orphan, Outcome.LOST))
+        assert lost.run_id == orphan.run_id
+        assert len(await claim_runs(store, owner="worker-2")) == 1
 
-    async def test_runs_that_were_lost_twice_keep_to_their_limits(self, store: Store, travel: Travel) -> None:
-        await limited(store, aj.Concurrency(1, key="one"))
+    async def test_poison_candidates_respect_limits(self, store: Store, travel: Travel) -> None:
+        await set_limits(store, aj.Concurrency(1, key="one"))
         await accepted(store, envelope(max_attempts=10), envelope(max_attempts=10))
         for _ in range(4):
-            [claim] = await claimed(store)
+            [claim] = await claim_runs(store)
             await settle(store, ending(claim, Outcome.LOST))
             await travel(100)
-        assert await claimed(store) == []
-        [suspect] = await claimed(store, poison_candidates=True, limit=1)
-        assert await claimed(store, poison_candidates=True, limit=1) == []
-        await end(store, suspect)
-        assert len(await claimed(store, poison_candidates=True, limit=1)) == 1
+        assert await claim_runs(store) == []
+        [candidate] = await claim_runs(store, poison_candidates=True, limit=1)
+        assert await claim_runs(store, poison_candidates=True, limit=1) == []
+        await end(store, candidate)
+        assert len(await claim_runs(store, poison_candidates=True, limit=1)) == 1
 
-    async def test_keys_that_nobody_uses_are_forgotten(self, store: Store, travel: Travel) -> None:
-        await limited(store, aj.Rate(1, per=1, key="api"))
+    async def test_limit_key_works_after_idle_state_is_purged(self, store: Store, travel: Travel) -> None:
+        await set_limits(store, aj.Rate(1, per=1, key="api"))
         for _ in range(2):
             await accepted(store, envelope())
-            assert len(await claimed(store)) == 1
+            assert len(await claim_runs(store)) == 1
             await travel(40 * 86400)
             await store.retention.purge({}, 10)
 
-    async def test_a_paused_queue_starts_nothing(self, store: Store) -> None:
-        await limited(store, aj.Concurrency(1, key="one"))
+    async def test_paused_queue_yields_no_partitioned_claims(self, store: Store) -> None:
+        await set_limits(store, aj.Concurrency(1, key="one"))
         await accepted(store, envelope())
         await store.queues.set(QUEUE, is_paused=True)
-        assert await claimed(store) == []
+        assert await claim_runs(store) == []
         await store.queues.set(QUEUE, is_paused=False)
-        assert len(await claimed(store)) == 1
+        assert len(await claim_runs(store)) == 1
 
-    async def test_a_repeated_dispatch_takes_no_second_place(self, store: Store) -> None:
-        await limited(store, aj.Concurrency(2, key="two"))
-        one = store.limits.partitions.assign(envelope(id=run_id()))
-        await plainly_accepted(store, one)
-        [again] = await store.dispatches.insert([one])
+    async def test_repeated_dispatch_uses_no_extra_capacity(self, store: Store) -> None:
+        await set_limits(store, aj.Concurrency(2, key="two"))
+        sent = store.limits.partitions.assign(envelope(id=run_id()))
+        await accepted_without_partition(store, sent)
+        [again] = await store.dispatches.insert([sent])
         assert isinstance(again, aj.Accepted)
         assert again.existing
-        assert len(await claimed(store)) == 1
+        assert len(await claim_runs(store)) == 1

@@ -1,4 +1,4 @@
-"""Schedules: each tick makes one run, whoever looks, and whatever else happens."""
+"""Conformance tests for schedules, which create exactly one run per tick."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from actorjobs._store.records import ScheduleInfo, TickResult
 from actorjobs._store.schedules import build_declaration
 from actorjobs._support.clock import Clock
 from actorjobs.errors import UnknownSchedule
-from tests.store.conformance.support import EVERYTHING, StoreSetting, Travel, end, envelope, take
+from tests.store.conformance.support import EVERYTHING, StoreFixtures, Travel, end, envelope, take
 
 
 def schedule(name: str = "a", **options: Any) -> Schedule:
@@ -27,70 +27,70 @@ def schedule(name: str = "a", **options: Any) -> Schedule:
 async def put(store: Store, *schedules: Schedule, is_declared: bool = False) -> None:
     if is_declared:
         await store.schedules.declare(build_declaration(schedules))
-    for one in () if is_declared else schedules:
-        await store.schedules.put(one)
+    for item in () if is_declared else schedules:
+        await store.schedules.put(item)
 
 
 async def tick(store: Store) -> TickResult:
-    """What the ticks that are due lead to, in one transaction."""
-    [ticked] = await store.schedules.tick([*(await store.schedules.due()).names])
+    """Process the due ticks in one transaction."""
+    [ticked] = await store.schedules.tick(list((await store.schedules.due()).names))
     return ticked
 
 
-async def made(store: Store) -> Sequence[Run]:
-    return [*await store.runs.list(EVERYTHING, limit=1000, cursor=None, oldest_first=True)]
+async def list_runs(store: Store) -> Sequence[Run]:
+    return list(await store.runs.list(EVERYTHING, limit=1000, cursor=None, oldest_first=True))
 
 
-def ticks_of(runs: Sequence[Run]) -> list[tuple[str, str]]:
+def get_ticks(runs: Sequence[Run]) -> list[tuple[str, str]]:
     return sorted((run.meta["schedule"], run.meta["tick"]) for run in runs)
 
 
-class Scheduling(StoreSetting):
+class Scheduling(StoreFixtures):
     @pytest.mark.core
-    async def test_each_tick_makes_one_run_whoever_looks(
-        self, store: Store, twin: Store, foreign: Store, travel: Travel, clock: Clock
+    async def test_each_tick_creates_one_run_with_concurrent_workers(
+        self, store: Store, peer: Store, foreign: Store, travel: Travel, clock: Clock
     ) -> None:
         await put(store, *(schedule(f"s-{number}") for number in range(20)))
         await put(foreign, schedule("s-1"))
         first = await store.schedules.due()
         assert not first.names
         assert first.next_due == pytest.approx(60, abs=0.01)
-        expected = set[tuple[str, str]]()
+        expected: set[tuple[str, str]] = set()
         for _ in range(3):
             await travel(60)
-            names = [*(await store.schedules.due()).names]
+            names = list((await store.schedules.due()).names)
             assert len(names) == 20
-            await asyncio.gather(*(one.schedules.tick(names) for one in (store, twin, store, twin)))
+            await asyncio.gather(*(client.schedules.tick(names) for client in (store, peer, store, peer)))
             while (await store.schedules.due()).names:
-                await tick(store)  # a lock that two of them wanted may have been left to neither
+                await tick(store)  # Competing workers may all have skipped a locked schedule.
             expected |= {(name, clock.now().isoformat()) for name in names}
-        runs = await made(store)
-        assert ticks_of(runs) == sorted(expected)
+        runs = await list_runs(store)
+        assert get_ticks(runs) == sorted(expected)
         assert len({run.trace_id for run in runs}) == len(runs)
-        assert await made(foreign) == []
+        assert await list_runs(foreign) == []
 
-    async def test_a_slow_process_makes_at_least_one_run_in_each_transaction(
+    async def test_slow_process_creates_at_least_one_run_per_transaction(
         self, store: Store, travel: Travel, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("actorjobs._store.schedules.LONGEST_SECONDS", 0.0)
+        monkeypatch.setattr("actorjobs._store.schedules.MAX_PLANNING_SECONDS", 0.0)
         await put(store, schedule("a"), schedule("b"))
         await travel(60)
         assert [len((await tick(store)).runs) for _ in range(2)] == [1, 1]
         assert not (await store.schedules.due()).names
 
     @pytest.mark.core
-    async def test_an_edited_schedule_goes_on_from_now(self, store: Store, travel: Travel, clock: Clock) -> None:
+    async def test_edited_schedule_restarts_from_now(self, store: Store, travel: Travel, clock: Clock) -> None:
         await put(store, schedule(every=3600), is_declared=True)
-        begun = await store.schedules.get("a")
+        original = await store.schedules.get("a")
         await travel(3600)
         await put(store, schedule(every=3600, misfire="all", job=envelope(priority=9)), is_declared=True)
         same = await store.schedules.get("a")
-        assert (same.next_at, same.misfire) == (begun.next_at, "all")  # a tick that was due meanwhile is not lost
+        assert (same.next_at, same.misfire) == (original.next_at, "all")  # The tick that became due is not lost.
         await put(store, schedule(every=1800), is_declared=True)
         assert (await store.schedules.get("a")).next_at == clock.now() + timedelta(seconds=1800)
         assert not (await store.schedules.due()).names
 
-    async def test_a_paused_schedule_goes_on_from_now(self, store: Store, travel: Travel, clock: Clock) -> None:
+    async def test_resumed_schedule_restarts_from_now(self, store: Store, travel: Travel, clock: Clock) -> None:
         await put(store, schedule())
         paused = await store.schedules.pause("a", "too many")
         assert (paused.is_paused, paused.next_at, paused.reason) == (True, None, "too many")
@@ -102,13 +102,15 @@ class Scheduling(StoreSetting):
         assert resumed.next_at == clock.now() + timedelta(seconds=120)
         await store.schedules.delete("a")
         assert await store.schedules.list() == []
-        for work in (store.schedules.get, store.schedules.resume, store.schedules.delete, store.schedules.envelope):
+        for method in (store.schedules.get, store.schedules.resume, store.schedules.delete, store.schedules.envelope):
             with pytest.raises(UnknownSchedule):
-                await work("a")
+                await method("a")
 
     @pytest.mark.core
     @pytest.mark.parametrize("overlap", ["allow", "skip", "queue", "cancel_running"])
-    async def test_a_tick_while_the_last_run_is_not_over(self, store: Store, travel: Travel, overlap: Any) -> None:
+    async def test_overlap_policy_applies_while_previous_run_is_unfinished(
+        self, store: Store, travel: Travel, overlap: Any
+    ) -> None:
         await put(store, schedule(overlap=overlap))
         await travel(60)
         await tick(store)
@@ -118,10 +120,10 @@ class Scheduling(StoreSetting):
         info: ScheduleInfo = await store.schedules.get("a")
         assert len(ticked.runs) == (overlap in ("allow", "cancel_running"))
         assert info.missed == (overlap == "skip")
-        canceled = [(mark.run_id, mark.state, mark.is_cancel_requested) for mark in ticked.canceled]
+        canceled = [(summary.run_id, summary.state, summary.is_cancel_requested) for summary in ticked.canceled]
         assert bool(canceled) is (overlap == "cancel_running")
         assert ((await store.runs.get(claim.run_id)).cancel_requested_at is not None) is bool(canceled)
-        await travel(600)  # the run takes ten minutes more
+        await travel(600)  # The run takes another ten minutes.
         if overlap == "queue":
             assert not (await tick(store)).runs
             await end(store, claim)
@@ -129,7 +131,7 @@ class Scheduling(StoreSetting):
             assert len((await tick(store)).runs) == 1
             assert (await store.schedules.get("a")).missed == 10
 
-    async def test_a_tick_that_waits_is_counted_when_the_times_change(self, store: Store, travel: Travel) -> None:
+    async def test_queued_tick_counts_as_missed_when_timing_changes(self, store: Store, travel: Travel) -> None:
         await put(store, schedule(overlap="queue"))
         await travel(60)
         await tick(store)
@@ -139,10 +141,8 @@ class Scheduling(StoreSetting):
         assert (await store.schedules.get("a")).missed == 1
 
     @pytest.mark.core
-    async def test_a_run_that_is_unique_in_a_period_follows_the_clock_of_its_schedule(
-        self, store: Store, travel: Travel
-    ) -> None:
-        # The store's clock stands at the beginning of 2030. On 31 March clocks in Berlin go forward.
+    async def test_unique_period_follows_schedule_time_zone(self, store: Store, travel: Travel) -> None:
+        # The clock starts on January 1, 2030. Daylight saving time begins in Berlin on March 31.
         unique = {"by": None, "while_": "active", "period": 86400.0, "on_conflict": "return", "max_wait": None}
         daily = envelope(payload={}, unique=unique)
         await put(store, Schedule("a", job=daily, cron="30 0 * * *", tz="Europe/Berlin"))
@@ -150,34 +150,36 @@ class Scheduling(StoreSetting):
         await tick(store)
         for _ in range(5):
             await travel(86400)
-            [answer] = (await tick(store)).results
-            assert not answer.existing
+            [result] = (await tick(store)).results
+            assert not result.existing
         await put(store, Schedule("b", job=daily, cron="0 12 * * *", tz="Europe/Berlin"))
         await travel(86400)
         ticked = await tick(store)
-        assert sum(answer.existing for answer in ticked.results) == sum(ticked.missed.values()) == 1
+        assert sum(result.existing for result in ticked.results) == sum(ticked.missed.values()) == 1
 
-    async def test_a_paused_tenant_gets_what_the_schedule_makes_up(self, store: Store, travel: Travel) -> None:
+    async def test_misfire_policy_applies_after_tenant_is_resumed(self, store: Store, travel: Travel) -> None:
         await put(store, schedule(job=envelope(tenant="acme")), schedule("b", job=envelope(tenant="other")))
         await store.limits.set("tenant=acme", lambda rule: replace(rule, is_paused=True))
         await travel(60)
         ticked = await tick(store)
         assert [run.tenant for run in ticked.runs] == ["other"]
-        assert ticked.errors == {"a": "tenant acme is paused"}
+        assert ticked.errors == {"a": "Tenant acme is paused."}
         await travel(3630)
         await store.limits.set("tenant=acme", lambda rule: replace(rule, is_paused=None))
         assert [run.tenant for run in (await tick(store)).runs].count("acme") == 1
         assert (await store.schedules.get("a")).missed == 60
 
-    async def test_a_waiting_run_is_canceled_for_the_next(self, store: Store, travel: Travel) -> None:
+    async def test_cancel_running_also_cancels_waiting_run(self, store: Store, travel: Travel) -> None:
         await put(store, schedule(overlap="cancel_running"))
         await travel(60)
         first = (await tick(store)).runs[0].id
         await travel(60)
-        assert [(mark.run_id, mark.state) for mark in (await tick(store)).canceled] == [(first, RunState.CANCELED)]
+        assert [(summary.run_id, summary.state) for summary in (await tick(store)).canceled] == [
+            (first, RunState.CANCELED)
+        ]
 
     @pytest.mark.core
-    async def test_a_bad_schedule_harms_no_other(self, store: Store, travel: Travel) -> None:
+    async def test_invalid_schedule_does_not_affect_others(self, store: Store, travel: Travel) -> None:
         await put(store, *(schedule(name) for name in "abcd"), schedule("e", job=envelope(queue="q" * 101)))
         await self.write_schedule(store, "b", timing='{"cron":"@daily","tz":"Nowhere/nowhere"}')
         await travel(60)
@@ -190,10 +192,10 @@ class Scheduling(StoreSetting):
         assert "Nowhere" in ((await store.schedules.get("b")).last_error or "")
 
     async def write_schedule(self, store: Store, name: str, **columns: Any) -> None:
-        """Change the row of a schedule, past the store."""
-        raise NotImplementedError("a store's tests give the suite a method `write_schedule`")
+        """Update a schedule's row directly, bypassing the store."""
+        raise NotImplementedError("Subclasses must implement write_schedule().")
 
-    async def test_a_tick_is_not_repeated_when_the_clock_is_set_back(self, store: Store, travel: Travel) -> None:
+    async def test_tick_is_not_repeated_when_clock_goes_back(self, store: Store, travel: Travel) -> None:
         await put(store, schedule())
         await travel(60)
         [run] = (await tick(store)).runs

@@ -1,4 +1,4 @@
-"""A Django project with Celery, as Celery's documentation sets it up."""
+"""A Django project that sets up Celery as its documentation recommends."""
 
 from store.celery import app as celery_app
 

@@ -1,1 +1,1 @@
-"""A Celery application as people have them."""
+"""A typical Celery application."""

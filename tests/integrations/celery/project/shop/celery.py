@@ -1,4 +1,4 @@
-"""The application. $SHOP_QUEUE is its default queue, $SHOP_BROKER its RabbitMQ."""
+"""The Celery app. $SHOP_QUEUE is its default queue and $SHOP_BROKER its broker URL."""
 
 import json
 import os
@@ -10,19 +10,19 @@ from kombu import Queue
 
 
 class Tides(schedule):
-    """When the water is high."""
+    """A schedule with custom timing."""
 
 
 @worker_process_shutdown.connect
 def close_pool(**_):
-    """Workers of actorjobs do not call it."""
+    """Handle a signal that actorjobs does not send."""
 
 
 queue = os.environ.get("SHOP_QUEUE", "celery")
 app = Celery("shop", broker=os.environ.get("SHOP_BROKER", "amqp://localhost"))
 app.conf.update(
     task_default_queue=queue,
-    task_routes={"shop.mails.*": {"queue": f"{queue}.mails"}},
+    task_routes={"shop.emails.*": {"queue": f"{queue}.emails"}},
     task_acks_late=True,
     result_backend=os.environ.get("SHOP_RESULTS"),
     result_chord_retry_interval=0.1,
@@ -44,7 +44,7 @@ app.conf.update(
             "schedule": crontab(0, 0, day_of_month="29", month_of_year="2"),
             "args": (1,),
         },
-        "every half minute": {"task": "shop.mails.SendAll", "schedule": 30.0},
+        "every half minute": {"task": "shop.emails.SendAll", "schedule": 30.0},
     },
 )
 app.conf.update(json.loads(os.environ.get("SHOP_SETTINGS", "{}")))
@@ -59,5 +59,5 @@ if os.environ.get("SHOP_QUORUM"):
         broker_native_delayed_delivery_queue_type="classic",  # 28 quorum queues take ten seconds
     )
 app.autodiscover_tasks(["shop"])
-app.autodiscover_tasks(["shop"], related_name="mails")
+app.autodiscover_tasks(["shop"], related_name="emails")
 app.autodiscover_tasks(["shop"], related_name="habits")

@@ -1,4 +1,4 @@
-"""What Celery tasks do with themselves and their requests."""
+"""Tasks that use Celery's task and request APIs."""
 
 import functools
 import os
@@ -9,21 +9,21 @@ from celery import Task, signals
 from celery.exceptions import Ignore, MaxRetriesExceededError, Reject, SoftTimeLimitExceeded
 
 from shop.celery import app
-from shop.tasks import written
+from shop.tasks import log_line
 
 
 class Signed(Task):
-    """Adds who has called, and takes it away before the function is called."""
+    """A task that adds the caller's name on dispatch and removes it before the call."""
 
     def apply_async(self, args=None, kwargs=None, **options):
         return super().apply_async(args, {**(kwargs or {}), "_by": "ann"}, **options)
 
     def __call__(self, *args, **kwargs):
-        written(f"signed by {kwargs.pop('_by', None)}")
+        log_line(f"signed by {kwargs.pop('_by', None)}")
         return super().__call__(*args, **kwargs)
 
     def on_success(self, retval, task_id, args, kwargs):
-        written(f"success {retval}")
+        log_line(f"success {retval}")
 
 
 @app.task(ignore_result=True)
@@ -38,7 +38,7 @@ def twice(parcel):
 
 @app.task
 def label(weight):
-    written(f"label {weight!r}")
+    log_line(f"label {weight!r}")
 
 
 @app.task(bind=True)
@@ -51,7 +51,7 @@ def inspect(self, parcel):
 @app.task(bind=True, max_retries=2, default_retry_delay=0)
 def call(self, number):
     if self.request.retries == self.max_retries:
-        return written(f"nobody answers at {number}")
+        return log_line(f"no response at {number}")
     raise self.retry()
 
 
@@ -60,25 +60,25 @@ def knock(self, door):
     try:
         self.retry()
     except MaxRetriesExceededError:
-        written(f"left a note at {door}")
+        log_line(f"left a note at {door}")
 
 
 @app.task(bind=True, max_retries=9, default_retry_delay=0)
 def deliver(self, parcels, *, van="small"):
-    written(f"delivered {parcels[0]} with the {van} van")
+    log_line(f"delivered {parcels[0]} with the {van} van")
     if parcels[1:]:
         raise self.retry(args=(parcels[1:],), kwargs={"van": "big"})
 
 
 @app.task(autoretry_for=(Exception,), default_retry_delay=0)
-def sweep(place):
-    written(f"swept {place}")
+def sweep(area):
+    log_line(f"swept {area}")
     raise Ignore
 
 
 @app.task
 def store(parcel):
-    written(f"no room for {parcel}")
+    log_line(f"no room for {parcel}")
     raise Reject("full", requeue=False)
 
 
@@ -92,15 +92,15 @@ def vanish():
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def ask_again(task):
+def request_retry(task):
     raise task.retry(countdown=0)
 
 
 @app.task(bind=True)
 def count(self, number):
     if self.request.retries < 2:
-        ask_again(self)
-    written(f"count {number!r} {self.request.args} {self.request.kwargs}")
+        request_retry(self)
+    log_line(f"count {number!r} {self.request.args} {self.request.kwargs}")
 
 
 @app.task(soft_time_limit=0.5, time_limit=60)
@@ -108,13 +108,13 @@ def wait():
     try:
         time.sleep(3600)
     except SoftTimeLimitExceeded:
-        written("waited too long")
+        log_line("waited too long")
 
 
 @app.task
 def wake():
-    signal.signal(signal.SIGUSR2, signal.SIG_IGN)  # only in the main thread
-    written("woken")
+    signal.signal(signal.SIGUSR2, signal.SIG_IGN)  # This works only in the main thread.
+    log_line("woken")
 
 
 @app.task(acks_late=False)
@@ -124,13 +124,13 @@ def leave():
 
 @app.task(bind=True)
 def spoil(self):
-    written("spoil")
+    log_line("spoil")
     raise self.retry(countdown=0.2, expires=0.1)
 
 
 @app.task
 def relay(celery_app, *args, **kwargs):
-    written(f"relay {celery_app} {args} {kwargs}")
+    log_line(f"relay {celery_app} {args} {kwargs}")
 
 
 def with_key(function):
@@ -144,12 +144,12 @@ def with_key(function):
 @app.task(typing=False)
 @with_key
 def unlock(key, door):
-    written(f"unlock {door} with {key}")
+    log_line(f"unlock {door} with {key}")
 
 
 @app.task
 def complain(user_id, error_message, traceback):
-    written(f"complaint of {user_id}")
+    log_line(f"complaint of {user_id}")
 
 
 @app.task(base=Signed, typing=False)
@@ -159,34 +159,35 @@ def sign(paper):
 
 @app.task(bind=True)
 def ring(self, pause=0):
-    written(f"ring {self.request.retries} eager={self.request.is_eager}")
+    log_line(f"ring {self.request.retries} eager={self.request.is_eager}")
     if not self.request.retries:
         self.retry(countdown=pause, throw=False)
 
 
 @app.task(bind=True)
 def describe(self, *args, **kwargs):
-    request, route = self.request, self.request.delivery_info
+    request = self.request
+    route = self.request.delivery_info
     if request.retries:
-        return written(f"its own parent: {request.parent_id == request.id}, {bool(request.eta)}")
+        return log_line(f"its own parent: {request.parent_id == request.id}, {bool(request.eta)}")
     expires = "expires" if request.expires else "stays"
-    written(f"request {request.eta} {expires} {request.argsrepr} {request.kwargsrepr} {request.shadow}")
-    written(f"route {route['routing_key'] == app.conf.task_default_queue} {route['priority']}, for {request.who}")
+    log_line(f"request {request.eta} {expires} {request.argsrepr} {request.kwargsrepr} {request.shadow}")
+    log_line(f"route {route['routing_key'] == app.conf.task_default_queue} {route['priority']}, for {request.who}")
     raise self.retry(countdown=0.01)
 
 
 @app.task(soft_time_limit=0.01, time_limit=0.02)
 def dawdle(seconds):
-    written("dawdle")
+    log_line("dawdle")
     time.sleep(seconds)
 
 
 @app.task(acks_late=False)
 def hold(number):
-    written(f"hold {number}")
+    log_line(f"hold {number}")
     wait_for_file("go")
     print(f"printed {number}", flush=True)
-    written(f"held {number}")
+    log_line(f"held {number}")
 
 
 def wait_for_file(name):
@@ -195,7 +196,7 @@ def wait_for_file(name):
 
 
 def _start_child(**_):
-    written("a child starts")
+    log_line("a child starts")
     if os.environ["SHOP_CHILD"] == "dies":
         os._exit(1)
     wait_for_file("start")

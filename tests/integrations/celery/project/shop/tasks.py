@@ -1,4 +1,4 @@
-"""Tasks with the options that Celery applications use."""
+"""Tasks with commonly used Celery options."""
 
 import os
 from datetime import datetime
@@ -25,8 +25,8 @@ class Color(Enum):
 UNSET = object()
 
 
-def written(line: str) -> str:
-    """Note what was done where the tests look."""
+def log_line(line: str) -> str:
+    """Append a line to the log that the tests read."""
     with Path(os.environ["SHOP_LOG"]).open("a", encoding="utf-8") as log:
         log.write(f"{line}\n")
     return line
@@ -34,18 +34,18 @@ def written(line: str) -> str:
 
 @app.task
 def add(x: int, y: int = 1) -> int:
-    written(f"add {x} {y}")
+    log_line(f"add {x} {y}")
     return x + y
 
 
 @shared_task(ignore_result=True, rate_limit="30/m", time_limit=60)
 def report(form, pages=3):
-    written(f"report {form} {pages}")
+    log_line(f"report {form} {pages}")
 
 
 @app.task(autoretry_for=(ConnectionError, TimeoutError), retry_backoff=2, max_retries=7, priority=6)
 def charge(order: UUID, *, due: datetime | None = None) -> str:
-    return written(f"charge {order} {due}")
+    return log_line(f"charge {order} {due}")
 
 
 @app.task(bind=True, max_retries=4, default_retry_delay=1)
@@ -55,14 +55,14 @@ def fetch(self, url: str) -> str:
             raise FileNotFoundError(url)
     except FileNotFoundError as error:
         retry = self.retry(exc=error, countdown=3600, throw=False)
-        written("fetch again")
+        log_line("fetch again")
         raise retry from error
-    return written(f"fetch {self.request.retries}")
+    return log_line(f"fetch {self.request.retries}")
 
 
 @app.task(pydantic=True)
 def ship(order: Order) -> str:
-    return written(f"ship {order.number} {order.total!r}")
+    return log_line(f"ship {order.number} {order.total!r}")
 
 
 @app.task
@@ -77,19 +77,19 @@ def total():
 
 @app.task(bind=True)
 def greet(self, name: str = None):  # noqa: RUF013
-    written(f"greet {name}")
+    log_line(f"greet {name}")
 
 
 @app.task
 def paint(area: Decimal = Decimal("1.5"), color: Color = Color.RED, order: Order = None):
-    written(f"paint {area * 2} {color} {order}")
+    log_line(f"paint {area * 2} {color} {order}")
 
 
 @app.task(soft_time_limit=50)
 def report_error(request, exc, traceback, severity="high"):
-    written(f"{severity} {request.id} {request.args} {exc!r} {'Traceback' in traceback}")
+    log_line(f"{severity} {request.id} {request.args} {exc!r} {'Traceback' in traceback}")
 
 
 @app.task
 def guess(first: int = 1, second=UNSET):
-    written(f"guess {first}")
+    log_line(f"guess {first}")

@@ -1,22 +1,22 @@
-"""Tasks as classes, with hooks."""
+"""Tasks with a custom base class and hooks."""
 
 from celery import Task
 
 from shop.celery import app
-from shop.tasks import written
+from shop.tasks import log_line
 
 
 class Alarming(Task):
     def on_failure(self, exc, task_id, args, kwargs, einfo):
-        written(f"alarm {exc}")
+        log_line(f"alarm {exc}")
 
 
-@app.task(base=Alarming, name="shop.mails.SendAll")
+@app.task(base=Alarming, name="shop.emails.SendAll")
 def send_all(tags: list[str] = ["all"]) -> None:  # noqa: B006
-    written(f"send {tags}")
+    log_line(f"send {tags}")
 
 
 @app.task
 def list(folder: str | None = None) -> dict[str, int]:
-    written(f"list {folder}")
+    log_line(f"list {folder}")
     return {"inbox": 3}

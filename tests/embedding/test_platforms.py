@@ -1,4 +1,4 @@
-"""Systems that lack what workers need."""
+"""Clients on platforms that lack the POSIX modules that workers require."""
 
 from __future__ import annotations
 

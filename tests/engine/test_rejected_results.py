@@ -16,15 +16,13 @@ async def order(number: int) -> object:
     return object()
 
 
-async def test_the_log_says_that_the_run_has_succeeded_without_its_result(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_logs_that_run_succeeded_without_result(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     async with aj.Runtime(store=f"sqlite:///{tmp_path}/runs.db", jobs=[order]):
         run = await order.dispatch(1)
         with pytest.raises(aj.ResultInvalid):
             await run.result(timeout=60)
-    assert "attempt 1 succeeded, but its result cannot be kept: ResultInvalid" in caplog.text
+    assert "attempt 1 succeeded, but its result could not be stored: ResultInvalid" in caplog.text
 
 
 calls: list[str] = []
@@ -68,7 +66,7 @@ async def runtime(every_url: str, clock: aj.VirtualClock) -> AsyncGenerator[aj.R
 async def test_a_chain_stops_at_a_missing_result(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     chain = await aj.chain(extract.step(), index.step(document=1), notify.step()).dispatch()
     await clock.advance(5)
-    with pytest.raises(aj.RunFailed, match=r"needs the result of run .* which could not be stored"):
+    with pytest.raises(aj.RunFailed, match=r"the required result of run .* could not be stored"):
         await chain.result(timeout=60)
     [failed] = await runtime.runs.list(state="dead_lettered")
     assert (failed.job, failed.attempt) == ("docs:index", 0)
@@ -81,7 +79,7 @@ async def test_a_chain_stops_at_a_missing_result(runtime: aj.Runtime, clock: aj.
     assert calls == ["extract"]
 
 
-async def test_a_run_that_takes_nothing_from_a_missing_result_starts(
+async def test_dependent_run_starts_if_it_does_not_need_missing_result(
     runtime: aj.Runtime, clock: aj.VirtualClock
 ) -> None:
     await notify.options(after=await extract.dispatch()).dispatch()
@@ -89,7 +87,7 @@ async def test_a_run_that_takes_nothing_from_a_missing_result_starts(
     assert calls == ["extract", "notify"]
 
 
-async def test_a_batch_fails_with_the_chain_in_it(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
+async def test_batch_fails_when_its_chain_has_missing_result(runtime: aj.Runtime, clock: aj.VirtualClock) -> None:
     async with runtime.batch("documents", catch=notify.envelope()) as batch:
         await batch.dispatch(aj.chain(extract.step(), index.step(document=1)))
     await clock.advance(5)

@@ -1,4 +1,4 @@
-"""What an embedded runtime has to do wherever it is embedded."""
+"""A scenario that an embedded runtime must pass in every host environment."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ async def endless() -> None:
 JOBS = (double, in_thread, flaky, endless)
 
 
-async def live(runtime: aj.Runtime) -> None:
-    """Through an open runtime: tasks, threads, retries and a cancellation."""
+async def exercise(runtime: aj.Runtime) -> None:
+    """Exercise tasks, threads, retries, and cancellation on an open runtime."""
     doubled = [await double.dispatch(n) for n in range(10)]
     assert [await run.result(timeout=60) for run in doubled] == [2 * n for n in range(10)]
     assert await (await in_thread.dispatch(7)).result(timeout=60) == 7
@@ -49,6 +49,6 @@ async def live(runtime: aj.Runtime) -> None:
     assert (await runtime.runs.wait(canceled.id, timeout=60)).state is aj.RunState.CANCELED
 
 
-async def open_and_live(runtime: aj.Runtime) -> None:
+async def open_and_exercise(runtime: aj.Runtime) -> None:
     async with runtime:
-        await live(runtime)
+        await exercise(runtime)

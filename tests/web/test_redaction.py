@@ -1,4 +1,4 @@
-"""A secret is hidden however it is written, and no answer tells whether a guess is right."""
+"""Tests that secrets are redacted in every encoding and cannot be guessed from responses."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ class Transfer(BaseModel):
 async def pay(transfer: Transfer) -> None: ...
 
 
-@pytest.mark.parametrize("written", [repr, json.dumps, quote_plus, lambda text: str(text.encode())])
-def test_a_quoted_secret_is_hidden(written: Callable[[str], str]) -> None:
+@pytest.mark.parametrize("quote", [repr, json.dumps, quote_plus, lambda text: str(text.encode())])
+def test_quoted_secret_is_redacted(quote: Callable[[str], str]) -> None:
     secret = "first line\nzw\u00f6lf\\4711"
-    assert "4711" not in Redactor(frozenset({"pem"}), {"pem": secret}).text(f"KeyError: {written(secret)}")
+    assert "4711" not in Redactor(frozenset({"pem"}), {"pem": secret}).text(f"KeyError: {quote(secret)}")
 
 
-def test_a_secret_in_a_key_is_hidden_and_survives_an_edit() -> None:
+def test_secret_in_a_key_is_redacted_and_survives_an_edit() -> None:
     payload = {"iban": "DE4711", "done": {"DE4711": 1, "to DE4711": 2, "other": 3}}
     shown = Redactor(frozenset({"iban"}), payload).content(payload)
     assert "4711" not in str(shown)
@@ -45,18 +45,18 @@ def test_a_secret_in_a_key_is_hidden_and_survives_an_edit() -> None:
 
 @pytest.mark.parametrize("knows_job", [True, False])
 @pytest.mark.parametrize("field", ["iban", "payload.iban"])
-async def test_without_a_worker_a_count_tells_nothing(sqlite_url: str, field: str, knows_job: bool) -> None:
+async def test_counts_do_not_leak_secrets_without_a_worker(sqlite_url: str, field: str, knows_job: bool) -> None:
     async with aj.Runtime(store=sqlite_url, jobs=[pay]).client():
         run = await pay.dispatch(Transfer(iban="DE4711"))
     async with aj.Runtime(store=sqlite_url, jobs=[pay] if knows_job else []).client() as runtime:
         site = httpx.ASGITransport(Dashboard(runtime, authorize=lambda _: User(name="ann")))
         async with httpx.AsyncClient(transport=site, base_url="http://test/api/v1") as api:
-            right, wrong = [
-                await api.post("/bulk", json={"verb": "cancel", "dry_run": True, "q": f"{field}:{guess}"})
+            correct, wrong = [
+                await api.post("/bulk", json={"action": "cancel", "dry_run": True, "q": f"{field}:{guess}"})
                 for guess in ("DE4711", "DE4712")
             ]
             assert (await api.get(f"/runs/{run.id[-12:]}")).json()["id"] == run.id
-    assert (right.status_code, right.text) == (422 if knows_job else 200, wrong.text)
+    assert (correct.status_code, correct.text) == (422 if knows_job else 200, wrong.text)
 
 
 @pytest.mark.parametrize(
@@ -71,9 +71,9 @@ async def test_without_a_worker_a_count_tells_nothing(sqlite_url: str, field: st
     ],
 )
 def test_short_secrets_are_redacted_as_whole_tokens(secret: object, text: str, expected: str) -> None:
-    mask = Redactor(frozenset({"cvv"}), {"cvv": secret})
+    redactor = Redactor(frozenset({"cvv"}), {"cvv": secret})
     error = truncate_error(ValueError(text))
-    for redacted in (mask.error(error), mask.recorded_error(error)):
+    for redacted in (redactor.error(error), redactor.recorded_error(error)):
         assert redacted.message == expected.replace("#", REDACTED)
         assert redacted.stack == f"ValueError: {redacted.message}\n"
 
@@ -89,14 +89,14 @@ def test_short_secrets_leave_line_numbers_and_source_code_alone() -> None:
 def test_query_credentials_are_redacted_by_one_rule(name: str) -> None:
     url = f"https://example.org/?monkey=1&{name}=hunter2&page=2"
     expected = url.replace("hunter2", REDACTED)
-    mask = Redactor(frozenset())
-    assert truncate_error(ValueError(url)).message == mask.text(url) == mask.content(url) == expected
+    redactor = Redactor(frozenset())
+    assert truncate_error(ValueError(url)).message == redactor.text(url) == redactor.content(url) == expected
 
 
 @pytest.mark.parametrize(
     ("secret", "text"), [("https://example.org/4711?token=abc", "{}"), ("abc&4711", "https://example.org/?token={}")]
 )
-def test_a_secret_that_overlaps_a_query_credential_is_fully_redacted(secret: str, text: str) -> None:
+def test_secret_that_overlaps_a_query_credential_is_fully_redacted(secret: str, text: str) -> None:
     error = truncate_error(ValueError(text.format(secret)))
     assert "4711" not in Redactor(frozenset({"hook"}), {"hook": secret}).recorded_error(error).message
 
@@ -122,7 +122,7 @@ async def test_every_guess_by_dispatch_is_audited(sqlite_url: str, unique: aj.Un
     else:
         expected = ["dispatch", *["dispatch conflict" if unique.on_conflict == "raise" else "dispatch duplicate"] * 2]
     assert [(entry.principal, entry.action) for entry in entries] == [("ann", action) for action in expected]
-    assert entries[1].target == f"run {run.id} of masks:guess"
+    assert entries[1].target == f"run {run.id} of redactors:guess"
     assert "DE471" not in str(entries)
 
 
@@ -136,7 +136,7 @@ class Refund(Transfer):
         return self
 
 
-async def test_a_rejected_edit_is_audited_and_redacted(sqlite_url: str) -> None:
+async def test_rejected_edit_is_audited_and_redacted(sqlite_url: str) -> None:
     @aj.job("redactors:refund")
     async def refund(refund: Refund) -> None: ...
 

@@ -1,7 +1,7 @@
-"""Rows that somebody has damaged by hand: the damaged row is named and can be deleted, and all others go on.
+"""Rows corrupted by hand are reported and can be deleted, and other rows are unaffected.
 
-Each column of each table gets each of some values that do not belong there, while a worker performs runs and a browser
-looks at the dashboard.
+The tests write invalid values to each column of each table while a worker performs runs
+and a client requests the dashboard.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from actorjobs._store.schema.tables import DURATION_BUCKETS, metadata
 from actorjobs.web import Dashboard, Tokens, User
 from tests.store.databases import admin_engine
 
-LIMIT = 180
-"""In seconds; reached only if something stands still."""
+TIMEOUT = 180
+"""The timeout in seconds, which is reached only if a test hangs."""
 PAGES = ("", "/runs", "/errors", "/queues", "/limits", "/workers", "/jobs", "/schedules", "/batches", "/audit")
 API = ("/runs", "/queues", "/limits", "/errors")
 JSON = ('{"n":1,}', "[1", "7", "null", '"x"', "[[1]]", "[" * 600 + "]" * 600)
-NO_TEXT = ("CAST(x'22ff22' AS TEXT)", "x'00ff'")
+INVALID_UTF8 = ("CAST(x'22ff22' AS TEXT)", "x'00ff'")
 UNREADABLE = {"'x'", "'20260-01-01'", "'infinity'", "'[1'"}
 PLAIN_TEXT = ("script", "tracestate", "baggage", "reason")
-WORDS = ("", "xyz", "a" * 36)
+STRINGS = ("", "xyz", "a" * 36)
 NUMBERS = ("-1", "0", "2147483647", "1000000000000", "9223372036854775807", "'x'")
-FRACTIONS = ("'NaN'", "'Infinity'", "-1", "1e300", "'x'")
+FLOATS = ("'NaN'", "'Infinity'", "-1", "1e300", "'x'")
 TIMES = (
     *("'20260-01-01'", "'infinity'", "'-infinity'", "'4000-01-01 BC'"),  # PostgreSQL
     *("'1000-01-01'", "'9999-12-31 23:59:59'", "0"),  # MariaDB, MySQL
@@ -44,7 +44,7 @@ TIMES = (
 )
 
 T = TypeVar("T")
-ColumnsOf: TypeAlias = Callable[[Table], Sequence[Column[Any]]]
+ColumnSelector: TypeAlias = Callable[[Table], Sequence[Column[Any]]]
 
 
 class Order(BaseModel):
@@ -58,7 +58,7 @@ async def order(order: Order) -> int:
     return order.n
 
 
-@aj.job("corruption:mail", queue="mails", limits=[aj.Rate(1000, per=1, key="mails")])
+@aj.job("corruption:mail", queue="emails", limits=[aj.Rate(1000, per=1, key="emails")])
 async def mail(n: int) -> int:
     return n
 
@@ -76,12 +76,14 @@ SCHEDULES = [aj.Schedule("nightly", job=nightly, cron="30 2 * * *"), aj.Schedule
 
 
 class Shop:
-    """A worker, a browser on its dashboard, and a way past both into the database."""
+    """A worker, an HTTP client for its dashboard, and direct access to the database."""
 
     def __init__(self, url: str, runtime: aj.Runtime, browser: httpx.AsyncClient) -> None:
-        self.url, self.runtime, self.browser = url, runtime, browser
+        self.url = url
+        self.runtime = runtime
+        self.browser = browser
         is_file = url.startswith("sqlite")
-        self._file = create_engine(url, connect_args={"timeout": LIMIT}) if is_file else None
+        self._file = create_engine(url, connect_args={"timeout": TIMEOUT}) if is_file else None
         self._server = None if is_file else admin_engine(url)
 
     async def close(self) -> None:
@@ -91,7 +93,7 @@ class Shop:
             await self._server.dispose()
 
     async def transact(self, work: Callable[[Connection], T]) -> T:
-        """`DBAPIError` for what the database refuses."""
+        """Run `work` in a transaction, raising `DBAPIError` if the database rejects it."""
         if self._file is not None:
             with self._file.begin() as connection:
                 return work(connection)
@@ -99,8 +101,8 @@ class Shop:
         async with self._server.begin() as connection:
             return await connection.run_sync(work)
 
-    async def is_damaged(self, column: Column[Any], value: str, where: str = "1 = 1") -> bool:
-        """Write the value into these rows. False if the database does not take it."""
+    async def try_corrupt(self, column: Column[Any], value: str, where: str = "1 = 1") -> bool:
+        """Write the value to the matching rows, and return whether the database accepted it."""
         statement = text(f"UPDATE {column.table} SET {column.name} = {value} WHERE {where}".replace(":", "\\:"))
         try:
             await self.transact(lambda connection: connection.execute(statement))
@@ -109,34 +111,35 @@ class Shop:
         return True
 
     async def check_others(self) -> None:
-        """All that does not concern the damaged row goes on."""
+        """Check that operations on other rows still work."""
         await self.runtime.store.statistics.waiting(EPOCH)
-        made = [await order.dispatch(Order(n=2), tenant="acme"), await mail.dispatch(3)]
-        assert [await one.result(LIMIT) for one in made] == [2, 3]
-        for path in (*PAGES, *(f"/api/v1{path}" for path in API), *(f"/runs/{one.id}" for one in made)):
-            answer = await self.browser.get(path)
-            assert answer.status_code == 200, (path, answer.text[:2000])
-        ids = {one.id for one in made}
-        assert ids <= {one["run"].id async for one in self.runtime.runs.export()}
-        page, listed = await self.runtime.runs.list(limit=3), set[str]()
+        handles = [await order.dispatch(Order(n=2), tenant="acme"), await mail.dispatch(3)]
+        assert [await handle.result(TIMEOUT) for handle in handles] == [2, 3]
+        for path in (*PAGES, *(f"/api/v1{path}" for path in API), *(f"/runs/{handle.id}" for handle in handles)):
+            response = await self.browser.get(path)
+            assert response.status_code == 200, (path, response.text[:2000])
+        ids = {handle.id for handle in handles}
+        assert ids <= {record["run"].id async for record in self.runtime.runs.export()}
+        page = await self.runtime.runs.list(limit=3)
+        listed: set[str] = set()
         while page.cursor is not None:
             listed.update(run.id for run in page)
             page = await self.runtime.runs.list(limit=3, cursor=page.cursor)
         assert ids <= listed.union(run.id for run in page)
-        assert made[0].id in {run.id for run in await self.runtime.runs.list(limit=1000, payload={"n": "2"})}
+        assert handles[0].id in {run.id for run in await self.runtime.runs.list(limit=1000, payload={"n": "2"})}
         assert sum((await self.runtime.runs.count_by_state(payload={"n": "2"})).values()) >= 1
         assert not (await self.runtime.runs.cancel_many(aj.RunFilter(job="corruption:order"), limit=1000)).failed
         async with aj.Runtime(store=self.url, jobs=[order, mail, nightly], schedules=SCHEDULES).client():
             await self.runtime.runs.delete_many(aj.RunFilter(job="corruption:mail"))
-        await self.runtime.runs.delete(made[0].id)
+        await self.runtime.runs.delete(handles[0].id)
 
 
 @asynccontextmanager
-async def opened(url: str) -> AsyncGenerator[Shop]:
+async def open_shop(url: str) -> AsyncGenerator[Shop]:
     runtime = aj.Runtime(store=url, jobs=[order, mail, nightly, wait], schedules=SCHEDULES, grace=0)
-    site = Dashboard(runtime, authorize=Tokens({"token-of-ann-0123": User(name="ann")}))
+    dashboard = Dashboard(runtime, authorize=Tokens({"token-of-ann-0123": User(name="ann")}))
     app = Starlette()
-    app.mount("/", site)
+    app.mount("/", dashboard)
     headers = {"authorization": "Bearer token-of-ann-0123"}
     async with (
         runtime,
@@ -155,17 +158,20 @@ def one_of_each_type(table: Table) -> Sequence[Column[Any]]:
     return list({type(column.type): column for column in table.columns}.values())
 
 
-def values_for(column: Column[Any]) -> Sequence[str]:
-    """Each database takes some of these."""
+def invalid_values(column: Column[Any]) -> Sequence[str]:
+    """Return invalid SQL values for the column. Each database accepts some of them."""
     match column.type:
         case UtcDateTime():
             return TIMES
         case LongText():
-            return [*(f"'{value}'" for value in (*JSON, *WORDS)), *NO_TEXT]
+            return [*(f"'{value}'" for value in (*JSON, *STRINGS)), *INVALID_UTF8]
         case ShortText():
-            return [*(f"'{value}'" for value in WORDS), *(() if column.name in ("id", "claimed_by") else NO_TEXT)]
+            return [
+                *(f"'{value}'" for value in STRINGS),
+                *(() if column.name in ("id", "claimed_by") else INVALID_UTF8),
+            ]
         case Double():
-            return FRACTIONS
+            return FLOATS
         case Boolean():
             return ("'x'",)
         case _:
@@ -173,7 +179,7 @@ def values_for(column: Column[Any]) -> Sequence[str]:
 
 
 on_two_stores = pytest.mark.parametrize(
-    ("system_server", "columns_of"),
+    ("system_server", "select_columns"),
     [
         ("sqlite", all_columns),
         ("postgres", one_of_each_type),
@@ -185,41 +191,41 @@ on_two_stores = pytest.mark.parametrize(
 
 @pytest.mark.long
 @on_two_stores
-async def test_runs(system_store_url: str, columns_of: ColumnsOf) -> None:
-    """Due runs, each with one bad value. They are performed, or they are named as damaged; all can be deleted."""
+async def test_corrupt_due_runs_do_not_affect_other_runs(system_store_url: str, select_columns: ColumnSelector) -> None:
+    """A due run with one invalid value is either performed or reported as corrupt."""
     runs = metadata.tables["actorjobs_runs"]
-    async with opened(system_store_url) as shop:
-        for column in columns_of(runs):
+    async with open_shop(system_store_url) as shop:
+        for column in select_columns(runs):
             victims: list[str] = []
-            for value in values_for(column):
+            for value in invalid_values(column):
                 victim = (await order.dispatch(Order(n=1), delay=3600)).id
-                if not await shop.is_damaged(column, value, f"id = '{victim}'") or column.name == "namespace":
+                if not await shop.try_corrupt(column, value, f"id = '{victim}'") or column.name == "namespace":
                     continue
                 victims.append(value.strip("'") if column.name == "id" else victim)
                 if value in UNREADABLE and column.name not in PLAIN_TEXT:
                     assert column.name in str((await shop.runtime.runs.get(victims[-1])).corruption), value
             if column.name != "available_at":
-                await shop.is_damaged(runs.c.available_at, "inserted_at", "state = 'scheduled'")
+                await shop.try_corrupt(runs.c.available_at, "inserted_at", "state = 'scheduled'")
             await shop.check_others()
             await asyncio.gather(*map(shop.runtime.runs.delete, victims))
 
 
 @pytest.mark.long
 @on_two_stores
-async def test_lost_runs(system_store_url: str, columns_of: ColumnsOf) -> None:
-    """Runs of a worker that is gone, each with one bad value. All others are taken back."""
+async def test_corrupt_lost_runs_do_not_block_rescue(system_store_url: str, select_columns: ColumnSelector) -> None:
+    """A dead worker's intact runs are rescued even though its other runs are corrupt."""
     runs = metadata.tables["actorjobs_runs"]
-    async with opened(system_store_url) as shop:
+    async with open_shop(system_store_url) as shop:
         lost = [(await order.dispatch(Order(n=1), delay=3600)).id for _ in range(3)]
-        for column in columns_of(runs):
-            for value in ("NULL", *values_for(column)) if column.name != "namespace" else ():
+        for column in select_columns(runs):
+            for value in ("NULL", *invalid_values(column)) if column.name != "namespace" else ():
                 victim = (await order.dispatch(Order(n=1), delay=3600)).id
-                await shop.is_damaged(column, value, f"id = '{victim}'")
+                await shop.try_corrupt(column, value, f"id = '{victim}'")
         gone = "'running', claimed_at = inserted_at, claimed_by = coalesce(claimed_by, 'gone')"
-        await shop.is_damaged(runs.c.state, gone, "state = 'scheduled'")
-        await shop.is_damaged(runs.c.claimed_by, "NULL", f"id = '{lost[0]}'")
-        ended = [await shop.runtime.runs.wait(run_id, LIMIT) for run_id in lost]
-        assert [run.state for run in ended] == [aj.RunState.SUCCEEDED] * 3
+        await shop.try_corrupt(runs.c.state, gone, "state = 'scheduled'")
+        await shop.try_corrupt(runs.c.claimed_by, "NULL", f"id = '{lost[0]}'")
+        finished = [await shop.runtime.runs.wait(run_id, TIMEOUT) for run_id in lost]
+        assert [run.state for run in finished] == [aj.RunState.SUCCEEDED] * 3
         assert not shop.runtime.health
         await shop.check_others()
         for run in await shop.runtime.runs.list(state="running", limit=1000):
@@ -227,12 +233,12 @@ async def test_lost_runs(system_store_url: str, columns_of: ColumnsOf) -> None:
             await shop.runtime.runs.delete(run.id)
 
 
-async def filled(shop: Shop) -> None:
-    """Rows in every table."""
+async def populate(shop: Shop) -> None:
+    """Insert rows into every table."""
     runtime = shop.runtime
     await mail.dispatch(1)
     failed = await order.dispatch(Order(n=-1), tenant="acme")
-    await runtime.runs.wait(failed.id, LIMIT)
+    await runtime.runs.wait(failed.id, TIMEOUT)
     await runtime.runs.cancel((await order.dispatch(Order(n=1), delay=3600)).id, reason="test")
     await wait.dispatch()
     while not await shop.transact(lambda connection: connection.execute(text("SELECT 1 FROM actorjobs_steps")).first()):
@@ -240,47 +246,50 @@ async def filled(shop: Shop) -> None:
     async with runtime.batch("pages", then=nightly) as batch:
         await batch.dispatch_many([order.envelope(Order(n=1), delay=3600)])
     await runtime.limits.set("tenant=acme", concurrency=5)
-    await runtime.queues.scale("mails", 5)
-    await shop.browser.post("/queues/mails/resume")
+    await runtime.queues.scale("emails", 5)
+    await shop.browser.post("/queues/emails/resume")
     await runtime.store.operations.begin("cancel", "all runs")
-    await runtime.store.sessions.begin("digest", "ann", "proof", timedelta(hours=1))
-    await runtime.store.statistics.record_backlog({"mails": 5})
+    await runtime.store.sessions.begin("digest", "ann", "mac", timedelta(hours=1))
+    await runtime.store.statistics.record_backlog({"emails": 5})
     counted = AttemptStats(succeeded=1, within=[0] * (len(DURATION_BUCKETS) + 1))
-    await runtime.store.statistics.add({("mails", mail.name): counted})  # the worker does so only after ten seconds
+    await runtime.store.statistics.add({("emails", mail.name): counted})  # The worker would take 10 s to do this.
 
 
 @pytest.mark.long
 @on_two_stores
-async def test_other_tables(system_store_url: str, columns_of: ColumnsOf) -> None:
-    async with opened(system_store_url) as shop:
-        await filled(shop)
+async def test_corrupt_rows_in_other_tables_do_not_affect_runs(
+    system_store_url: str, select_columns: ColumnSelector
+) -> None:
+    async with open_shop(system_store_url) as shop:
+        await populate(shop)
         for table in metadata.sorted_tables:
             if table.name == "actorjobs_dependencies":
                 await mail.options(after=await order.dispatch(Order(n=1), delay=3600)).dispatch(1)
             if table.name != "actorjobs_runs":
-                await _check_table(shop, table, columns_of(table))
+                await _check_table(shop, table, select_columns(table))
 
 
-async def test_what_people_have_set_is_named_and_can_be_removed(sqlite_url: str) -> None:
-    async with opened(sqlite_url) as shop:
-        runtime, tables = shop.runtime, metadata.tables
-        await filled(shop)
-        await shop.is_damaged(tables["actorjobs_limit_settings"].c.rule, "'[1'")
-        await shop.is_damaged(tables["actorjobs_schedules"].c.envelope, "'[1'")
-        await shop.is_damaged(tables["actorjobs_queues"].c.concurrency, "1000000000000")
-        [limit] = [one for one in await runtime.limits.list() if one.is_set]
+async def test_corrupt_settings_are_reported_and_can_be_removed(sqlite_url: str) -> None:
+    async with open_shop(sqlite_url) as shop:
+        runtime = shop.runtime
+        tables = metadata.tables
+        await populate(shop)
+        await shop.try_corrupt(tables["actorjobs_limit_settings"].c.rule, "'[1'")
+        await shop.try_corrupt(tables["actorjobs_schedules"].c.envelope, "'[1'")
+        await shop.try_corrupt(tables["actorjobs_queues"].c.concurrency, "1000000000000")
+        [limit] = [entry for entry in await runtime.limits.list() if entry.is_set]
         assert (limit.key, limit.reason) == ("tenant=acme", "rule is not JSON")
         await runtime.limits.clear("tenant=acme")
-        assert not any(one.is_set for one in await runtime.limits.list())
+        assert not any(entry.is_set for entry in await runtime.limits.list())
         for schedule in await runtime.schedules.list():
-            assert "its envelope cannot be read" in str(schedule.last_error)
+            assert "The schedule's envelope is corrupt." in str(schedule.last_error)
             await runtime.schedules.delete(schedule.name)
-        assert all("concurrency lies between" in str(one.reason) for one in await runtime.queues.list())
-        assert (await runtime.queues.scale("mails", 5)).reason is None
+        assert all("concurrency must be between" in str(queue.reason) for queue in await runtime.queues.list())
+        assert (await runtime.queues.scale("emails", 5)).reason is None
 
 
 async def _check_table(shop: Shop, table: Table, columns: Sequence[Column[Any]]) -> None:
-    """Damage a column in all rows at once, then the next one."""
+    """Corrupt one column at a time, in all rows of the table."""
     before = await shop.transact(lambda connection: connection.execute(select(table)).mappings().all())
     assert before, f"{table.name} is empty"
 
@@ -289,9 +298,9 @@ async def _check_table(shop: Shop, table: Table, columns: Sequence[Column[Any]])
         connection.execute(insert(table), [dict(row) for row in before])
 
     for column in columns:
-        if not column.name.startswith("within_"):  # they are all alike
-            taken = [value for value in reversed(values_for(column)) if await shop.is_damaged(column, value)]
-            for value in taken[:1]:
-                await shop.is_damaged(column, value)
+        if not column.name.startswith("within_"):  # These columns are all equivalent.
+            accepted = [value for value in reversed(invalid_values(column)) if await shop.try_corrupt(column, value)]
+            for value in accepted[:1]:
+                await shop.try_corrupt(column, value)
                 await shop.check_others()
                 await shop.transact(restore)

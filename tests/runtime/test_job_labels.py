@@ -1,4 +1,4 @@
-"""What workers say of their jobs to a process that does not have the application."""
+"""Tests for the job metadata that workers publish to clients without the app."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ async def confirm(order_id: int, customer: str, pin: Annotated[str, Field(repr=F
 async def other(payload: Confirmation) -> None: ...
 
 
-async def test_what_people_call_a_job_is_known_from_the_workers(make_runtime: MakeRuntime) -> None:
+async def test_job_labels_come_from_worker_metadata(make_runtime: MakeRuntime) -> None:
     async with make_runtime(confirm, other) as runtime, make_runtime().client() as client:
         workers = await client.store.workers.list()
-        for names in (JobLabels(client, workers), JobLabels(runtime, ())):
+        for labels in (JobLabels(client, workers), JobLabels(runtime, ())):
             for job in ("mail:confirm", "mail:old"):
-                assert (names.title(job), [*names.display_fields(job)]) == (
+                assert (labels.title(job), [*labels.display_fields(job)]) == (
                     "order confirmation",
                     ["order_id", "customer"],
                 )
             for job in ("mail:other", "mail:nowhere"):
-                assert (names.title(job), [*names.display_fields(job)]) == (None, [])
+                assert (labels.title(job), [*labels.display_fields(job)]) == (None, [])
 
 
-async def test_what_is_secret_is_known_under_old_names_too(make_runtime: MakeRuntime) -> None:
+async def test_secret_fields_are_redacted_under_aliases_too(make_runtime: MakeRuntime) -> None:
     async with make_runtime(confirm), make_runtime().client() as client:
         redactors = await RedactorRegistry(client).refresh()
         for job in ("mail:confirm", "mail:old"):
