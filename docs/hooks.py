@@ -27,7 +27,7 @@ PUBLISHED = (
 )
 CLI_PLACEHOLDER = "<!-- commands: written when the site is built -->"
 MERMAID = "docs/mermaid.min.js"
-TEST_BLOCK = re.compile(r"^ *<!-- \w+\n.*?-->\n*", re.DOTALL | re.MULTILINE)
+FENCE_OR_COMMENT = re.compile(r"(^```.*?^```)|^ *<!--.*?-->\n?", re.DOTALL | re.MULTILINE)
 API_DIRECTIVE = re.compile(r"^::: ", re.MULTILINE)
 PERMALINK = re.compile(r'<a class="headerlink".*?</a>')
 
@@ -55,13 +55,14 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
-    """Remove the hidden test blocks and insert the CLI reference."""
+    """Insert the CLI reference, and remove comments such as the hidden test blocks."""
     if page.is_homepage:
         page.meta["hide"] = ["navigation"]
     if not page.file.inclusion.is_in_nav():
         page.meta["search"] = {"exclude": True}
-    markdown = TEST_BLOCK.sub("", markdown)
-    return markdown.replace(CLI_PLACEHOLDER, render_cli_reference()) if CLI_PLACEHOLDER in markdown else markdown
+    if CLI_PLACEHOLDER in markdown:
+        markdown = markdown.replace(CLI_PLACEHOLDER, render_cli_reference())
+    return FENCE_OR_COMMENT.sub(r"\1", markdown)
 
 
 def on_page_content(html: str, page: Page, config: MkDocsConfig, **_: Any) -> str:

@@ -1,5 +1,7 @@
-"""Makes the pictures of the dashboard, from the last hour of a shop: `make screenshots`. Takes three minutes, and needs
-chromium."""
+"""Take the dashboard screenshots: `make screenshots`.
+
+The data comes from teashop.py. This takes three minutes and requires Chromium.
+"""
 
 from __future__ import annotations
 
@@ -17,31 +19,31 @@ SHOP = Path(__file__).with_name("teashop.py")
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as folder, sync_playwright() as tools:
-        shop = subprocess.Popen([sys.executable, SHOP, f"{folder}/shop.db"], stdout=subprocess.PIPE, text=True)
+    with tempfile.TemporaryDirectory() as directory, sync_playwright() as playwright:
+        shop = subprocess.Popen([sys.executable, SHOP, f"{directory}/shop.db"], stdout=subprocess.PIPE, text=True)
         assert shop.stdout is not None
-        address = next(line.split()[-1] for line in shop.stdout if line.startswith("dashboard of"))
-        browser = tools.chromium.launch(executable_path="/usr/bin/chromium", args=SWITCHES)
+        url = next(line.split()[-1] for line in shop.stdout if line.startswith("Dashboard for"))
+        browser = playwright.chromium.launch(executable_path="/usr/bin/chromium", args=SWITCHES)
         options = {"timezone_id": "Europe/Berlin", "reduced_motion": "reduce", "color_scheme": "light"}
         page = browser.new_page(viewport={"width": 1440, "height": 900}, **options)
-        page.goto(address)
-        page.wait_for_timeout(30_000)  # so that workers are busy
-        take(page, "dashboard", address)
-        take(page, "dashboard-errors", f"{address}errors")
-        page.goto(f"{address}runs?q=state:dead_lettered+job:orders")
-        take(page, "dashboard-run", page.locator("a.open").first.evaluate("one => one.href"))
-        page.goto(f"{address}batches")
-        take(page, "dashboard-batch", page.locator("a.open").first.evaluate("one => one.href"))
+        page.goto(url)
+        page.wait_for_timeout(30_000)  # Let the workers get busy.
+        capture(page, "dashboard", url)
+        capture(page, "dashboard-errors", f"{url}errors")
+        page.goto(f"{url}runs?q=state:dead_lettered+job:orders")
+        capture(page, "dashboard-run", page.locator("a.open").first.evaluate("link => link.href"))
+        page.goto(f"{url}batches")
+        capture(page, "dashboard-batch", page.locator("a.open").first.evaluate("link => link.href"))
         phone = browser.new_page(viewport={"width": 390, "height": 844}, is_mobile=True, has_touch=True, **options)
-        phone.goto(address)
-        take(phone, "dashboard-phone", address)
+        phone.goto(url)
+        capture(phone, "dashboard-phone", url)
         browser.close()
         shop.terminate()
         shop.wait(20)
 
 
-def take(page: Page, name: str, address: str) -> None:
-    page.goto(address)
+def capture(page: Page, name: str, url: str) -> None:
+    page.goto(url)
     page.wait_for_timeout(300)
     page.screenshot(path=DIRECTORY / f"{name}.png")
 

@@ -1,7 +1,9 @@
-"""A shop whose last hour passes in two minutes: what the pictures of the dashboard show, and a place to try it.
+"""Simulate a shop, to take dashboard screenshots or to try the dashboard.
 
-`python docs/teashop.py FILE` performs real runs on the SQLite store FILE, on a clock that hurries until it has reached
-the present. Then it serves the dashboard, and the shop goes on at the usual pace."""
+`python docs/teashop.py FILE` performs real runs on the SQLite store FILE. An
+accelerated clock covers the past hour in about two minutes. The script then serves the
+dashboard while the shop continues in real time.
+"""
 
 from __future__ import annotations
 
@@ -22,32 +24,33 @@ from actorjobs._cli.deploy.dashboard import DEFAULT_PORT, create_dashboard, serv
 from actorjobs._support.clock import SystemClock
 from actorjobs.web import Dashboard, User
 
-BACK = timedelta(minutes=62)
+HISTORY = timedelta(minutes=62)
 SPEED = 30.0
 PEOPLE = ("ada", "grace", "linus", "margaret", "alan", "edsger", "barbara", "ken", "radia", "tim")
 OUTAGE = range(23, 26)
-"""How many minutes ago the mail server was away."""
+"""The mail server outage, in minutes before the present."""
 
 
-class Hurried(SystemClock):
-    """Begins an hour ago, and runs faster until it has caught up."""
+class FastForwardClock(SystemClock):
+    """A clock that starts an hour ago and runs fast until it reaches the present."""
 
-    is_virtual = True  # so that the store's times are those of this clock, too
+    is_virtual = True  # Makes the store use this clock for its timestamps.
 
     def __init__(self) -> None:
-        self._began, self._start = time.monotonic(), datetime.now(UTC) - BACK
-        self.reaches_present = BACK.total_seconds() / (SPEED - 1)
+        self._real_start = time.monotonic()
+        self._start = datetime.now(UTC) - HISTORY
+        self.catch_up_seconds = HISTORY.total_seconds() / (SPEED - 1)
 
     def monotonic(self) -> float:
-        real = time.monotonic() - self._began
-        return min(real, self.reaches_present) * SPEED + max(real - self.reaches_present, 0)
+        real = time.monotonic() - self._real_start
+        return min(real, self.catch_up_seconds) * SPEED + max(real - self.catch_up_seconds, 0)
 
     def now(self) -> datetime:
         return self._start + timedelta(seconds=self.monotonic())
 
     @property
     def speed(self) -> float:
-        return SPEED if time.monotonic() - self._began < self.reaches_present else 1.0
+        return SPEED if time.monotonic() - self._real_start < self.catch_up_seconds else 1.0
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds / self.speed)
@@ -56,12 +59,12 @@ class Hurried(SystemClock):
         return asyncio.get_running_loop().call_later(seconds / self.speed, callback)
 
 
-clock = Hurried()
-dice = random.Random(7)
+clock = FastForwardClock()
+rng = random.Random(7)
 
 
 def minutes_ago() -> float:
-    """How far the shop is behind the present."""
+    """Return the number of minutes that the shop's clock is behind real time."""
     return (datetime.now(UTC) - clock.now()).total_seconds() / 60
 
 
@@ -76,10 +79,10 @@ class Part(BaseModel):
     file: str
 
 
-THRICE = aj.Retry(attempts=3, backoff=aj.Custom(8, 30))
+THREE_ATTEMPTS = aj.Retry(attempts=3, backoff=aj.Custom(8, 30))
 
 
-@aj.job("mail:order-confirmation", queue="mail", retry=THRICE, title="order confirmation")
+@aj.job("mail:order-confirmation", queue="mail", retry=THREE_ATTEMPTS, title="order confirmation")
 async def confirm(order: Order) -> str:
     await clock.sleep(0.3)
     if int(minutes_ago()) in OUTAGE:
@@ -88,7 +91,7 @@ async def confirm(order: Order) -> str:
 
 
 @aj.job("mail:delay-notice", queue="mail")
-async def tell_delay(order: Order) -> str:
+async def send_delay_notice(order: Order) -> str:
     await clock.sleep(0.34)
     return "250 accepted"
 
@@ -106,17 +109,17 @@ async def reserve_stock(order: Order) -> int:
 async def book_parcel(order: Order) -> str:
     if order.order_id % 140 == 6:
         await clock.sleep(10)
-        raise TimeoutError("the carrier did not answer within 10 s")
+        raise TimeoutError("the carrier API timed out after 10 s")
     await clock.sleep(1.1)
     return "parcel"
 
 
-@aj.job("orders:fulfil", queue="orders", retry=aj.Retry(attempts=3, backoff=aj.Custom(30, 120)))
-async def fulfil(order: Order, ctx: aj.JobContext) -> str:
+@aj.job("orders:fulfill", queue="orders", retry=aj.Retry(attempts=3, backoff=aj.Custom(30, 120)))
+async def fulfill(order: Order, ctx: aj.JobContext) -> str:
     payment = await ctx.step("charge_card", charge_card, order)
     await ctx.step("reserve_stock", reserve_stock, order)
     if ctx.attempt == 2:
-        await ctx.dispatch(tell_delay, order)
+        await ctx.dispatch(send_delay_notice, order)
     await ctx.step("book_parcel", book_parcel, order)
     return payment
 
@@ -128,7 +131,7 @@ async def invoice(order_id: int, total: str) -> None:
 
 @aj.job("images:resize", queue="images")
 async def resize(file: str, width: int) -> None:
-    await clock.sleep(dice.uniform(1, 3))
+    await clock.sleep(rng.uniform(1, 3))
 
 
 @aj.job("stock:count", queue="orders")
@@ -136,7 +139,7 @@ async def count_stock(item: str, left: int) -> None:
     await clock.sleep(0.1)
 
 
-@aj.job("catalogue:import-part", queue="stock", retry=THRICE, display_fields=("part", "of"))
+@aj.job("catalog:import-part", queue="stock", retry=THREE_ATTEMPTS, display_fields=("part", "of"))
 async def import_part(part: Part, ctx: aj.JobContext) -> int:
     for done in range(0, 1000, 100):
         await ctx.progress(done / 1000, f"{done} of 1000 products")
@@ -150,19 +153,19 @@ async def import_part(part: Part, ctx: aj.JobContext) -> int:
 async def rebuild() -> None: ...
 
 
-@aj.job("mail:tell-buyers", queue="mail")
-async def tell_buyers() -> None:
+@aj.job("mail:notify-buyers", queue="mail")
+async def notify_buyers() -> None:
     await clock.sleep(0.3)
 
 
-@aj.job("catalogue:clean-up", queue="stock")
+@aj.job("catalog:clean-up", queue="stock")
 async def clean_up() -> None: ...
 
 
-@aj.job("catalogue:split", queue="stock")
+@aj.job("catalog:split", queue="stock")
 async def split(ctx: aj.JobContext[aj.Runtime], file: str) -> int:
     await clock.sleep(1.2)
-    async with ctx.app.batch("spring catalogue", then=rebuild, catch=tell_buyers, finally_=clean_up) as batch:
+    async with ctx.app.batch("spring catalog", then=rebuild, catch=notify_buyers, finally_=clean_up) as batch:
         for number in range(1, 241):
             await batch.dispatch(import_part, Part(part=number, of=240, file=file))
     return 240
@@ -173,14 +176,25 @@ async def report(day: str, format: str) -> None:
     await clock.sleep(40)
 
 
-JOBS = [confirm, tell_delay, fulfil, invoice, resize, count_stock, import_part, rebuild, tell_buyers, clean_up]
+JOBS = [
+    confirm,
+    send_delay_notice,
+    fulfill,
+    invoice,
+    resize,
+    count_stock,
+    import_part,
+    rebuild,
+    notify_buyers,
+    clean_up,
+]
 
 
 def shop(store: str, **options: object) -> aj.Runtime:
-    """The application of the shop."""
+    """Create the shop's runtime."""
 
     @asynccontextmanager
-    async def itself() -> AsyncGenerator[aj.Runtime]:
+    async def app_context() -> AsyncGenerator[aj.Runtime]:
         yield runtime
 
     runtime = aj.Runtime(
@@ -191,54 +205,52 @@ def shop(store: str, **options: object) -> aj.Runtime:
             aj.Schedule("reports:weekly", job=report, payload={"day": "monday", "format": "pdf"}, cron="0 7 * * 1"),
             aj.Schedule("images:nightly", job=resize, payload={"file": "all", "width": 800}, cron="30 3 * * *"),
         ],
-        context=itself,
+        context=app_context,
         **options,  # type: ignore[arg-type]
     )
     return runtime
 
 
 async def sell(number: int) -> None:
-    """What customers do, from the order after this one on."""
+    """Simulate customers, starting with the order after `number`."""
     while True:
-        await clock.sleep(dice.expovariate(1 / 4.5))
+        await clock.sleep(rng.expovariate(1 / 4.5))
         number += 1
-        order, tenant = (
-            Order(order_id=number, email=f"{dice.choice(PEOPLE)}@example.org"),
-            dice.choice(("harbour", "hillside")),
-        )
+        order = Order(order_id=number, email=f"{rng.choice(PEOPLE)}@example.org")
+        tenant = rng.choice(("harbor", "hillside"))
         with aj.tenant(tenant):
-            await fulfil.dispatch(order, idempotency_key=f"order-{number}", tags=["christmas"])
+            await fulfill.dispatch(order, idempotency_key=f"order-{number}", tags=["christmas"])
             await confirm.dispatch(order)
-            if dice.random() < 0.7:
-                await invoice.dispatch(number, f"{dice.randint(8, 120)}.{dice.randint(10, 99)} EUR")
-        if dice.random() < 0.3:
-            await count_stock.dispatch(dice.choice(("kettle, blue", "green tea", "teapot")), dice.randint(2, 90))
+            if rng.random() < 0.7:
+                await invoice.dispatch(number, f"{rng.randint(8, 120)}.{rng.randint(10, 99)} EUR")
+        if rng.random() < 0.3:
+            await count_stock.dispatch(rng.choice(("kettle, blue", "green tea", "teapot")), rng.randint(2, 90))
         if number % 90 < 6:
             for width in (400, 800, 1600):
                 await resize.dispatch(f"teapot-{number}.jpg", width)
 
 
-async def count(runtime: aj.Runtime) -> None:
-    """Write the figures of each minute, which workers do not do by themselves on a clock like this."""
+async def record_statistics(runtime: aj.Runtime) -> None:
+    """Write per-minute statistics, which workers skip on a virtual clock."""
     opened = runtime._opened
     assert opened is not None
     while True:
         await clock.sleep(10)
         await opened.counts.write()
         backlog = await runtime.store.queues.backlog()
-        await runtime.store.statistics.record_backlog({name: one.ready for name, one in backlog.queues.items()})
+        await runtime.store.statistics.record_backlog({name: queue.ready for name, queue in backlog.queues.items()})
 
 
 async def operate(web: httpx.AsyncClient) -> None:
-    """What people do in the dashboard."""
+    """Simulate an operator who uses the dashboard."""
 
-    async def at(minutes: float, act: Callable[[], Awaitable[object]]) -> None:
+    async def at(minutes: float, action: Callable[[], Awaitable[object]]) -> None:
         await clock.sleep(max(0.0, minutes_ago() - minutes) * 60)
-        await act()
+        await action()
 
-    why = {"reason": "the tax service is down"}
+    form = {"reason": "the tax service is down"}
     await at(60, lambda: web.post("/schedules/reports:weekly/pause"))
-    await at(44, lambda: web.post("/queues/billing/pause", data=why))
+    await at(44, lambda: web.post("/queues/billing/pause", data=form))
     await at(20, lambda: split.dispatch("spring.csv"))
 
 
@@ -249,14 +261,14 @@ async def main(path: str) -> None:
         return User(name="Dana")
 
     async with shop(store, clock=clock) as runtime:
-        site = httpx.ASGITransport(Dashboard(runtime, authorize=dana))
-        async with httpx.AsyncClient(transport=site, base_url="http://shop") as web:
-            work = [asyncio.create_task(one) for one in (sell(1000), operate(web), count(runtime))]
-            await asyncio.sleep(clock.reaches_present + 3)
-            for one in work:
-                one.cancel()
+        transport = httpx.ASGITransport(Dashboard(runtime, authorize=dana))
+        async with httpx.AsyncClient(transport=transport, base_url="http://shop") as web:
+            tasks = [asyncio.create_task(work) for work in (sell(1000), operate(web), record_statistics(runtime))]
+            await asyncio.sleep(clock.catch_up_seconds + 3)
+            for task in tasks:
+                task.cancel()
     async with shop(store) as runtime:
-        selling = asyncio.create_task(sell(3000))  # a key of the last hour would make no run
+        selling = asyncio.create_task(sell(3000))  # Avoid the past hour's idempotency keys.
         await serve(
             runtime, "127.0.0.1", DEFAULT_PORT, partial(create_dashboard, name="teashop", environment="production")
         )
