@@ -1,1 +1,1 @@
-"""actorjobs measured: alone, beside its peers, and as it grows. See README.md."""
+"""Benchmarks of actorjobs: alone, against its peers, and at scale. See README.md."""

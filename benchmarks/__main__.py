@@ -1,10 +1,10 @@
-"""actorjobs on every store, alone and with RabbitMQ: `python -m benchmarks`.
+"""Benchmark actorjobs on every store, with and without RabbitMQ.
 
     python -m benchmarks [--workloads noop io ...] [--systems sqlite rabbitmq+postgresql ...] [--processes 2]
                          [--runs N] [--repeat 3] [--json FILE]
 
-Servers are those at ACTORJOBS_TEST_POSTGRES_URL, ACTORJOBS_TEST_MARIADB_URL and ACTORJOBS_TEST_RABBITMQ_URL. What is
-measured and how is said in benchmarks/README.md.
+The server URLs are read from ACTORJOBS_TEST_POSTGRES_URL, ACTORJOBS_TEST_MARIADB_URL
+and ACTORJOBS_TEST_RABBITMQ_URL. benchmarks/README.md describes the workloads.
 """
 
 from __future__ import annotations
@@ -12,33 +12,33 @@ from __future__ import annotations
 import argparse
 
 from benchmarks.harness.command import parse
-from benchmarks.harness.rounds import add_options, finish, measure, new_report, read_size, say
+from benchmarks.harness.rounds import add_options, finish, measure, new_report, print_line, read_size
 from benchmarks.harness.workloads import WORKLOADS
 from benchmarks.overhead.import_time import measure_import
-from benchmarks.systems import OURS, ours
+from benchmarks.systems import ACTORJOBS, actorjobs_systems
 
 IMPORT = "import"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description="Measure actorjobs.")
-    names = [system.name.removeprefix(f"{OURS} ") for system in ours(1)]
+    names = [system.name.removeprefix(f"{ACTORJOBS} ") for system in actorjobs_systems(1)]
     parser.add_argument("--systems", nargs="+", choices=names, default=names, metavar="STORE")
     parser.add_argument("--processes", type=int, nargs="+", choices=(1, 2), default=[1])
     add_options(parser, workloads=[*WORKLOADS, IMPORT])
-    asked = parse(parser)
-    report = new_report(asked.repeat)
-    wanted = [
+    args = parse(parser)
+    report = new_report(args.repeat)
+    systems = [
         system
-        for processes in asked.processes
-        for name, system in zip(names, ours(processes), strict=True)
-        if name in asked.systems
+        for processes in args.processes
+        for name, system in zip(names, actorjobs_systems(processes), strict=True)
+        if name in args.systems
     ]
-    workloads = [workload for workload in asked.workloads if workload != IMPORT]
-    measure(wanted, workloads, read_size(asked), report, asked.json)
-    finish(report, asked.json)
-    if IMPORT in asked.workloads:
-        say(f"\n{measure_import()}")
+    workloads = [workload for workload in args.workloads if workload != IMPORT]
+    measure(systems, workloads, read_size(args), report, args.json)
+    finish(report, args.json)
+    if IMPORT in args.workloads:
+        print_line(f"\n{measure_import()}")
 
 
 if __name__ == "__main__":

@@ -1,14 +1,16 @@
-"""What becomes of the speed as there is more of something: `python -m benchmarks.growth`.
+"""Measure how performance changes as the store, queues and backlog grow.
 
     python -m benchmarks.growth [--rows history queues transaction waiting] [--stores sqlite postgresql]
                                 [--runs N] [--finished K] [--open-seconds S] [--repeat 3] [--json FILE]
 
-- history: drain with K finished runs in the store already, against an empty one;
-- queues: one worker that serves 10 of 1,000 declared queues of RabbitMQ, against 10 of 10;
-- transaction: drain on PostgreSQL again and again, while somebody's transaction stays open for S seconds;
-- waiting: memory of a worker before which 100,000 runs wait, against 1,000.
+- history: the drain rate with K finished runs in the store, and with none.
+- queues: the drain rate of a worker that serves 10 RabbitMQ queues, with 1,000 queues
+  declared and with 10.
+- transaction: repeated drains on PostgreSQL while another transaction stays open for S
+  seconds.
+- waiting: the memory use of a worker with 100,000 waiting runs, and with 1,000.
 
-The two sides of a row take turns, and only their ratio means something.
+The two cases of a row alternate. Only their ratio is meaningful.
 """
 
 from __future__ import annotations
@@ -29,16 +31,16 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from actorjobs._store import open_store
 from actorjobs._support.clock import SystemClock
 from benchmarks.harness import servers
-from benchmarks.harness.command import at_least_one, new_file, parse, positive
+from benchmarks.harness.command import output_file, parse, positive_float, positive_int
 from benchmarks.harness.fixtures import fill
-from benchmarks.harness.plan import Demand
-from benchmarks.harness.rounds import say
-from benchmarks.harness.trial import Trial, why_failed
-from benchmarks.harness.workloads import BULK, drained
+from benchmarks.harness.plan import ProduceRequest
+from benchmarks.harness.rounds import print_line
+from benchmarks.harness.trial import Trial, describe_failure
+from benchmarks.harness.workloads import BULK, measure_drain
 from benchmarks.reporting import machine
-from benchmarks.reporting.report import shown
-from benchmarks.systems import OURS, POSTGRESQL, RABBITMQ, SQLITE, SYSTEMS, System
-from benchmarks.systems.names import SERVED, served
+from benchmarks.reporting.report import format_values
+from benchmarks.systems import ACTORJOBS, POSTGRESQL, RABBITMQ, SQLITE, SYSTEMS, System
+from benchmarks.systems.names import SERVED, served_queues
 
 FINISHED = 1_000_000
 QUEUES = 1000
@@ -58,7 +60,7 @@ class Size:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One comparison: figures of the small side and of the large one, a pair for each repeat."""
+    """A comparison of a small case and a large case, with one value per repeat."""
 
     name: str
     unit: str
@@ -70,22 +72,23 @@ class Row:
         return statistics.median(self.large) / statistics.median(self.small)
 
     def __str__(self) -> str:
-        return f"{self.name}: {shown(self.small, 0)} -> {shown(self.large, 0)} {self.unit}, ratio {self.ratio:.2f}"
+        values = f"{format_values(self.small, 0)} -> {format_values(self.large, 0)}"
+        return f"{self.name}: {values} {self.unit}, ratio {self.ratio:.2f}"
 
 
 def history(system: System, size: Size, repeat: int) -> Row:
     pairs = [
         (_with_history(system, size.runs, 0), _with_history(system, size.runs, size.finished)) for _ in range(repeat)
     ]
-    return _row(f"history, {system.name}, no run -> {size.finished:,} finished runs kept", "drained/s", pairs)
+    return _row(f"history, {system.name}, 0 -> {size.finished:,} finished runs retained", "drained/s", pairs)
 
 
 def _with_history(system: System, runs: int, finished: int) -> float:
     with Trial(system) as trial:
         if finished:
             asyncio.run(_fill(trial.plan.database, trial.plan.name, finished))
-        trial.produce(Demand(job="noop", count=runs, bulk=BULK))
-        return drained(trial, runs)["drain/s"]
+        trial.produce(ProduceRequest(job="noop", count=runs, bulk=BULK))
+        return measure_drain(trial, runs)["drain/s"]
 
 
 async def _fill(url: str, namespace: str, finished: int) -> None:
@@ -100,36 +103,36 @@ def queues(system: System, size: Size, repeat: int) -> Row:
     pairs = [
         (_with_queues(system, size.runs, SERVED), _with_queues(system, size.runs, size.queues)) for _ in range(repeat)
     ]
-    return _row(f"queues, {system.name}, {SERVED} of {SERVED} -> of {size.queues:,} served", "drained/s", pairs)
+    return _row(f"queues, {system.name}, {SERVED} served, {SERVED} -> {size.queues:,} declared", "drained/s", pairs)
 
 
 def _with_queues(system: System, runs: int, declared: int) -> float:
     with Trial(system, queues=declared) as trial:
-        trial.produce(Demand(job="noop", count=runs))
-        return drained(trial, runs, "-Q", ",".join(served()))["drain/s"]
+        trial.produce(ProduceRequest(job="noop", count=runs))
+        return measure_drain(trial, runs, "-Q", ",".join(served_queues()))["drain/s"]
 
 
 def transaction(system: System, size: Size, _repeat: int) -> Row:
-    """The first fifth of the drains against the last one: a single drain says little."""
+    """Compare the first fifth of the drains with the last, as single drains are noisy."""
     with Trial(system) as trial:
-        rates = asyncio.run(_while_open(trial, size))
-    ends = max(1, len(rates) // 5)
-    drains = f"first -> last fifth of {len(rates)} drains while one is open for {size.open_seconds:g} s"
-    return Row(f"transaction, {system.name}, {drains}", "drained/s", tuple(rates[:ends]), tuple(rates[-ends:]))
+        rates = asyncio.run(_drain_during_transaction(trial, size))
+    fifth = max(1, len(rates) // 5)
+    drains = f"first -> last fifth of {len(rates)} drains with a transaction open for {size.open_seconds:g} s"
+    return Row(f"transaction, {system.name}, {drains}", "drained/s", tuple(rates[:fifth]), tuple(rates[-fifth:]))
 
 
-async def _while_open(trial: Trial, size: Size) -> list[float]:
+async def _drain_during_transaction(trial: Trial, size: Size) -> list[float]:
     rates: list[float] = []
     async with _open_transaction(trial.plan.database):
         end = time.monotonic() + size.open_seconds
         while not rates or time.monotonic() < end:
-            rates.append(await asyncio.to_thread(_produced_and_drained, trial, size.runs))
+            rates.append(await asyncio.to_thread(_produce_and_drain, trial, size.runs))
     return rates
 
 
 @asynccontextmanager
 async def _open_transaction(url: str) -> AsyncGenerator[None]:
-    """One that has seen the database and written to it, so that nothing that dies later may be cleaned away."""
+    """Hold a transaction with a snapshot and a write, which blocks vacuuming."""
     engine = create_async_engine(servers.engine_url(url, POSTGRESQL))
     async with engine.connect() as connection:
         await connection.execute(text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
@@ -139,9 +142,9 @@ async def _open_transaction(url: str) -> AsyncGenerator[None]:
     await engine.dispose()
 
 
-def _produced_and_drained(trial: Trial, runs: int) -> float:
-    trial.produce(Demand(job="noop", count=runs, bulk=BULK))
-    rate = drained(trial, runs)["drain/s"]
+def _produce_and_drain(trial: Trial, runs: int) -> float:
+    trial.produce(ProduceRequest(job="noop", count=runs, bulk=BULK))
+    rate = measure_drain(trial, runs)["drain/s"]
     trial.stop_worker()
     return rate
 
@@ -149,14 +152,14 @@ def _produced_and_drained(trial: Trial, runs: int) -> float:
 def waiting(system: System, size: Size, repeat: int) -> Row:
     few, many = size.waiting
     pairs = [(_memory(system, few), _memory(system, many)) for _ in range(repeat)]
-    return _row(f"waiting, {system.name}, {few:,} -> {many:,} runs wait", "MB in the worker", pairs)
+    return _row(f"waiting, {system.name}, {few:,} -> {many:,} waiting runs", "worker MB", pairs)
 
 
 def _memory(system: System, runs: int) -> float:
     with Trial(system) as trial:
-        trial.produce(Demand(job="hold", count=runs, bulk=BULK))
+        trial.produce(ProduceRequest(job="hold", count=runs, bulk=BULK))
         trial.start_worker()
-        trial.until(min(runs, trial.plan.concurrency))
+        trial.wait_for_runs(min(runs, trial.plan.concurrency))
         time.sleep(SETTLE_SECONDS)
         return machine.megabytes(trial.worker_pid)
 
@@ -170,9 +173,9 @@ ROWS: dict[str, Measure] = {"history": history, "queues": queues, "transaction":
 
 
 def _systems(row: str, stores: Sequence[str]) -> list[System]:
-    """Those that a row says something about."""
-    alone = [SYSTEMS[f"{OURS} {store}"] for store in (SQLITE, POSTGRESQL) if store in stores]
-    brokered = [SYSTEMS[f"{OURS} {RABBITMQ}+{store}"] for store in (SQLITE, POSTGRESQL) if store in stores]
+    """Return the systems that a row applies to."""
+    alone = [SYSTEMS[f"{ACTORJOBS} {store}"] for store in (SQLITE, POSTGRESQL) if store in stores]
+    brokered = [SYSTEMS[f"{ACTORJOBS} {RABBITMQ}+{store}"] for store in (SQLITE, POSTGRESQL) if store in stores]
     match row:
         case "queues":
             return brokered
@@ -185,38 +188,38 @@ def _systems(row: str, stores: Sequence[str]) -> list[System]:
 def measure(rows: Sequence[str], stores: Sequence[str], size: Size, repeat: int) -> Iterator[Row]:
     for row in rows:
         for system in _systems(row, stores):
-            why = servers.missing((system.store, system.broker))
-            if why is not None:
-                say(f"{row}, {system.name}: SKIPPED, {why}")
+            reason = servers.missing((system.store, system.broker))
+            if reason is not None:
+                print_line(f"{row}, {system.name}: SKIPPED, {reason}")
                 continue
             try:
                 yield ROWS[row](system, size, repeat)
             except Exception as error:
-                say(f"{row}, {system.name}: FAILED, {why_failed(error)}")
+                print_line(f"{row}, {system.name}: FAILED, {describe_failure(error)}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.growth", description="Measure growth.")
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS), metavar="ROW")
     parser.add_argument("--stores", nargs="+", choices=(SQLITE, POSTGRESQL), default=[SQLITE, POSTGRESQL])
-    parser.add_argument("--runs", type=at_least_one, default=10_000)
-    parser.add_argument("--finished", type=at_least_one, default=FINISHED)
-    parser.add_argument("--queues", type=at_least_one, default=QUEUES)
-    parser.add_argument("--open-seconds", type=positive, default=OPEN_SECONDS)
-    parser.add_argument("--waiting", type=at_least_one, nargs=2, default=WAITING)
-    parser.add_argument("--repeat", type=at_least_one, default=3)
-    parser.add_argument("--json", type=new_file)
-    asked = parse(parser)
-    few, many = asked.waiting
-    size = Size(asked.runs, asked.finished, asked.queues, asked.open_seconds, (few, many))
-    origin = {"when": f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC", "machine": machine.described(), "size": asdict(size)}
+    parser.add_argument("--runs", type=positive_int, default=10_000)
+    parser.add_argument("--finished", type=positive_int, default=FINISHED)
+    parser.add_argument("--queues", type=positive_int, default=QUEUES)
+    parser.add_argument("--open-seconds", type=positive_float, default=OPEN_SECONDS)
+    parser.add_argument("--waiting", type=positive_int, nargs=2, default=WAITING)
+    parser.add_argument("--repeat", type=positive_int, default=3)
+    parser.add_argument("--json", type=output_file)
+    args = parse(parser)
+    few, many = args.waiting
+    size = Size(args.runs, args.finished, args.queues, args.open_seconds, (few, many))
+    origin = {"when": f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC", "machine": machine.describe(), "size": asdict(size)}
     rows: list[Row] = []
-    for row in measure(asked.rows, asked.stores, size, asked.repeat):
-        say(str(row))
+    for row in measure(args.rows, args.stores, size, args.repeat):
+        print_line(str(row))
         rows.append(row)
-        if asked.json is not None:
-            found = origin | {"rows": [asdict(one) for one in rows]}
-            asked.json.write_text(json.dumps(found, indent=1) + "\n", encoding="utf-8")
+        if args.json is not None:
+            output = origin | {"rows": [asdict(finished_row) for finished_row in rows]}
+            args.json.write_text(json.dumps(output, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

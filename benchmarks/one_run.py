@@ -2,9 +2,9 @@
 
 The list is a guide to reading the code. Its length is not a target.
 
-An empty job is dispatched and performed, in one process, on the store at ACTORJOBS_STORE_URL and, if it is set, with
-the broker at ACTORJOBS_BROKER_URL. That is done twenty times: a function that is not entered each time belongs to
-something else, such as a sweep that was due.
+A single process dispatches and performs an empty job, using ACTORJOBS_STORE_URL and, if
+set, ACTORJOBS_BROKER_URL. It traces twenty runs and lists only the functions that all
+of them enter, which filters out unrelated work such as sweeps.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ PACKAGE = str(Path(aj.__file__).parent)
 async def empty() -> None: ...
 
 
-async def way(runtime: aj.Runtime) -> list[str]:
-    """The functions of the package that one run enters, each as `file:name`, in order."""
+async def trace_run(runtime: aj.Runtime) -> list[str]:
+    """Return the package functions that one run enters, in order, as `file:name`."""
     entered: dict[str, None] = {}
 
     def enter(frame: FrameType, event: str, _argument: object) -> None:
         file = frame.f_code.co_filename
-        is_named = not frame.f_code.co_name.startswith("<")  # comprehensions and lambdas belong to their function
+        is_named = not frame.f_code.co_name.startswith("<")  # Skip comprehensions and lambdas.
         if event == "call" and is_named and file.startswith(PACKAGE):
             entered[f"{file.removeprefix(PACKAGE)[1:]}:{frame.f_code.co_qualname}"] = None
 
@@ -43,10 +43,10 @@ async def way(runtime: aj.Runtime) -> list[str]:
 
 async def main() -> None:
     async with aj.Runtime(jobs=[empty]) as runtime:
-        for _ in range(20):  # so that caches are filled and statements prepared
+        for _ in range(20):  # Warm up caches and prepared statements.
             await (await runtime.dispatch(empty)).result(timeout=10)
-        ways = [await way(runtime) for _ in range(20)]
-    functions = [one for one in ways[0] if all(one in other for other in ways)]
+        traces = [await trace_run(runtime) for _ in range(20)]
+    functions = [function for function in traces[0] if all(function in trace for trace in traces)]
     print("\n".join(functions))
 
 

@@ -1,6 +1,6 @@
-# A worker, on the embedded store in the volume /data unless ACTORJOBS_STORE_URL names another.
+# A worker image. It uses SQLite in the /data volume unless you set ACTORJOBS_STORE_URL.
 #   docker build -t actorjobs -f deploy/Dockerfile .
-# Other extras: --build-arg EXTRAS=mysql,uvloop
+# To install other extras: --build-arg EXTRAS=mysql,uvloop
 ARG PYTHON=3.13
 FROM python:${PYTHON}-slim AS build
 ARG EXTRAS=postgres,rabbitmq,otel,uvloop
@@ -23,11 +23,11 @@ WORKDIR /app
 USER 10001
 VOLUME /data
 
-# /live says that the loop turns. It does not ask the store: a database that is away is no reason to restart workers.
+# /live checks only the event loop, so that a database outage does not restart workers.
 HEALTHCHECK --interval=10s --timeout=3s --start-period=30s --retries=3 \
     CMD ["python", "-c", "import http.client, sys; c = http.client.HTTPConnection('127.0.0.1', 8081, timeout=2); c.request('GET', '/live'); sys.exit(c.getresponse().status != 200)"]
 
-# The worker itself is process 1 and handles SIGTERM: no shell in between, and no init needed.
+# The worker runs as PID 1 and handles SIGTERM itself, so it needs no shell or init process.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["actorjobs"]
 CMD ["worker", "--health-port", "8081"]

@@ -1,6 +1,6 @@
-# Everything on one machine, to try it: an application of the examples with its worker, on RabbitMQ and PostgreSQL.
+# A trial stack on one machine: an example web app and its worker, with RabbitMQ and PostgreSQL.
 #   docker compose -f deploy/compose.yaml up --build
-# With traces in Tempo, metrics in Prometheus and both in Grafana (http://localhost:3000):
+# To add Tempo for traces, Prometheus for metrics, and Grafana (http://localhost:3000):
 #   OTEL_EXPORTER_OTLP_ENDPOINT=http://collector:4318 docker compose -f deploy/compose.yaml --profile observability up --build
 name: actorjobs
 
@@ -14,7 +14,7 @@ x-application: &application
   environment: &environment
     ACTORJOBS_STORE_URL: postgresql://actorjobs:${POSTGRES_PASSWORD:-only-for-trying}@postgres/actorjobs
     ACTORJOBS_BROKER_URL: amqp://actorjobs:${RABBITMQ_PASSWORD:-only-for-trying}@rabbitmq/actorjobs
-    # Left empty, nothing is exported. Metrics of workers are Prometheus's to fetch.
+    # If the endpoint is empty, nothing is exported. Prometheus scrapes the workers' metrics.
     OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-}
     OTEL_EXPORTER_OTLP_PROTOCOL: http/protobuf
     OTEL_METRICS_EXPORTER: none
@@ -43,7 +43,7 @@ services:
     environment:
       <<: *environment
       OTEL_SERVICE_NAME: orders-worker
-    # The grace of 25 s, 5 s to clean up, 15 s to spare.
+    # The 25 s grace period, plus 5 s for cleanup and a 15 s margin.
     stop_grace_period: 45s
     depends_on: &on-servers
       migrate:
@@ -58,7 +58,7 @@ services:
     environment:
       <<: *environment
       OTEL_SERVICE_NAME: orders-web
-      # What dispatches and has no port for Prometheus hands its metrics to the collector.
+      # The web process has no metrics port, so it pushes its metrics to the collector.
       OTEL_METRICS_EXPORTER: ${OTEL_EXPORTER_OTLP_ENDPOINT:+otlp}
     ports: ["127.0.0.1:8000:8000"]
     stop_grace_period: 20s
@@ -82,7 +82,7 @@ services:
       POSTGRES_DB: actorjobs
     volumes: ["postgres:/var/lib/postgresql/data"]
     healthcheck:
-      # By TCP: while the image makes its database, a server answers at the socket that is soon stopped again.
+      # Use TCP, because the temporary server that initializes the database listens only on a socket.
       test: [CMD-SHELL, pg_isready -h 127.0.0.1 -U actorjobs -d actorjobs]
       interval: 10s
       start_period: 60s
@@ -92,12 +92,13 @@ services:
 
   rabbitmq:
     image: rabbitmq:4-management-alpine
-    # Its files are kept under the name of its node, which is that of its host.
+    # RabbitMQ stores its data under the node name, which comes from the host name.
     hostname: rabbitmq
     environment:
       RABBITMQ_DEFAULT_USER: actorjobs
       RABBITMQ_DEFAULT_PASS: ${RABBITMQ_PASSWORD:-only-for-trying}
-      # As in rabbitmq-definitions.json; this one user may do everything, so that processes make their queues themselves.
+      # The same virtual host as in rabbitmq-definitions.json. The user has every permission, so processes can declare
+      # their own queues.
       RABBITMQ_DEFAULT_VHOST: actorjobs
     volumes: ["rabbitmq:/var/lib/rabbitmq"]
     ports: ["127.0.0.1:15672:15672"]

@@ -1,10 +1,10 @@
--- Prints the grants for an application's user on MariaDB and MySQL: every row of every table of the store, but the
--- audit trail is append-only. Run it after each `actorjobs db upgrade`, as an administrator:
+-- Print the grants for an application user on MariaDB or MySQL. The user can read and write all actorjobs tables,
+-- except that the audit log is append-only. Run this as an administrator after each `actorjobs db upgrade`:
 --
 --   mysql -N DATABASE < deploy/mysql-grants.sql | mysql DATABASE
 --
--- Put your user in the place of jobs_worker. It must have no grant on the whole database or server: these servers
--- cannot take such a right back for one table.
+-- Replace jobs_worker with your user. The user must have no database-wide or global privileges, because those cannot be
+-- revoked for a single table.
 SELECT CONCAT(
   'GRANT ', IF(table_name = 'actorjobs_audit_log', 'SELECT, INSERT', 'SELECT, INSERT, UPDATE, DELETE'),
   ' ON ', table_name, ' TO jobs_worker;'

@@ -1,4 +1,4 @@
-# Takes OTLP, over gRPC and HTTP, and hands traces to Tempo and metrics to Prometheus.
+# Receive OTLP over gRPC and HTTP. Export traces to Tempo and metrics to Prometheus.
 receivers:
   otlp:
     protocols:

@@ -1,13 +1,13 @@
--- Who may do what with the store on PostgreSQL. Run it as a superuser in the store's database, before the first
--- `actorjobs db upgrade` and after each: it may be run again at any time. The roles have no passwords yet: \password.
+-- Least-privilege roles for the store on PostgreSQL. Run this as a superuser in the store's database, before the first
+-- `actorjobs db upgrade` and after every upgrade. It is idempotent. Then set each role's password with \password.
 --
---   jobs_owner    owns the tables: `actorjobs db upgrade` and `actorjobs audit purge`, and nothing else
---   jobs_worker   workers, and operators on the command line: every row of every table, except for the audit trail
---   jobs_client   web processes: dispatch, read, cancel, retry, replay, delete runs, schedules; no worker's rows,
---                 and no pausing of queues or changing of limits
---   jobs_reader   dashboards: reads, and signs people in
+--   jobs_owner    owns the tables; use it only for `actorjobs db upgrade` and `actorjobs audit purge`
+--   jobs_worker   workers and CLI operators: can read and write all tables, but only append to the audit log
+--   jobs_client   web processes: can dispatch, read, cancel, retry, replay and delete runs, and manage schedules;
+--                 cannot register as a worker, pause queues or change limits
+--   jobs_reader   dashboards: can read, and sign users in
 --
--- The audit trail, actorjobs_audit_log, is append-only for all but jobs_owner.
+-- The audit log, actorjobs_audit_log, is append-only for every role except jobs_owner.
 DO $$
 DECLARE
   role text;
@@ -24,7 +24,7 @@ REVOKE CREATE ON SCHEMA public FROM PUBLIC;
 GRANT USAGE ON SCHEMA public TO jobs_worker, jobs_client, jobs_reader;
 GRANT USAGE, CREATE ON SCHEMA public TO jobs_owner;
 
--- Tables that a later upgrade makes: workers go on, while this file is not yet run again.
+-- Cover tables that a later upgrade creates, so that workers keep running until this file is run again.
 ALTER DEFAULT PRIVILEGES FOR ROLE jobs_owner IN SCHEMA public
   GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO jobs_worker;
 ALTER DEFAULT PRIVILEGES FOR ROLE jobs_owner IN SCHEMA public
@@ -32,18 +32,18 @@ ALTER DEFAULT PRIVILEGES FOR ROLE jobs_owner IN SCHEMA public
 ALTER DEFAULT PRIVILEGES FOR ROLE jobs_owner IN SCHEMA public
   GRANT SELECT ON TABLES TO jobs_client, jobs_reader;
 
--- Only the store's own tables: the application's may be in the same database, where `tx=` wants them.
+-- Grant access only to the actorjobs tables. With `tx=`, the application's tables are in the same database.
 DO $$
 DECLARE
-  own text;
+  object_name text;
 BEGIN
-  FOR own IN SELECT tablename FROM pg_tables WHERE schemaname = 'public' AND tablename LIKE 'actorjobs\_%' LOOP
-    EXECUTE format('ALTER TABLE public.%I OWNER TO jobs_owner', own);
-    EXECUTE format('GRANT SELECT, INSERT, UPDATE, DELETE ON public.%I TO jobs_worker', own);
-    EXECUTE format('GRANT SELECT ON public.%I TO jobs_client, jobs_reader', own);
+  FOR object_name IN SELECT tablename FROM pg_tables WHERE schemaname = 'public' AND tablename LIKE 'actorjobs\_%' LOOP
+    EXECUTE format('ALTER TABLE public.%I OWNER TO jobs_owner', object_name);
+    EXECUTE format('GRANT SELECT, INSERT, UPDATE, DELETE ON public.%I TO jobs_worker', object_name);
+    EXECUTE format('GRANT SELECT ON public.%I TO jobs_client, jobs_reader', object_name);
   END LOOP;
-  FOR own IN SELECT sequencename FROM pg_sequences WHERE schemaname = 'public' AND sequencename LIKE 'actorjobs\_%' LOOP
-    EXECUTE format('GRANT USAGE ON SEQUENCE public.%I TO jobs_worker, jobs_client', own);
+  FOR object_name IN SELECT sequencename FROM pg_sequences WHERE schemaname = 'public' AND sequencename LIKE 'actorjobs\_%' LOOP
+    EXECUTE format('GRANT USAGE ON SEQUENCE public.%I TO jobs_worker, jobs_client', object_name);
   END LOOP;
   IF to_regclass('public.actorjobs_runs') IS NOT NULL THEN
     GRANT INSERT, UPDATE, DELETE ON public.actorjobs_runs, public.actorjobs_steps, public.actorjobs_dependencies TO jobs_client;
@@ -54,7 +54,7 @@ BEGIN
     GRANT INSERT, UPDATE ON public.actorjobs_operations TO jobs_client;
     GRANT INSERT, DELETE ON public.actorjobs_sessions TO jobs_client, jobs_reader;
     GRANT INSERT ON public.actorjobs_audit_log TO jobs_client, jobs_reader;
-    GRANT USAGE ON SEQUENCE public.actorjobs_acts_id_seq TO jobs_reader;
+    GRANT USAGE ON SEQUENCE public.actorjobs_audit_log_id_seq TO jobs_reader;
     REVOKE UPDATE, DELETE, TRUNCATE ON public.actorjobs_audit_log FROM jobs_worker, jobs_client, jobs_reader;
     GRANT INSERT, UPDATE, DELETE ON public.actorjobs_schedules TO jobs_client;
   END IF;

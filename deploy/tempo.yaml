@@ -1,4 +1,4 @@
-# One process, traces on a local disk for two days.
+# A single Tempo process that keeps traces on local disk for two days.
 server:
   http_listen_port: 3200
 

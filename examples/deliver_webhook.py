@@ -1,6 +1,6 @@
-"""Deliver webhooks: delays as the provider wants them, keys against doubles, cancel, delay, replay.
+"""Deliver webhooks with custom backoff, idempotency keys, cancellation and replay.
 
-Run it: python examples/deliver_webhook.py
+Usage: python examples/deliver_webhook.py
 """
 
 import asyncio
@@ -17,7 +17,7 @@ class Webhook(BaseModel):
 
 
 class Endpoint:
-    """Somebody else's server: down at first."""
+    """A fake third-party server that fails its first three requests."""
 
     calls = 0
 
@@ -29,7 +29,7 @@ class Endpoint:
         return 204
 
 
-# Delays of 10, 30, 120, 300, 900 s in earnest; here a hundred times faster. The last one repeats.
+# Real delays would be 10, 30, 120, 300 and 900 seconds. These are 100 times shorter. The last delay repeats.
 @aj.job("webhooks:deliver", retry=aj.Retry(attempts=8, backoff=aj.Custom(0.1, 0.3, 1.2, 3, 9)))
 async def deliver(webhook: Webhook, ctx: aj.JobContext) -> int:
     return await Endpoint.post(webhook.url, webhook.event)
@@ -39,12 +39,12 @@ async def main() -> None:
     async with aj.Runtime(jobs=[deliver]) as runtime:
         hook = Webhook(url="https://example.org/hook", event="paid")
         first = await deliver.dispatch(hook, idempotency_key="evt_1")
-        again = await deliver.dispatch(hook, idempotency_key="evt_1")
-        print("one run for one key:", first.id == again.id, again.existing)
+        second = await deliver.dispatch(hook, idempotency_key="evt_1")
+        print("same key, same run:", first.id == second.id, second.existing)
         try:
             await deliver.dispatch(Webhook(url=hook.url, event="refunded"), idempotency_key="evt_1")
         except aj.IdempotencyConflict as conflict:
-            print("another payload under the key is a conflict with:", conflict.run_id == first.id)
+            print("a different payload conflicts with the first run:", conflict.run_id == first.id)
 
         print("delivered:", await first.result(timeout=60), "after", (await first.run()).attempt, "attempts")
         for entry in await runtime.runs.history(first.id):
@@ -53,12 +53,13 @@ async def main() -> None:
         later = await deliver.dispatch(hook, run_at=datetime.now(UTC) + timedelta(hours=1))
         print("canceled before it started:", (await later.cancel(reason="not needed")).state)
 
-        lost = await deliver.options(retry=aj.Retry(attempts=1)).dispatch(Webhook(url="https://broken", event="paid"))
-        dead = await runtime.runs.wait(lost.id, timeout=60)
+        broken = Webhook(url="https://broken", event="paid")
+        failed = await deliver.options(retry=aj.Retry(attempts=1)).dispatch(broken)
+        dead = await runtime.runs.wait(failed.id, timeout=60)
         print("dead letter:", dead.state, dead.errors[-1].message)
         fixed = Webhook(url="https://example.org/new", event="paid")
-        replayed = await runtime.runs.replay(lost.id, reason="endpoint moved", payload=fixed)
-        print("replayed:", await replayed.result(timeout=60), (await replayed.run()).replay_of == lost.id)
+        replayed = await runtime.runs.replay(failed.id, reason="endpoint moved", payload=fixed)
+        print("replayed:", await replayed.result(timeout=60), (await replayed.run()).replay_of == failed.id)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Any program that can send a request can dispatch a run. Start the admin API first, for example with
+# Dispatch a job over HTTP. First start the admin API, for example:
 #   actorjobs dashboard --no-token --app welcome_mail:runtime
-# then: examples/dispatch_by_http.sh http://127.0.0.1:8090/ ada@example.org
+# Then run:
+#   examples/dispatch_by_http.sh http://127.0.0.1:8090/ ada@example.org
 set -euo pipefail
 
 curl --silent --show-error --fail-with-body "${1%/}/api/v1/runs" \

@@ -1,6 +1,6 @@
-"""Process a user: a job with constructor arguments, a stored result, and the errors of every failed attempt.
+"""Use constructor arguments, read a stored result, and inspect failed attempts.
 
-Run it: python examples/process_user.py
+Usage: python examples/process_user.py
 """
 
 import asyncio
@@ -12,7 +12,7 @@ import actorjobs as aj
 USERS = {1: "ada@example.org"}
 
 
-class Order(BaseModel):
+class UserAction(BaseModel):
     user_id: int
     action: str
 
@@ -23,12 +23,12 @@ class Outcome(BaseModel):
     language: str
 
 
-class ProcessUser(aj.Job[Order, Outcome]):
+class ProcessUser(aj.Job[UserAction, Outcome]):
     name = "users:process"
     retry = aj.Retry(attempts=3, backoff=aj.Exponential(base=0.1, factor=2, jitter=0.1))
-    language: str = "en"  # a constructor argument: kept on the run
+    language: str = "en"  # A constructor argument, which is stored with the run.
 
-    async def perform(self, payload: Order, ctx: aj.JobContext) -> Outcome:
+    async def perform(self, payload: UserAction, ctx: aj.JobContext) -> Outcome:
         if payload.action == "send_welcome_email":
             return Outcome(email_sent=payload.user_id in USERS, user_id=payload.user_id, language=self.language)
         raise ValueError(f"unknown action: {payload.action}")
@@ -36,19 +36,19 @@ class ProcessUser(aj.Job[Order, Outcome]):
 
 async def main() -> None:
     async with aj.Runtime(jobs=[ProcessUser]) as runtime:
-        good = await ProcessUser.build(language="de").dispatch(Order(user_id=1, action="send_welcome_email"))
+        good = await ProcessUser.build(language="de").dispatch(UserAction(user_id=1, action="send_welcome_email"))
         print("result:", await good.result(timeout=60))
         run = await good.run()
         print("constructor arguments:", dict(run.constructor_args), "attempt:", run.attempt)
 
-        bad = await ProcessUser.dispatch(Order(user_id=1, action="dance"))
+        bad = await ProcessUser.dispatch(UserAction(user_id=1, action="dance"))
         try:
             await bad.result(timeout=60)
         except aj.RunFailed as error:
             print("failed:", error)
         run = await bad.run()
-        for kept in run.errors:
-            print(f"  attempt {kept.attempt}: {kept.name}: {kept.message}")
+        for failure in run.errors:
+            print(f"  attempt {failure.attempt}: {failure.name}: {failure.message}")
         print("attempts:", [str(attempt.outcome) for attempt in await runtime.runs.attempts(bad.id)])
         print("script:", run.script)
 

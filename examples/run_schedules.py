@@ -1,6 +1,6 @@
-"""Schedules: a job every second, and a month of daily reports in a moment, over a change of the clocks.
+"""Run a job every second, then simulate a month of daily runs across a DST change.
 
-Run it: python examples/run_schedules.py
+Usage: python examples/run_schedules.py
 """
 
 import asyncio
@@ -20,16 +20,16 @@ async def build_report(report: Report, ctx: aj.JobContext) -> None:
     print(f"{report.kind} for {ctx.meta['tick']}")
 
 
-often = aj.Schedule("reports:live", job=build_report, payload=Report(kind="live"), every=1)
+every_second = aj.Schedule("reports:live", job=build_report, payload=Report(kind="live"), every=1)
 daily = aj.Schedule(
     "reports:daily", job=build_report, payload=Report(kind="daily"), cron="30 2 * * *", tz="Europe/Berlin"
 )
 
 
 async def main() -> None:
-    async with aj.Runtime(jobs=[build_report], schedules=[often]) as runtime:
+    async with aj.Runtime(jobs=[build_report], schedules=[every_second]) as runtime:
         await asyncio.sleep(2.5)
-        await runtime.schedules.pause("reports:live", reason="seen enough")
+        await runtime.schedules.pause("reports:live", reason="demo finished")
         [live] = await runtime.schedules.list()
         print("paused:", live.reason)
 

@@ -1,6 +1,6 @@
-"""Digests: one per reader however often she is mentioned, sent over connections that stay open, by payload version.
+"""Send one digest per reader, using unique runs, actors and payload versions.
 
-Run it: python examples/send_digests.py
+Usage: python examples/send_digests.py
 """
 
 import asyncio
@@ -18,7 +18,7 @@ class Digest(BaseModel):
 
 
 class Mailer(aj.Actor):
-    """Stands for an SMTP connection: each actor of the queue keeps one open between runs."""
+    """A fake SMTP connection. Each of the queue's actors keeps one open between runs."""
 
     opened = 0
 
@@ -29,16 +29,16 @@ class Mailer(aj.Actor):
     async def send(self, to: str, mentions: int) -> int:
         self.sent += 1
         if mentions < 0:
-            raise ConnectionError("421 the server closes the connection")
+            raise ConnectionError("421 Closing connection")
         return self.sent
 
 
 def upcast(payload: dict[str, Any], version: int) -> dict[str, Any]:
-    """Version 1 had the mentions themselves."""
+    """Convert a version 1 payload, which listed the mentions instead of counting them."""
     return {"email": payload["email"], "mentions": len(payload["mentions"])}
 
 
-# Every mention asks for a digest; the last one within a minute counts.
+# Every mention dispatches a digest with a one-minute delay, replacing the one that is waiting.
 @aj.job(
     "mail:digest",
     queue="smtp",
@@ -52,16 +52,16 @@ async def send_digest(payload: Digest, ctx: aj.JobContext) -> str:
     try:
         number = await mailer.send(payload.email, payload.mentions if ctx.attempt == 1 else 0)
     except ConnectionError as error:
-        raise aj.RestartActor("needs a new connection") from error
-    return f"{payload.email}: {payload.mentions} mentions, mail {number} over this connection"
+        raise aj.RestartActor("The connection was closed.") from error
+    return f"{payload.email}: {payload.mentions} mentions, email {number} on this connection"
 
 
 async def main() -> None:
     async with aj.Runtime(jobs=[send_digest], queues={"smtp": aj.Queue(concurrency=1, actor=Mailer)}) as runtime:
-        asked = [await send_digest.dispatch(Digest(email="ada@x.org", mentions=n), delay=60) for n in range(1, 6)]
-        print("five requests, one run:", len({handle.id for handle in asked}) == 1)
-        await runtime.runs.reschedule(asked[-1].id, datetime.now(UTC))  # do not wait here for so long
-        print(await asked[-1].result(timeout=60))
+        runs = [await send_digest.dispatch(Digest(email="ada@x.org", mentions=n), delay=60) for n in range(1, 6)]
+        print("five requests, one run:", len({handle.id for handle in runs}) == 1)
+        await runtime.runs.reschedule(runs[-1].id, datetime.now(UTC))  # Skip the delay.
+        print(await runs[-1].result(timeout=60))
 
         old = aj.Envelope(
             job="mail:digest", version=1, queue="smtp", payload={"email": "alan@x.org", "mentions": ["a", "b"]}

@@ -1,6 +1,6 @@
-"""A typed job, dispatched through a port: inline in development, recorded in tests, durable in production.
+"""Run a typed job inline for development, record it in tests, or call it directly.
 
-Run it: python examples/typed_inline.py
+Usage: python examples/typed_inline.py
 """
 
 import asyncio
@@ -18,7 +18,7 @@ class NewUser(BaseModel):
 
 @dataclass
 class App:
-    """The application's own context: its ports."""
+    """The dependencies that handlers access through `ctx.app`."""
 
     outbox: list[str] = field(default_factory=list)
 
@@ -26,13 +26,13 @@ class App:
 @aj.job("mail:welcome", retry=aj.Retry(attempts=3))
 async def send_welcome(user: NewUser, ctx: aj.JobContext[App]) -> str:
     if "@" not in user.email:
-        raise ValueError("no address")
+        raise ValueError("invalid address")
     ctx.app.outbox.append(f"Welcome -> {user.email}")
     return user.email
 
 
 async def sign_up(email: str) -> None:
-    """A use case. It knows the job, not who performs it."""
+    """Sign up a user. This code is the same whichever dispatcher is active."""
     await send_welcome.dispatch(NewUser(email=email))
 
 
@@ -47,7 +47,7 @@ async def main() -> None:
     with RecordingDispatcher() as recorded:
         await sign_up("alan@example.org")
     recorded.assert_dispatched(send_welcome, NewUser(email="alan@example.org"), times=1)
-    print("recorded:", [(one.job, one.payload) for one in recorded.dispatches])
+    print("recorded:", [(dispatch.job, dispatch.payload) for dispatch in recorded.dispatches])
 
     ctx = fake_context(app=App())
     print("called directly:", await send_welcome(NewUser(email="grace@example.org"), ctx), ctx.app.outbox)

@@ -1,6 +1,6 @@
-"""Orders over HTTP with aiohttp, confirmed by the same process, each for its own tenant.
+"""Accept orders with aiohttp and confirm them in the same process, per tenant.
 
-Run it: python examples/web_aiohttp.py, and in another terminal
+Run `python examples/web_aiohttp.py`, then place an order from another terminal:
     curl -X POST localhost:8000/orders -H 'x-tenant: acme' -d '{"number": 7}'
 """
 
@@ -24,30 +24,30 @@ class Order(BaseModel):
 
 @aj.job("orders:confirm")
 async def confirm(order: Order, ctx: aj.JobContext) -> str:
-    await asyncio.sleep(order.seconds)  # what others need for it
+    await asyncio.sleep(order.seconds)  # Simulate a call to another service.
     return f"order {order.number} of {ctx.tenant} is confirmed"
 
 
-async def take(request: web.Request) -> web.Response:
+async def create_order(request: web.Request) -> web.Response:
     run = await confirm.dispatch(Order.model_validate_json(await request.read()))
     return web.json_response({"run": run.id}, status=202)
 
 
-async def take_in_thread(request: web.Request) -> web.Response:
-    """aiohttp has no plain handlers: code that blocks goes to a thread, with the tenant and trace of the request."""
+async def create_order_in_thread(request: web.Request) -> web.Response:
+    """Dispatch from a thread, which inherits the request's tenant and trace."""
     run = await asyncio.to_thread(confirm.dispatch_sync, Order.model_validate_json(await request.read()))
     return web.json_response({"run": run.id}, status=202)
 
 
-async def show(request: web.Request) -> web.Response:
-    """Whoever knows the id sees the run: forbid it by Runtime(policy=...), or compare run.tenant with the caller."""
+async def get_run(request: web.Request) -> web.Response:
+    # Anyone who knows the ID can read the run. In production, set Runtime(policy=...) or check run.tenant.
     run = await runtime.runs.get(request.match_info["id"])
     return web.json_response({"state": run.state, "tenant": run.tenant, "trace": run.trace_id, "result": run.result})
 
 
 @web.middleware
-async def refuse(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """What was wrong with the request, for whoever sent it."""
+async def handle_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Report an invalid payload or an unknown run to the client."""
     try:
         return await handler(request)
     except (ValidationError, aj.PayloadInvalid) as error:
@@ -57,26 +57,26 @@ async def refuse(request: web.Request, handler: Handler) -> web.StreamResponse:
 
 
 def resolve_tenant(request: web.Request) -> str | None:
-    """The caller's word, for the sake of the example: take it from what the request has proved instead."""
+    # This example trusts a header. In production, use the authenticated user's tenant.
     return request.headers.get("x-tenant")
 
 
 async def telemetry(app: web.Application) -> AsyncIterator[None]:
-    """OpenTelemetry where OTEL_* variables ask for it, from before the runtime opens until it has drained."""
+    """Configure OpenTelemetry from `OTEL_*` variables for the runtime's lifetime."""
     async with configure(service_name="orders-web"):
         yield
 
 
 runtime = aj.Runtime(jobs=[confirm])
-app = web.Application(middlewares=[trace_middleware, tenant_middleware(resolve_tenant), refuse])
+app = web.Application(middlewares=[trace_middleware, tenant_middleware(resolve_tenant), handle_errors])
 app.add_routes(
     [
-        web.post("/orders", take),
-        web.post("/orders/in-thread", take_in_thread),
-        web.get("/runs/{id}", show),
+        web.post("/orders", create_order),
+        web.post("/orders/in-thread", create_order_in_thread),
+        web.get("/runs/{id}", get_run),
     ]
 )
-# In this order, and left in the other. Without embed= it only dispatches: workers elsewhere perform.
+# These start in order and stop in reverse. Without embed=True, the app only dispatches and needs separate workers.
 app.cleanup_ctx.extend([telemetry, cleanup_ctx(runtime, embed=True)])
 
 if __name__ == "__main__":

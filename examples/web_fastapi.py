@@ -1,6 +1,7 @@
-"""Orders over HTTP with FastAPI, confirmed by workers: this process only dispatches.
+"""Accept orders with FastAPI and confirm them in a separate worker process.
 
-Run both in this folder (where the default store, a file, is made), each in a terminal, then order something:
+Run each command in its own terminal. Start the app and the worker in this directory, so
+that they share the default SQLite file:
     python web_fastapi.py
     actorjobs worker web_fastapi:runtime
     curl -X POST localhost:8000/orders -H 'x-tenant: acme' -H 'content-type: application/json' -d '{"number": 7}'
@@ -29,12 +30,12 @@ class Order(BaseModel):
 
 @aj.job("orders:confirm")
 async def confirm(order: Order, ctx: aj.JobContext) -> str:
-    await asyncio.sleep(order.seconds)  # what others need for it
+    await asyncio.sleep(order.seconds)  # Simulate a call to another service.
     return f"order {order.number} of {ctx.tenant} is confirmed"
 
 
 def resolve_tenant(x_tenant: Annotated[str, Header()]) -> str:
-    """The caller's word, for the sake of the example: take it from what the request has proved instead."""
+    # This example trusts a header. In production, use the authenticated user's tenant.
     return x_tenant
 
 
@@ -42,37 +43,37 @@ runtime = aj.Runtime(jobs=[confirm])
 
 
 @asynccontextmanager
-async def life(app: FastAPI) -> AsyncGenerator[None]:
-    """OpenTelemetry where OTEL_* variables ask for it, from before the runtime opens until it has drained."""
+async def app_lifespan(app: FastAPI) -> AsyncGenerator[None]:
+    """Configure OpenTelemetry from `OTEL_*` variables for the runtime's lifetime."""
     async with configure(service_name="orders-web"), lifespan(runtime)(app):
         yield
 
 
-app = FastAPI(lifespan=life, dependencies=[Depends(within_tenant(resolve_tenant))])
+app = FastAPI(lifespan=app_lifespan, dependencies=[Depends(within_tenant(resolve_tenant))])
 app.add_middleware(TraceMiddleware)
 
 
 @app.exception_handler(aj.PayloadInvalid)
-async def refuse(_request: Request, error: Exception) -> JSONResponse:
-    """What a model takes and no database does, such as a number of thirty digits."""
+async def handle_errors(_request: Request, error: Exception) -> JSONResponse:
+    """Reject values that pass validation but cannot be stored, such as huge integers."""
     return JSONResponse({"detail": str(error)}, status_code=422)
 
 
 @app.post("/orders", status_code=202)
-async def take(order: Order) -> dict[str, str]:
+async def create_order(order: Order) -> dict[str, str]:
     run = await confirm.dispatch(order)
     return {"run": run.id}
 
 
 @app.post("/orders/in-thread", status_code=202)
-def take_in_thread(order: Order) -> dict[str, str]:
-    """FastAPI calls plain functions in threads; what they dispatch has the same tenant and trace."""
+def create_order_in_thread(order: Order) -> dict[str, str]:
+    """Dispatch from a `def` endpoint, whose thread inherits the tenant and trace."""
     return {"run": confirm.dispatch_sync(order).id}
 
 
 @app.get("/runs/{run_id}")
-async def show(run_id: str) -> dict[str, Any]:
-    """Whoever knows the id sees the run: forbid it by Runtime(policy=...), or compare run.tenant with the caller."""
+async def get_run(run_id: str) -> dict[str, Any]:
+    # Anyone who knows the ID can read the run. In production, set Runtime(policy=...) or check run.tenant.
     try:
         run = await runtime.runs.get(run_id)
     except aj.RunNotFound as error:

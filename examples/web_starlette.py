@@ -1,6 +1,6 @@
-"""Orders over HTTP with Starlette, confirmed by the same process, each for its own tenant.
+"""Accept orders with Starlette and confirm them in the same process, per tenant.
 
-Run it: python examples/web_starlette.py, and in another terminal
+Run `python examples/web_starlette.py`, then place an order from another terminal:
     curl -X POST localhost:8000/orders -H 'x-tenant: acme' -d '{"number": 7}'
 """
 
@@ -29,34 +29,34 @@ class Order(BaseModel):
 
 @aj.job("orders:confirm")
 async def confirm(order: Order, ctx: aj.JobContext) -> str:
-    await asyncio.sleep(order.seconds)  # what others need for it
+    await asyncio.sleep(order.seconds)  # Simulate a call to another service.
     return f"order {order.number} of {ctx.tenant} is confirmed"
 
 
-async def take(request: Request) -> JSONResponse:
+async def create_order(request: Request) -> JSONResponse:
     run = await confirm.dispatch(Order.model_validate_json(await request.body()))
     return JSONResponse({"run": run.id}, status_code=202)
 
 
-def take_in_thread(request: Request) -> JSONResponse:
-    """Starlette calls plain functions in threads; what they dispatch has the same tenant and trace."""
+def create_order_in_thread(request: Request) -> JSONResponse:
+    """Dispatch from a `def` endpoint, whose thread inherits the tenant and trace."""
     run = confirm.dispatch_sync(Order.model_validate(request.query_params))
     return JSONResponse({"run": run.id}, status_code=202)
 
 
-async def show(request: Request) -> JSONResponse:
-    """Whoever knows the id sees the run: forbid it by Runtime(policy=...), or compare run.tenant with the caller."""
+async def get_run(request: Request) -> JSONResponse:
+    # Anyone who knows the ID can read the run. In production, set Runtime(policy=...) or check run.tenant.
     run = await runtime.runs.get(request.path_params["id"])
     return JSONResponse({"state": run.state, "tenant": run.tenant, "trace": run.trace_id, "result": run.result})
 
 
-def refuse(_request: Request, error: Exception) -> JSONResponse:
-    """What was wrong with the request, for whoever sent it."""
+def handle_errors(_request: Request, error: Exception) -> JSONResponse:
+    """Report an invalid payload or an unknown run to the client."""
     return JSONResponse({"error": str(error)}, status_code=404 if isinstance(error, aj.RunNotFound) else 422)
 
 
 def resolve_tenant(request: HTTPConnection) -> str | None:
-    """The caller's word, for the sake of the example: take it from what the request has proved instead."""
+    # This example trusts a header. In production, use the authenticated user's tenant.
     return request.headers.get("x-tenant")
 
 
@@ -64,20 +64,24 @@ runtime = aj.Runtime(jobs=[confirm])
 
 
 @asynccontextmanager
-async def life(app: Starlette) -> AsyncGenerator[None]:
-    """OpenTelemetry where OTEL_* variables ask for it, from before the runtime opens until it has drained."""
+async def app_lifespan(app: Starlette) -> AsyncGenerator[None]:
+    """Configure OpenTelemetry from `OTEL_*` variables for the runtime's lifetime."""
     async with configure(service_name="orders-web"), lifespan(runtime, embed=True)(app):
-        yield  # without embed= it only dispatches: workers elsewhere perform
+        yield  # Without embed=True, the app only dispatches and needs separate workers.
 
 
 app = Starlette(
     routes=[
-        Route("/orders", take, methods=["POST"]),
-        Route("/orders/in-thread", take_in_thread, methods=["POST"]),
-        Route("/runs/{id}", show),
+        Route("/orders", create_order, methods=["POST"]),
+        Route("/orders/in-thread", create_order_in_thread, methods=["POST"]),
+        Route("/runs/{id}", get_run),
     ],
-    lifespan=life,
-    exception_handlers={ValidationError: refuse, aj.PayloadInvalid: refuse, aj.RunNotFound: refuse},
+    lifespan=app_lifespan,
+    exception_handlers={
+        ValidationError: handle_errors,
+        aj.PayloadInvalid: handle_errors,
+        aj.RunNotFound: handle_errors,
+    },
     middleware=[Middleware(TraceMiddleware), Middleware(TenantMiddleware, resolve=resolve_tenant)],
 )
 

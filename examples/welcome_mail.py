@@ -1,6 +1,6 @@
-"""A welcome mail after signup: a class job with its own context, and a clear error where the context is missing.
+"""Send a welcome email from a class-based job with an injected mailer.
 
-Run it: python examples/welcome_mail.py
+Usage: python examples/welcome_mail.py
 """
 
 import asyncio
@@ -12,13 +12,13 @@ from pydantic import BaseModel, Field
 import actorjobs as aj
 
 
-class Welcome(BaseModel):  # exported, so that producers can build it too
+class Welcome(BaseModel):  # Producers can import this model to build the payload.
     email: str
     title: str = Field(min_length=3)
 
 
 class Mailer:
-    """What the jobs may use; the application opens and closes it."""
+    """A dependency that the runtime provides to handlers as `ctx.app`."""
 
     def __init__(self) -> None:
         self.sent: list[str] = []
@@ -30,23 +30,23 @@ class Mailer:
 class WelcomeMail(aj.Job[Welcome, None, Mailer | None]):
     name = "mail:welcome"
     queue = "mail"
-    retries = 1  # besides the first try
+    retries = 1  # In addition to the first attempt.
     retry_delay = 0.1
 
     async def perform(self, payload: Welcome, ctx: aj.JobContext[Mailer | None]) -> None:
         if ctx.app is None:
-            raise aj.ContextMissing("WelcomeMail needs a mailer: give the runtime context=...")
+            raise aj.ContextMissing("WelcomeMail needs a mailer. Pass context= to the runtime.")
         await ctx.app.deliver(payload.email, payload.title)
         ctx.log.info("welcomed %s", payload.email)
 
 
 @asynccontextmanager
-async def mailing() -> AsyncIterator[Mailer]:
+async def open_mailer() -> AsyncIterator[Mailer]:
     yield Mailer()
 
 
 async def main() -> None:
-    async with aj.Runtime(jobs=[WelcomeMail], context=mailing) as runtime:
+    async with aj.Runtime(jobs=[WelcomeMail], context=open_mailer) as runtime:
         run = await WelcomeMail.dispatch(Welcome(email="ada@example.org", title="Hello"))
         await run.result(timeout=60)
         print("sent:", (await runtime.runs.get(run.id)).state)
@@ -58,7 +58,7 @@ async def main() -> None:
         try:
             await WelcomeMail.dispatch(Welcome.model_construct(email="x@example.org", title="Hi"))
         except aj.PayloadInvalid as error:
-            print("refused before dispatch:", error)
+            print("rejected before dispatch:", error)
 
     async with aj.Runtime(jobs=[WelcomeMail], namespace="no-mailer"):
         run = await WelcomeMail.dispatch(Welcome(email="bob@example.org", title="Hello"))

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# anyio 4.16.0 on asyncio, CPython 3.11: a function that fails in `anyio.to_thread.run_sync` keeps its local variables until the
-# garbage collector comes by; with `asyncio.to_thread` they are freed at once. A worker that runs many failing functions with large
-# data grows by gigabytes when collections are rare.
+# anyio 4.16.0 on asyncio, CPython 3.11: when a function raises in `anyio.to_thread.run_sync`, its local variables stay
+# alive until the next garbage collection. With `asyncio.to_thread`, they are freed immediately. If collections are
+# rare, a worker that runs many failing functions with large data grows by gigabytes.
 #
-# Seen: `asyncio.to_thread: freed`, `anyio.to_thread.run_sync: kept until gc.collect()`.
-# Why: the awaited future holds the exception, and a frame of the exception's traceback holds the future.
+# Observed: `asyncio.to_thread: freed`, `anyio.to_thread.run_sync: kept until gc.collect()`.
+#
+# Cause: the awaited future refers to the exception, and a frame in its traceback refers to the future.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -49,7 +50,7 @@ async def main():
     }
     for name, what in seen.items():
         print(f"{name}: {what}")
-    assert list(seen.values()) == ["freed", "kept until gc.collect()"], "this has changed"
+    assert list(seen.values()) == ["freed", "kept until gc.collect()"], "The behavior has changed."
 
 
 asyncio.run(main())

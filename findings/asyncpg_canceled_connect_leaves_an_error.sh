@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# asyncpg 0.32.0, CPython 3.11: a task is canceled while `connect()` opens its socket, as when a web server gives up a request whose client
-# has gone. The task ends as it should, but the future in which asyncpg waits for the server's answer about TLS is left behind with a
-# ConnectionError that nobody reads. The next garbage collection reports it to the event loop: an error in the log that belongs to no
-# request, and, where warnings are errors, a failure of whatever test runs at that moment. With `ssl=False` there is no such future.
+# asyncpg 0.32.0, CPython 3.11: canceling a task while `connect()` opens its socket leaves an unretrieved
+# ConnectionError in the future that awaits the server's TLS response. This happens when a web server cancels the
+# request of a disconnected client. The next garbage collection reports the error to the event loop, so it is logged
+# outside any request, or fails an unrelated test if warnings are errors. With `ssl=False`, the future does not exist.
 #
-# Seen: "Future exception was never retrieved ... unexpected connection_lost() call" for two of twelve moments of the cancellation.
+# Observed: "Future exception was never retrieved ... unexpected connection_lost() call" at two of twelve cancellation
+# points.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -20,7 +21,7 @@ import asyncpg
 
 
 async def reports(**options):
-    """What the event loop hears if `connect()` is canceled after 0, 1, 2 ... turns of the loop."""
+    """Return the errors reported when `connect()` is canceled after 0, 1, 2... loop iterations."""
     heard = []
     asyncio.get_running_loop().set_exception_handler(lambda _loop, context: heard.append(context["exception"]))
     server = socket.create_server(("127.0.0.1", 0))
@@ -40,9 +41,9 @@ async def reports(**options):
 
 async def main():
     by_default, without_tls = await reports(), await reports(ssl=False)
-    print(f"by default: {len(by_default)} errors that nobody reads, {by_default[:1]}; with ssl=False: {len(without_tls)}")
+    print(f"by default: {len(by_default)} unretrieved errors, {by_default[:1]}; with ssl=False: {len(without_tls)}")
     if not by_default or without_tls:
-        raise SystemExit("this has changed")
+        raise SystemExit("The behavior has changed.")
 
 
 asyncio.run(main())

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# asyncpg 0.32.0, PostgreSQL 18.1, CPython 3.11: `connect()` takes several hosts and tries one after the other, but its `timeout` covers
-# all of them together. If the host that is named first does not answer, it uses up the time, and the next one is never tried: every
-# connection fails, for as long as that host is away. (libpq's `connect_timeout` counts for each host.)
+# asyncpg 0.32.0, PostgreSQL 18.1, CPython 3.11: `connect()` tries several hosts in turn, but they all share one
+# `timeout`. An unresponsive first host uses it up, so the next host is never tried and every connection fails until the
+# first recovers. libpq applies `connect_timeout` to each host.
 #
-# Seen: with a first server that says nothing, a TimeoutError after 3 s; the same list the other way round connects at once.
+# Observed: a TimeoutError after 3 s if the silent server is first. In the reverse order, it connects immediately.
 set -euo pipefail
-command -v micromamba > /dev/null || { echo "this needs micromamba, which installs PostgreSQL from conda-forge"; exit 2; }
+command -v micromamba > /dev/null || { echo "This script needs micromamba to install PostgreSQL from conda-forge."; exit 2; }
 folder=$(mktemp -d)
 owner=$(id -un)
-[ "$owner" != root ] || owner=nobody # the server refuses to run as root
+[ "$owner" != root ] || owner=nobody # PostgreSQL does not run as root.
 as_owner() { if [ "$(id -un)" = root ]; then setpriv --reuid "$owner" --clear-groups "$@"; else "$@"; fi; }
 trap 'as_owner "$folder/env/bin/pg_ctl" -D "$folder/data" -m immediate stop > /dev/null 2>&1; rm -rf "$folder"' EXIT
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge \
@@ -27,18 +27,18 @@ import asyncpg
 
 
 async def main():
-    silent = socket.create_server(("127.0.0.1", 0))  # takes connections, and never says a word
+    silent = socket.create_server(("127.0.0.1", 0))  # Accepts connections but never responds.
     ports = [silent.getsockname()[1], 25499]
     options = {"user": "finding", "database": "postgres", "timeout": 3, "ssl": False}
     connection = await asyncpg.connect(host=["127.0.0.1"] * 2, port=ports[::-1], **options)
     await connection.close()
-    print("the server that answers is named first: connected")
+    print("responsive server first: connected")
     try:
         await asyncpg.connect(host=["127.0.0.1"] * 2, port=ports, **options)
     except TimeoutError:
-        print("the silent one is named first: TimeoutError")
+        print("silent server first: TimeoutError")
     else:
-        raise SystemExit("this has changed")
+        raise SystemExit("The behavior has changed.")
 
 
 asyncio.run(main())

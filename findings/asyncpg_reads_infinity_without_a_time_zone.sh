@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# asyncpg 0.32.0, PostgreSQL 18.1, CPython 3.11: a column of type timestamptz gives datetimes with a time zone, but `infinity` and
-# `-infinity` come without one. Whoever sorts or compares the values of such a column gets a TypeError then.
+# asyncpg 0.32.0, PostgreSQL 18.1, CPython 3.11: a timestamptz column returns aware datetimes, except for `infinity` and
+# `-infinity`, which are naive. Sorting or comparing the values then raises TypeError.
 #
-# And one value after the year 9999, which PostgreSQL can keep, makes the whole query fail with an OverflowError: not one of its rows can
-# be read. A codec of one's own for timestamptz (format="tuple") helps against both. It gets the microseconds since the year 2000.
+# PostgreSQL can also store years after 9999, and one such value fails the whole query with OverflowError. A custom
+# timestamptz codec (format="tuple"), which receives microseconds since 2000, avoids both problems.
 set -euo pipefail
-command -v micromamba > /dev/null || { echo "this needs micromamba, which installs PostgreSQL from conda-forge"; exit 2; }
+command -v micromamba > /dev/null || { echo "This script needs micromamba to install PostgreSQL from conda-forge."; exit 2; }
 folder=$(mktemp -d)
 owner=$(id -un)
-[ "$owner" != root ] || owner=nobody # the server refuses to run as root
+[ "$owner" != root ] || owner=nobody # PostgreSQL does not run as root.
 as_owner() { if [ "$(id -un)" = root ]; then setpriv --reuid "$owner" --clear-groups "$@"; else "$@"; fi; }
 trap 'as_owner "$folder/env/bin/pg_ctl" -D "$folder/data" -m immediate stop > /dev/null 2>&1; rm -rf "$folder"' EXIT
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge \
@@ -31,19 +31,19 @@ async def main():
     query = "SELECT at::timestamptz FROM unnest($1::text[]) AS at"
     ordinary, infinite = [row["at"] for row in await connection.fetch(query, ["2026-12-23 12:00Z", "infinity"])]
     print(f"2026 has the time zone {ordinary.tzinfo}, infinity has {infinite.tzinfo}")
-    assert ordinary.tzinfo is not None and infinite.tzinfo is None, "this has changed"
+    assert ordinary.tzinfo is not None and infinite.tzinfo is None, "The behavior has changed."
     try:
         sorted([ordinary, infinite])
     except TypeError as error:
         print(f"sorted: TypeError: {error}")
     else:
-        raise SystemExit("this has changed")
+        raise SystemExit("The behavior has changed.")
     try:
         await connection.fetch(query, ["2026-12-23 12:00Z", "20260-12-23 12:00Z"])
     except OverflowError as error:
         print(f"with the year 20260 among them: OverflowError: {error}")
     else:
-        raise SystemExit("this has changed")
+        raise SystemExit("The behavior has changed.")
     await connection.close()
 
 

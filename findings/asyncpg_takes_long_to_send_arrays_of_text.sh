@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# asyncpg 0.32.0, PostgreSQL 18.1, CPython 3.11: the client needs many times as much processor time to send a list of strings as text[]
-# as for the same strings joined into one text, which the server splits with string_to_array. For each element of an array asyncpg asks
-# Python's abstract base classes whether it is an array itself.
+# asyncpg 0.32.0, PostgreSQL 18.1, CPython 3.11: sending a list of strings as text[] takes many times more client CPU
+# than sending one joined string for the server to split with string_to_array. For each element, asyncpg uses Python's
+# abstract base classes to check whether it is a nested array.
 #
-# Seen: 10,000 short strings take 7.8 ms as an array and 0.2 to 0.3 ms as one text.
-# This counts where rows are inserted in bulk with `unnest`. The separator must be a character that the texts cannot have.
+# Observed: 10,000 short strings take 7.8 ms as an array and 0.2 to 0.3 ms as one string. This matters for bulk inserts
+# with `unnest`. The separator must not occur in the strings.
 set -euo pipefail
-command -v micromamba > /dev/null || { echo "this needs micromamba, which installs PostgreSQL from conda-forge"; exit 2; }
+command -v micromamba > /dev/null || { echo "This script needs micromamba to install PostgreSQL from conda-forge."; exit 2; }
 folder=$(mktemp -d)
 owner=$(id -un)
-[ "$owner" != root ] || owner=nobody # the server refuses to run as root
+[ "$owner" != root ] || owner=nobody # PostgreSQL does not run as root.
 as_owner() { if [ "$(id -un)" = root ]; then setpriv --reuid "$owner" --clear-groups "$@"; else "$@"; fi; }
 trap 'as_owner "$folder/env/bin/pg_ctl" -D "$folder/data" -m immediate stop > /dev/null 2>&1; rm -rf "$folder"' EXIT
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge \
@@ -31,7 +31,7 @@ TEXTS = [f"a text of some length, number {number}" for number in range(10_000)]
 
 
 async def milliseconds(connection, query, value):
-    """The least processor time of this process."""
+    """Return the minimum CPU time of this process."""
     spent = []
     for _ in range(15):
         began = time.process_time()
@@ -45,7 +45,7 @@ async def main():
     array = await milliseconds(connection, "SELECT cardinality($1::text[])", TEXTS)
     joined = await milliseconds(connection, "SELECT cardinality(string_to_array($1, chr(10)))", "\n".join(TEXTS))
     print(f"as an array {array:.2f} ms, as one text {joined:.2f} ms")
-    assert array > 5 * joined, "this has changed"
+    assert array > 5 * joined, "The behavior has changed."
     await connection.close()
 
 

@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
-# Celery 5.7.0 with RabbitMQ 4.2.4: a producer that uses quorum queues sends a task with `countdown` to the exchange for delayed messages,
-# which only workers declare. If no worker has ever been started on this RabbitMQ, the task is lost: `apply_async` returns as usual. The
-# error comes with the next task that this producer sends, although that one needs no such exchange. After a worker has been there, both
-# tasks arrive. With `broker_transport_options={"confirm_publish": True}` the first call raises the error itself.
+# Celery 5.7.0, RabbitMQ 4.2.4: with quorum queues, a producer sends a task with `countdown` to the delayed-message
+# exchange, which only workers declare. If no worker has ever started on this broker, the task is lost and `apply_async`
+# returns normally. The producer's next task raises the error, although it does not use that exchange. Once a worker has
+# started, both tasks arrive. With `broker_transport_options={"confirm_publish": True}`, the first call raises the
+# error.
 #
-# Seen: `before a worker: delayed sent, next NotFound, arrived 0` and `after a worker: delayed sent, next sent, arrived 2`.
+# Observed: `before a worker: delayed sent, next NotFound, arrived 0` and `after a worker: delayed sent, next sent,
+# arrived 2`.
 set -euo pipefail
-command -v micromamba > /dev/null || { echo "this needs micromamba, which installs RabbitMQ from conda-forge"; exit 2; }
+command -v micromamba > /dev/null || { echo "This script needs micromamba to install RabbitMQ from conda-forge."; exit 2; }
 folder=$(mktemp -d)
 export HOME=$folder RABBITMQ_NODENAME=finding@localhost RABBITMQ_NODE_PORT=45672 RABBITMQ_DIST_PORT=45673 ERL_EPMD_PORT=45674
 export RABBITMQ_MNESIA_BASE=$folder/data RABBITMQ_LOG_BASE=$folder/log RABBITMQ_ENABLED_PLUGINS_FILE=$folder/plugins
@@ -59,4 +61,4 @@ venv/bin/python shop.py before | tee seen
 timeout 15 venv/bin/celery -A shop worker --pool solo --loglevel ERROR > worker 2>&1 || true
 venv/bin/python shop.py after | tee -a seen
 grep -q "before a worker: delayed sent, next NotFound, arrived 0" seen && grep -q "after a worker: delayed sent, next sent, arrived 2" seen ||
-  { echo "this has changed"; exit 1; }
+  { echo "The behavior has changed."; exit 1; }

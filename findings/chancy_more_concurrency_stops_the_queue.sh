@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# chancy 0.26.0, PostgreSQL 18.1: settings of a queue can be changed while its workers run. But a worker that is busy with a job of this queue
-# takes no further ones until all those that it has begun are done, and only then do the new settings count. So whoever gives a queue with a
-# backlog more `concurrency` stops it, for as long as its longest job takes.
+# chancy 0.26.0, PostgreSQL 18.1: a queue's settings can be changed while its workers run. However, a busy worker then
+# takes no more jobs from the queue until its current jobs finish, and only then applies the settings. Raising
+# `concurrency` on a queue with a backlog therefore stalls it for as long as its longest job takes.
 #
-# Seen: two queues, each with one long job and room for more. `left alone: 3 of 3 short jobs done beside the long one`,
-# `concurrency from 2 to 20: 0 of 3 short jobs done beside the long one`. All are done once the long jobs have ended.
+# Observed with two queues, each with one long job and free slots: `left alone: 3 of 3 short jobs done alongside the long
+# one`, `concurrency from 2 to 20: 0 of 3 short jobs done alongside the long one`. All finish after the long jobs do.
 set -euo pipefail
-command -v micromamba > /dev/null || { echo "this needs micromamba, which installs PostgreSQL from conda-forge"; exit 2; }
+command -v micromamba > /dev/null || { echo "This script needs micromamba to install PostgreSQL from conda-forge."; exit 2; }
 folder=$(mktemp -d)
 owner=$(id -un)
-[ "$owner" != root ] || owner=nobody # the server refuses to run as root
+[ "$owner" != root ] || owner=nobody # PostgreSQL does not run as root.
 as_owner() { if [ "$(id -un)" = root ]; then setpriv --reuid "$owner" --clear-groups "$@"; else "$@"; fi; }
 trap 'as_owner "$folder/env/bin/pg_ctl" -D "$folder/data" -m immediate stop > /dev/null 2>&1; rm -rf "$folder"' EXIT
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge \
@@ -61,16 +61,16 @@ async def main():
             while len(begun) < 2:
                 await asyncio.sleep(0.1)
             await chancy.declare(queue("raised", 20), upsert=True)
-            await asyncio.sleep(12)  # workers look for changes every ten seconds
+            await asyncio.sleep(12)  # Workers poll for changes every ten seconds.
             for _ in range(3):
                 await push(chancy, mail)
             await asyncio.sleep(8)
             alone, raised = done.count("alone"), done.count("raised")
             end.set()
             await asyncio.sleep(5)
-    print(f"left alone: {alone} of 3 short jobs done beside the long one")
-    print(f"concurrency from 2 to 20: {raised} of 3 short jobs done beside the long one")
-    assert (alone, raised, len(done)) == (3, 0, 6), "this has changed"
+    print(f"left alone: {alone} of 3 short jobs done alongside the long one")
+    print(f"concurrency from 2 to 20: {raised} of 3 short jobs done alongside the long one")
+    assert (alone, raised, len(done)) == (3, 0, 6), "The behavior has changed."
 
 
 if __name__ == "__main__":

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# CPython 3.12 of conda-forge on Linux: `os.posix_spawn(..., setsid=True)` raises NotImplementedError, although the system has it: these
-# builds are made for a glibc from before 2.26, which brought it. The same CPython has it if it is built on today's systems.
+# CPython 3.12 from conda-forge on Linux: `os.posix_spawn(..., setsid=True)` raises NotImplementedError even if the
+# system supports it, because these builds target a glibc older than 2.26, which added it. The same CPython supports it
+# when built on a current system.
 #
 # `subprocess.Popen(..., start_new_session=True)` works in both.
 set -euo pipefail
-command -v micromamba > /dev/null || { echo "this needs micromamba, which installs CPython from conda-forge"; exit 2; }
+command -v micromamba > /dev/null || { echo "This script needs micromamba to install CPython from conda-forge."; exit 2; }
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge \
@@ -22,7 +23,7 @@ try:
 except NotImplementedError as error:
     print(f"posix_spawn with setsid: NotImplementedError: {error}")
 else:
-    sys.exit("this has changed")
+    sys.exit("The behavior has changed.")
 assert subprocess.run(command, start_new_session=True, check=True).returncode == 0
 print("subprocess with start_new_session: works")
 END

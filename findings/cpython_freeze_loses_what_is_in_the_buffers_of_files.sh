@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
-# CPython 3.14.2 (also seen with 3.11.7, 3.12.1 and 3.13.0): after `gc.freeze()`, a file that a module has opened and that nobody closes is not
-# written completely. What is left in its buffer at the exit is lost, without an error or a warning. Servers that fork workers call `gc.freeze()`,
-# as the documentation of `gc` advises.
+# CPython 3.14.2 (also 3.11.7, 3.12.1 and 3.13.0): after `gc.freeze()`, a file that a module opens and never closes is
+# not flushed at exit. Its buffered data is lost without an error or a warning. Forking servers call `gc.freeze()`, as
+# the `gc` documentation recommends.
 #
-# Seen: without `gc.freeze()` the line is in the file, with it the file is empty. `gc.unfreeze()` before the exit helps.
-# Why: the function that writes to the file refers to its module's variables, and they to the function. Such a cycle is freed by a collection,
-# which leaves out frozen objects.
+# Observed: the file contains the line without `gc.freeze()`, and is empty with it. Calling `gc.unfreeze()` before exit
+# avoids the loss.
+#
+# Cause: the function that writes the file forms a reference cycle with its module's globals. Only a collection frees a
+# cycle, and collections skip frozen objects.
 set -euo pipefail
-command -v micromamba > /dev/null || { echo "this needs micromamba, which installs Python from conda-forge"; exit 2; }
+command -v micromamba > /dev/null || { echo "This script needs micromamba to install Python from conda-forge."; exit 2; }
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge python=3.14.2 > /dev/null
@@ -33,10 +35,10 @@ END
 cd "$folder"
 seen=
 for words in "" "freeze" "freeze unfreeze"; do
-  # shellcheck disable=SC2086  # each is a word
+  # shellcheck disable=SC2086  # Split into arguments.
   env/bin/python main.py $words
   size=$(wc -c < audit.txt)
   echo "main.py $words: $size bytes"
   seen+="$size "
 done
-[ "$seen" = "7 0 7 " ] || { echo "this has changed"; exit 1; }
+[ "$seen" = "7 0 7 " ] || { echo "The behavior has changed."; exit 1; }

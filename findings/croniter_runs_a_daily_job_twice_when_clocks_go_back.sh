@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# croniter 8.0.0 (and since 6.1.0): a daily job at 02:30 comes twice in the night in which the clocks are set back from 3:00 to 2:00, at 02:30
-# summer time and an hour later at 02:30 winter time. Cron itself runs such a job once. With croniter 6.0.0 it came once in that
-# night too, but an hour late on the day after. Schedulers that take their times from croniter change with the upgrade, without a change of theirs.
+# croniter 6.1.0 to 8.0.0: a daily job at 02:30 fires twice when the clocks go back from 03:00 to 02:00, once in summer
+# time and once in winter time. Cron runs such a job once. So did croniter 6.0.0, but it was an hour late the next day.
+# Upgrading croniter therefore changes the behavior of the schedulers that use it.
 #
-# Seen, in Europe/Berlin: `8.0.0: 25 02:30+02:00, 25 02:30+01:00, 26 02:30+01:00`, `6.0.0: 25 02:30+02:00, 26 03:30+01:00, 27 02:30+01:00`.
+# Observed in Europe/Berlin: `8.0.0: 25 02:30+02:00, 25 02:30+01:00, 26 02:30+01:00`, `6.0.0: 25 02:30+02:00, 26
+# 03:30+01:00, 27 02:30+01:00`.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -22,5 +23,5 @@ for version in 8.0.0 6.0.0; do
   "$folder/venv/bin/python" "$folder/next.py" > "$folder/$version"
   echo "$version: $(cat "$folder/$version")"
 done
-grep -qx '25 02:30+02:00, 25 02:30+01:00, 26 02:30+01:00' "$folder/8.0.0" || { echo "this has changed"; exit 1; }
-grep -qx '25 02:30+02:00, 26 03:30+01:00, 27 02:30+01:00' "$folder/6.0.0" || { echo "this has changed"; exit 1; }
+grep -qx '25 02:30+02:00, 25 02:30+01:00, 26 02:30+01:00' "$folder/8.0.0" || { echo "The behavior has changed."; exit 1; }
+grep -qx '25 02:30+02:00, 26 03:30+01:00, 27 02:30+01:00' "$folder/6.0.0" || { echo "The behavior has changed."; exit 1; }

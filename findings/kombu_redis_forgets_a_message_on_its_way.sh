@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# kombu 5.7.0 with Redis 7.0: a message that is on its way to a consumer is nowhere in Redis, although nobody has
-# acknowledged it.
+# kombu 5.7.0, Redis 7.0: a message in transit to a consumer is not stored anywhere in Redis, although it has not been
+# acknowledged.
 #
-# drain_events() returns at its time-out while its BRPOP still waits in the server. The next message is popped for this
-# consumer, and enters the table of unacknowledged messages only when the consumer reads its socket again. If the process
-# ends before that, no visibility timeout brings the message back, whatever acks_late says.
-# Seen: "on its way: 0 in the queue, 0 unacknowledged", then "received: 0 in the queue, 1 unacknowledged".
+# drain_events() returns at its timeout while its BRPOP is still waiting on the server. The next message is popped for
+# this consumer, but is recorded as unacknowledged only when the consumer next reads its socket. If the process exits
+# first, no visibility timeout restores the message, regardless of acks_late.
 #
-# Needs a server: REDIS_URL, by default redis://localhost.
+# Observed: "on its way: 0 in the queue, 0 unacknowledged", then "received: 0 in the queue, 1 unacknowledged".
+#
+# Needs a Redis server at REDIS_URL (default: redis://localhost).
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# kombu 5.7.0 with Redis 7.0: after the death of one consumer, the others may ignore the visibility timeout for five minutes.
+# kombu 5.7.0, Redis 7.0: after one consumer dies, the others may ignore the visibility timeout for five minutes.
 #
-# Each consumer looks for overdue messages from time to time, and holds a lock in Redis meanwhile. The lock has no owner
-# that could be asked, and ends after `unacked_mutex_expire`, by default 300 s. If a process dies just then, all others
-# leave out their looks without a word, however short the visibility timeout is. Nothing is lost.
-# Seen: "0 in the queue, the lock lasts 5 more minutes", then "without the lock: 1 in the queue".
+# Each consumer periodically restores overdue messages while holding a lock in Redis. The lock is not tied to a live
+# owner, and expires after `unacked_mutex_expire` (300 s by default). If a process dies while holding it, the others
+# silently skip their checks, however short the visibility timeout is. No message is lost.
 #
-# Needs a server: REDIS_URL, by default redis://localhost.
+# Observed: "0 in the queue, the lock lasts 5 more minutes", then "without the lock: 1 in the queue".
+#
+# Needs a Redis server at REDIS_URL (default: redis://localhost).
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -32,7 +33,7 @@ if os.fork() == 0:
     queue.put("hello")
     queue.get(timeout=10)
     time.sleep(1.5)
-    queue.channel.qos.restore_by_tag = lambda *_: os._exit(0)  # in the middle of its look
+    queue.channel.qos.restore_by_tag = lambda *_: os._exit(0)  # Exit while holding the lock.
     queue.channel.qos.restore_visible(interval=1)
     os._exit(1)
 assert os.wait()[1] == 0

@@ -1,13 +1,12 @@
 #!/usr/bin/env bash
-# MySQL 9.5.0: a recursive query that goes from one value of an indexed column to the next one (`ORDER BY value LIMIT 1`
-# in a subquery with `value > previous.value`) does not seek in the index. It reads the index from its beginning for each
-# step, although EXPLAIN shows that the index is used. PostgreSQL 15 and SQLite seek, so there the same query reads one
-# entry for each value.
+# MySQL 9.5.0: a recursive query that steps through the distinct values of an indexed column (`ORDER BY value LIMIT 1`
+# in a subquery with `value > previous.value`) does not seek. It scans the index from the start at each step, although
+# EXPLAIN shows that the index is used. PostgreSQL 15 and SQLite seek, and read one entry per value.
 #
-# Seen: 200 values with 50 rows each. With a constant, the next value is found at once. The recursive query finds the 200
-# values after reading 1,005,000 entries, a hundred times as many as there are rows.
+# Observed with 200 values of 50 rows each: with a constant, the next value is found immediately. The recursive query
+# reads 1,005,000 entries, 100 times the number of rows.
 set -euo pipefail
-command -v micromamba > /dev/null || { echo "this needs micromamba, which installs MySQL from conda-forge"; exit 2; }
+command -v micromamba > /dev/null || { echo "This script needs micromamba to install MySQL from conda-forge."; exit 2; }
 folder=$(mktemp -d)
 trap 'kill $(cat "$folder/pid" 2> /dev/null) 2> /dev/null; wait; rm -rf "$folder"' EXIT
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge \
@@ -40,6 +39,6 @@ import sys
 
 rows = [line.split() for line in open(sys.argv[1])]
 reads = [int(row[1]) for row in rows if row[0] == "Handler_read_next"]
-assert ["found", "200"] in rows, "this has changed"
-assert reads[0] <= 1 and reads[1] > 500_000, f"this has changed: {reads}"
+assert ["found", "200"] in rows, "The behavior has changed."
+assert reads[0] <= 1 and reads[1] > 500_000, f"The behavior has changed: {reads}"
 END

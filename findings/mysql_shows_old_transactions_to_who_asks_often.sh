@@ -1,13 +1,12 @@
 #!/usr/bin/env bash
-# MySQL 9.5.0: information_schema.innodb_trx shows an old state for as long as somebody reads it more than ten times a
-# second, however long that goes on. InnoDB renews its copy only if nobody has *read* it for a tenth of a second, so each
-# read postpones the next renewal, also for all other sessions. A loop that waits for a transaction to appear or to end may
-# wait for ever.
+# MySQL 9.5.0: information_schema.innodb_trx stays stale for as long as it is read more than ten times per second.
+# InnoDB refreshes its cache only after 0.1 s without a read, so each read postpones the refresh for all sessions. A
+# loop that waits for a transaction to appear or finish can wait forever.
 #
-# Seen: a transaction begins while a session reads the table every 20 ms. 100 reads, over two seconds, do not show it. After
-# a pause of 0.3 seconds the next read does.
+# Observed: a transaction begins while a session reads the table every 20 ms. It is missing from 100 reads over two
+# seconds, and appears after a pause of 0.3 s.
 set -euo pipefail
-command -v micromamba > /dev/null || { echo "this needs micromamba, which installs MySQL from conda-forge"; exit 2; }
+command -v micromamba > /dev/null || { echo "This script needs micromamba to install MySQL from conda-forge."; exit 2; }
 folder=$(mktemp -d)
 trap 'kill $(cat "$folder/pid" 2> /dev/null) 2> /dev/null; wait; rm -rf "$folder"' EXIT
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge \
@@ -33,5 +32,5 @@ import sys
 
 *during, after = [int(line.split()[1]) for line in open(sys.argv[1])]
 print(f"{len(during)} reads showed at most {max(during)} transactions, the one after a pause {after}")
-assert (max(during), after) == (0, 1), "this has changed"
+assert (max(during), after) == (0, 1), "The behavior has changed."
 END

@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# opentelemetry-api 1.38.0, without an SDK: a service that only passes traces on loses them as soon as it starts a span.
+# opentelemetry-api 1.38.0 without an SDK: a service that only propagates traces loses them as soon as it starts a span.
 #
-# Libraries are told to use the API alone: without an SDK it does nothing. But a span of the no-op tracer has no trace at
-# all, not that of the span around it. So a request arrives with a `traceparent`, a library in between starts a span of
-# its own, and the next call leaves without the header: the trace breaks at this service. Without the span it goes on.
-# 1.40.0 and later keep the trace.
+# Libraries are advised to depend only on the API, which does nothing without an SDK. However, the no-op tracer's spans
+# do not inherit their parent's trace. If a request arrives with a `traceparent` and a library starts a span, outgoing
+# calls lack the header and the trace breaks. Without the span, it continues. This is fixed in 1.40.0.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT

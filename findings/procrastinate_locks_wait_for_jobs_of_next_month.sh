@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# procrastinate 3.10.0, PostgreSQL 18.1: jobs with the same `lock` run one after the other, in the order in which they were made. That counts
-# jobs that are not due yet. So one that is scheduled for next month keeps all later ones with its lock waiting until then, and one that
-# waits for a retry does the same. They stay in the state `todo`, and nothing says why. Only a job with a higher priority goes past it.
+# procrastinate 3.10.0, PostgreSQL 18.1: jobs with the same `lock` run in creation order, including jobs that are not
+# due yet. A job that is scheduled for next month, or is waiting for a retry, blocks all later jobs with its lock. They
+# stay in the `todo` state with no explanation. Only a job with a higher priority can overtake it.
 #
-# Seen: `done: another customer, urgent`, `waiting: next month, today`.
+# Observed: `done: another customer, urgent`, `waiting: next month, today`.
 set -euo pipefail
-command -v micromamba > /dev/null || { echo "this needs micromamba, which installs PostgreSQL from conda-forge"; exit 2; }
+command -v micromamba > /dev/null || { echo "This script needs micromamba to install PostgreSQL from conda-forge."; exit 2; }
 folder=$(mktemp -d)
 owner=$(id -un)
-[ "$owner" != root ] || owner=nobody # the server refuses to run as root
+[ "$owner" != root ] || owner=nobody # PostgreSQL does not run as root.
 as_owner() { if [ "$(id -un)" = root ]; then setpriv --reuid "$owner" --clear-groups "$@"; else "$@"; fi; }
 trap 'as_owner "$folder/env/bin/pg_ctl" -D "$folder/data" -m immediate stop > /dev/null 2>&1; rm -rf "$folder"' EXIT
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge \
@@ -46,7 +46,7 @@ async def main():
     done = sorted(job.task_kwargs["what"] for job in jobs if job.status == "succeeded")
     waiting = [job.task_kwargs["what"] for job in jobs if job.status == "todo"]
     print(f"done: {', '.join(done)}\nwaiting: {', '.join(waiting)}")
-    assert done == ["another customer", "urgent"] and waiting == ["next month", "today"], "this has changed"
+    assert done == ["another customer", "urgent"] and waiting == ["next month", "today"], "The behavior has changed."
 
 
 asyncio.run(main())

@@ -1,15 +1,17 @@
 #!/usr/bin/env bash
-# SAQ 0.26.4, PostgreSQL 18.1: a job can have a `group_key`, so that only one of its group runs at a time. While such a job runs, jobs without
-# a group do not start, however many places the workers have free. Jobs of other groups do start. One long job with a group thus holds up all
-# ordinary ones, which stay `queued` without a word in the log.
+# SAQ 0.26.4, PostgreSQL 18.1: only one job per `group_key` runs at a time. While such a job runs, jobs without a group
+# do not start, however many slots are free. Jobs in other groups do. One long job with a group therefore blocks all
+# ordinary jobs, which stay `queued` with nothing in the log.
 #
-# Seen: `beside a job without a group: ordinary, of another group`, `beside a job with a group: of another group`.
-# Why: the query for the next jobs asks for a `group_key NOT IN` those that run. For NULL that is true only while the list is empty.
+# Observed: `alongside a job without a group: ordinary, of another group`, `alongside a job with a group: of another group`.
+#
+# Cause: the dequeue query requires `group_key NOT IN` the running groups. For NULL, that is true only if the list is
+# empty.
 set -euo pipefail
-command -v micromamba > /dev/null || { echo "this needs micromamba, which installs PostgreSQL from conda-forge"; exit 2; }
+command -v micromamba > /dev/null || { echo "This script needs micromamba to install PostgreSQL from conda-forge."; exit 2; }
 folder=$(mktemp -d)
 owner=$(id -un)
-[ "$owner" != root ] || owner=nobody # the server refuses to run as root
+[ "$owner" != root ] || owner=nobody # PostgreSQL does not run as root.
 as_owner() { if [ "$(id -un)" = root ]; then setpriv --reuid "$owner" --clear-groups "$@"; else "$@"; fi; }
 trap 'as_owner "$folder/env/bin/pg_ctl" -D "$folder/data" -m immediate stop > /dev/null 2>&1; rm -rf "$folder"' EXIT
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge \
@@ -39,7 +41,7 @@ async def mail(context, *, what):
     ran.append(what)
 
 
-async def beside(group):
+async def run_alongside(group):
     ran.clear()
     end.clear()
     queue = Queue.from_url(f"postgresql://finding@/postgres?host={sys.argv[1]}")
@@ -54,7 +56,7 @@ async def beside(group):
     seen = sorted(ran, reverse=True)
     end.set()
     await asyncio.sleep(3)
-    assert len(ran) == 2, "this has changed"
+    assert len(ran) == 2, "The behavior has changed."
     worker.event.set()
     await running
     await queue.disconnect()
@@ -62,9 +64,9 @@ async def beside(group):
 
 
 async def main():
-    without, within = await beside(None), await beside("customer 7")
-    print(f"beside a job without a group: {', '.join(without)}\nbeside a job with a group: {', '.join(within)}")
-    assert without == ["ordinary", "of another group"] and within == ["of another group"], "this has changed"
+    without, within = await run_alongside(None), await run_alongside("customer 7")
+    print(f"alongside a job without a group: {', '.join(without)}\nalongside a job with a group: {', '.join(within)}")
+    assert without == ["ordinary", "of another group"] and within == ["of another group"], "The behavior has changed."
 
 
 asyncio.run(main())

@@ -1,17 +1,19 @@
 #!/usr/bin/env bash
-# SAQ 0.26.4, PostgreSQL 18.1: a cron job is known by the name of its function alone. Of two cron jobs that run the same function with
-# different arguments, the second never runs, even if it has other times. Two applications that have queues of their own in one database,
-# and a function `clean` each, take turns: the nightly job of each runs on some nights only. Nothing is logged.
+# SAQ 0.26.4, PostgreSQL 18.1: a cron job is identified only by its function's name. If two cron jobs call the same
+# function with different arguments, the second never runs, even on a different schedule. If two applications with
+# separate queues in one database each have a `clean` function, each nightly job runs only on some nights. Nothing is
+# logged.
 #
-# `unique=False` looks like the way out, but then a worker makes another job every second until the time has come, and all of them run then:
-# some 80,000 for a nightly job. What helps is a function with a name of its own for each cron job.
+# With `unique=False`, a worker instead creates another job every second until the scheduled time, and then runs them
+# all: about 80,000 for a nightly job. The workaround is a uniquely named function for each cron job.
 #
-# Seen, with jobs for every ten seconds, in 40 seconds: `same function: north 4, south 0`, `two queues: shop 2, blog 2`, `unique=False: 33`.
+# Observed over 40 seconds, with jobs due every 10 seconds: `same function: north 4, south 0`, `two queues: shop 2, blog
+# 2`, `unique=False: 33`.
 set -euo pipefail
-command -v micromamba > /dev/null || { echo "this needs micromamba, which installs PostgreSQL from conda-forge"; exit 2; }
+command -v micromamba > /dev/null || { echo "This script needs micromamba to install PostgreSQL from conda-forge."; exit 2; }
 folder=$(mktemp -d)
 owner=$(id -un)
-[ "$owner" != root ] || owner=nobody # the server refuses to run as root
+[ "$owner" != root ] || owner=nobody # PostgreSQL does not run as root.
 as_owner() { if [ "$(id -un)" = root ]; then setpriv --reuid "$owner" --clear-groups "$@"; else "$@"; fi; }
 trap 'as_owner "$folder/env/bin/pg_ctl" -D "$folder/data" -m immediate stop > /dev/null 2>&1; rm -rf "$folder"' EXIT
 micromamba create --quiet --yes --root-prefix "$folder/root" --prefix "$folder/env" --override-channels -c conda-forge \
@@ -72,9 +74,9 @@ async def main():
     print(f"same function: north {ran['north']}, south {ran['south']}")
     print(f"two queues: shop {ran['shop']}, blog {ran['blog']}")
     print(f"unique=False: {ran['remind']}")
-    assert ran["north"] >= 3 and ran["south"] == 0, "this has changed"
-    assert ran["shop"] + ran["blog"] <= 5, "this has changed"
-    assert ran["remind"] >= 25, "this has changed"
+    assert ran["north"] >= 3 and ran["south"] == 0, "The behavior has changed."
+    assert ran["shop"] + ran["blog"] <= 5, "The behavior has changed."
+    assert ran["remind"] >= 25, "The behavior has changed."
 
 
 asyncio.run(main())

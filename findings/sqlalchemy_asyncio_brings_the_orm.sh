@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# SQLAlchemy 2.1.10, CPython 3.11: `create_async_engine` cannot be had without the ORM. Importing it for SQLAlchemy Core alone loads all of
-# `sqlalchemy.orm` too, which makes a process several megabytes larger. A fleet of small workers pays that once for each.
+# SQLAlchemy 2.1.10, CPython 3.11: importing `create_async_engine` loads all of `sqlalchemy.orm`, even if only Core is
+# used. This adds several megabytes to every worker process.
 #
-# Seen: the ORM is loaded, and the process has some 5 to 7 MB more of its own than after `import sqlalchemy`.
-# Around it: `create_engine` takes the same asynchronous drivers; `sqlalchemy.util.greenlet_spawn` then runs functions over its connections.
+# Observed: the ORM is loaded, and private memory is 5 to 7 MB higher than after `import sqlalchemy`.
+#
+# Workaround: `create_engine` accepts the same async drivers, and `sqlalchemy.util.greenlet_spawn` can run functions
+# that use its connections.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -26,5 +28,5 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 more, has_orm = megabytes() - before, "sqlalchemy.orm" in sys.modules
 print(f"the ORM is loaded: {had_orm}, then {has_orm}; {more:.1f} MB more")
-assert (had_orm, has_orm) == (False, True) and more > 3, "this has changed"
+assert (had_orm, has_orm) == (False, True) and more > 3, "The behavior has changed."
 END

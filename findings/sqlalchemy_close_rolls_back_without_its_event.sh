@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# SQLAlchemy 2.1.10: a session that is closed with an open transaction rolls it back, but `after_rollback` and `after_soft_rollback`
-# are not called; only `after_transaction_end` is. And the event `commit` of a connection comes before the commit: another connection
-# does not see the rows yet. Code that sends messages "after the commit" by these events loses or anticipates some.
+# SQLAlchemy 2.1.10: closing a session rolls back its open transaction, but fires only `after_transaction_end`, not
+# `after_rollback` or `after_soft_rollback`. Also, a connection's `commit` event fires before the commit, when other
+# connections cannot see the rows yet. Code that relies on these events to send messages after a commit loses some or
+# sends them too early.
 #
-# Seen: `close: after_transaction_end`, `rows for others at the commit event: 0`.
+# Observed: `close: after_transaction_end`, `rows for others at the commit event: 0`.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -33,11 +34,11 @@ for name in ("after_commit", "after_rollback", "after_soft_rollback", "after_tra
 session.execute(INSERT)
 session.close()
 print("close:", *called)
-assert rows() == 0 and called == ["after_transaction_end"], "this has changed"
+assert rows() == 0 and called == ["after_transaction_end"], "The behavior has changed."
 
 session.execute(INSERT)
 event.listen(session.connection(), "commit", lambda _: seen.append(rows()))
 session.commit()
 print("rows for others at the commit event:", *seen)
-assert seen == [0] and rows() == 1, "this has changed"
+assert seen == [0] and rows() == 1, "The behavior has changed."
 END

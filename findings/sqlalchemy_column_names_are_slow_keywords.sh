@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# SQLAlchemy 2.1.10 on CPython 3.11: `Record(**values)` is several times slower if the keys are the names of columns.
+# SQLAlchemy 2.1.10, CPython 3.11: `Record(**values)` is several times slower if the keys are column names.
 #
-# `column.name` is of a subclass of `str`. CPython finds a keyword's parameter by identity, and else compares it with one
-# parameter after the other. So the time grows with the square of the columns. `str(name)` does not help alone: the plain
-# copy has to be interned.
-# Seen with 50 columns: "column names take more than twice as long as interned ones: True", and the same for plain copies.
+# `column.name` is an instance of a `str` subclass. CPython matches a keyword to its parameter by identity, and falls
+# back to comparing it with each parameter, so the time is quadratic in the number of columns. `str(name)` is not
+# enough: the copy must also be interned.
+#
+# Observed with 50 columns: "column names take more than twice as long as interned ones: True". Plain copies are slow
+# too.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT

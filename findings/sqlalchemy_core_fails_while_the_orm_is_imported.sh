@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# SQLAlchemy 2.1.10, CPython 3.11: while one thread imports `sqlalchemy.orm` for the first time, another thread that uses only Core, and imports
-# nothing, gets an error from building a valid statement. Early in its import the ORM registers an inspector for all objects. Core calls that for
-# plain values, and it names an exception class that is defined only later. Python's import lock does not help, because the second thread does not import.
+# SQLAlchemy 2.1.10, CPython 3.11: while one thread first imports `sqlalchemy.orm`, another thread that uses only Core
+# can fail to build a valid statement. Early in its import, the ORM registers an inspector for all objects. Core calls
+# it for plain values, and it refers to an exception class that is not defined yet. Python's import lock does not help,
+# because the second thread imports nothing.
 #
-# Seen: `select(1)` raises "AttributeError: partially initialized module 'sqlalchemy.orm.exc' has no attribute 'UnmappedClassError'" many times
-# during the import, and never before or after it.
-# Around it: import the ORM before other threads use Core. Celery's database result backend imports it at its first use.
+# Observed: `select(1)` raises "AttributeError: partially initialized module 'sqlalchemy.orm.exc' has no attribute
+# 'UnmappedClassError'" many times during the import, and never before or after it.
+#
+# Workaround: import the ORM before other threads use Core. Celery's database result backend imports it on first use.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -29,5 +31,5 @@ while importing.is_alive():
         errors[str(error)] += 1
 select(1)
 print(dict(errors))
-assert any("UnmappedClassError" in text for text in errors), "this has changed"
+assert any("UnmappedClassError" in text for text in errors), "The behavior has changed."
 END

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# taskiq 0.13.0: a task with the cron line `* * * * *` does not run at the beginning of the minute. `taskiq scheduler` runs it as soon as
-# the scheduler starts, and then each time 60 seconds after its own last run: a scheduler that was started 30 seconds into a minute is
-# 30 seconds late for as long as it lives. With `--skip-first-run` the same task runs at the beginning of each minute.
+# taskiq 0.13.0: a task with the cron expression `* * * * *` does not run at the start of the minute. `taskiq scheduler`
+# runs it at startup and then every 60 seconds, so a scheduler that starts 30 seconds into a minute is always 30 seconds
+# late. With `--skip-first-run`, the task runs at the start of each minute.
 #
-# Seen (both started 30 seconds into a minute; it takes two to three minutes):
-# `by default: 32 32`, `--skip-first-run: 0 0`, the seconds of the minute at which the task ran.
+# Observed, as the seconds at which the task ran: `by default: 32 32`, `--skip-first-run: 0 0`. Both schedulers start 30
+# seconds into a minute, and the script takes two to three minutes.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -36,6 +36,6 @@ echo "--skip-first-run: $(xargs < skipped)"
 python3 - <<'END'
 late = [int(line) for line in open("default")]
 on_time = [int(line) for line in open("skipped")]
-assert len(late) == len(on_time) == 2, "this has changed"
-assert min(late) >= 30 and max(on_time) <= 1, "this has changed"
+assert len(late) == len(on_time) == 2, "The behavior has changed."
+assert min(late) >= 30 and max(on_time) <= 1, "The behavior has changed."
 END

@@ -1,10 +1,10 @@
-"""What a batch costs: its runs beside the same runs without a batch, and how soon its callback starts.
+"""Measure the overhead of a batch and the latency of its callback.
 
     python -m benchmarks.features.batches [--runs 100000] [--repeat 3] [--systems sqlite postgresql]
 
-Empty jobs, dispatched first and then drained by one process, with and without a batch in turn. The databases are those
-of `python -m benchmarks`. Rates are medians of runs a second, from the first start to the last end by the database's
-clock.
+One process dispatches empty jobs and then drains them, alternately with and without a
+batch. It uses the same servers as `python -m benchmarks`. Rates are medians in runs per
+second, from the first start to the last end on the database's clock.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from sqlalchemy import func, select
 import actorjobs as aj
 from actorjobs._cli.worker.process import freeze_gc, run_on_uvloop
 from actorjobs._store.schema.tables import runs
-from benchmarks.harness.command import at_least_one, parse
+from benchmarks.harness.command import parse, positive_int
 from benchmarks.harness.servers import drop_database, server_store
 from benchmarks.systems import MARIADB, POSTGRESQL
 
@@ -43,8 +43,8 @@ async def callback() -> None: ...
 @asynccontextmanager
 async def new_store(kind: str) -> AsyncGenerator[str | None]:
     if kind == SQLITE:
-        with tempfile.TemporaryDirectory() as folder:
-            yield f"sqlite:///{folder}/runs.db"
+        with tempfile.TemporaryDirectory() as directory:
+            yield f"sqlite:///{directory}/runs.db"
         return
     store = await server_store(kind)
     yield store
@@ -58,16 +58,16 @@ async def dispatch(runtime: aj.Runtime, count: int, batch: aj.Batch | None) -> N
         await send([empty.envelope(n) for n in range(low, min(low + CHUNK, count))])
 
 
-async def until_drained(runtime: aj.Runtime) -> None:
-    """Wait until no run waits or runs in any queue."""
-    left = 1
-    while left:
+async def wait_until_drained(runtime: aj.Runtime) -> None:
+    """Wait until no queue has waiting or running runs."""
+    remaining = 1
+    while remaining:
         await asyncio.sleep(0.2)
-        left = sum(queue.waiting + queue.running for queue in await runtime.queues.list())
+        remaining = sum(queue.waiting + queue.running for queue in await runtime.queues.list())
 
 
-async def drained(store: str, count: int, *, has_batch: bool) -> tuple[float, float | None]:
-    """Runs a second, and the seconds from the last end of a run to the start of the callback."""
+async def measure_drain(store: str, count: int, *, has_batch: bool) -> tuple[float, float | None]:
+    """Return the runs per second, and the seconds from the last run to the callback."""
     runtime = aj.Runtime(store=store, jobs=[empty, callback], queues={"bench": CONCURRENCY})
     batch: aj.Batch | None = None
     async with runtime.client():
@@ -77,44 +77,47 @@ async def drained(store: str, count: int, *, has_batch: bool) -> tuple[float, fl
         else:
             await dispatch(runtime, count, None)
     async with runtime:
-        await until_drained(runtime)
+        await wait_until_drained(runtime)
         async with runtime.store.engine.connect() as connection:
-            of_bench = select(func.min(runs.c.attempted_at), func.max(runs.c.finished_at)).where(
+            time_range = select(func.min(runs.c.attempted_at), func.max(runs.c.finished_at)).where(
                 runs.c.queue == "bench"
             )
-            began, ended = (await connection.execute(of_bench)).one()
-            started = select(runs.c.attempted_at).where(runs.c.queue == "callbacks")
-            called: datetime | None = (await connection.execute(started)).scalar()
-    return count / (ended - began).total_seconds(), None if called is None else (called - ended).total_seconds()
+            started_at, ended_at = (await connection.execute(time_range)).one()
+            callback_start = select(runs.c.attempted_at).where(runs.c.queue == "callbacks")
+            callback_at: datetime | None = (await connection.execute(callback_start)).scalar()
+    return count / (ended_at - started_at).total_seconds(), None if callback_at is None else (
+        callback_at - ended_at
+    ).total_seconds()
 
 
-async def main(asked: argparse.Namespace) -> None:
+async def main(args: argparse.Namespace) -> None:
     freeze_gc()
-    for kind in asked.systems:
+    for kind in args.systems:
         rates: dict[bool, list[float]] = {False: [], True: []}
-        waits: list[float] = []
-        for has_batch in (False, True) * asked.repeat:
+        latencies: list[float] = []
+        for has_batch in (False, True) * args.repeat:
             async with new_store(kind) as store:
                 if store is None:
                     break
-                rate, wait = await drained(store, asked.runs, has_batch=has_batch)
+                rate, latency = await measure_drain(store, args.runs, has_batch=has_batch)
             rates[has_batch].append(rate)
-            waits += [] if wait is None else [wait]
-        if not waits:
-            print(f"{kind}: skipped, there is no server")
+            latencies += [] if latency is None else [latency]
+        if not latencies:
+            print(f"{kind}: skipped, no server is configured")
             continue
-        without, within = median(rates[False]), median(rates[True])
+        without = median(rates[False])
+        within = median(rates[True])
         print(
-            f"{kind}: {without:,.0f}/s without a batch, {within:,.0f}/s in one ({within / without:.0%}); the callback "
-            f"started {median(waits) * 1000:.0f} ms after the last run, {max(waits) * 1000:.0f} ms at most",
+            f"{kind}: {without:,.0f}/s without a batch, {within:,.0f}/s with a batch ({within / without:.0%}); "
+            f"callback latency: median {median(latencies) * 1000:.0f} ms, max {max(latencies) * 1000:.0f} ms",
             flush=True,
         )
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m benchmarks.features.batches", description=__doc__)
-    parser.add_argument("--runs", type=at_least_one, default=100_000)
-    parser.add_argument("--repeat", type=at_least_one, default=3)
+    parser.add_argument("--runs", type=positive_int, default=100_000)
+    parser.add_argument("--repeat", type=positive_int, default=3)
     names = (SQLITE, POSTGRESQL, MARIADB)
     parser.add_argument("--systems", nargs="+", choices=names, default=[SQLITE, POSTGRESQL])
     run_on_uvloop(main(parse(parser)))

@@ -1,12 +1,18 @@
-"""What `actorjobs migrate celery` makes of an application: `python -m benchmarks.features.celery_app DIRECTORY APP`.
+"""Check how well `actorjobs migrate celery` converts an application.
 
-APP is what `celery -A` takes, FOLDER is where that is started. `--python` is the interpreter with the application's
-libraries and those of actorjobs; it gets this environment. Nothing is fetched, started or written there. The table has
+    python -m benchmarks.features.celery_app DIRECTORY APP
 
-- found, written, left out: tasks and schedules
-- imports, type-checks: the new module
-- differs: tasks and schedules whose job would do something else, with a note that says so and without. Each job is read
-  back and compared with what Celery knows of its task: signature, retries, limits, priority, queue, ticks.
+APP is the argument of `celery -A`, and DIRECTORY is its working directory. `--python`
+is an interpreter that has the dependencies of both the application and actorjobs. It
+inherits this environment. Nothing is downloaded, started or written in DIRECTORY.
+
+The table has these columns:
+
+- found, written, skipped: the number of tasks and schedules.
+- imports, type-checks: whether the generated module does so.
+- differs, without a note: the tasks and schedules whose job behaves differently, in
+  total and without a migration note. Each job is imported and compared with its Celery
+  task (signature, retries, limits, priority, queue and ticks).
 """
 
 from __future__ import annotations
@@ -23,15 +29,17 @@ from pathlib import Path
 from benchmarks.reporting.report import table
 
 ROOT = Path(__file__).parents[2]
-HEADS = ("application", "found", "written", "left out", "imports", "type-checks", "differs", "without a note")
+HEADERS = ("application", "found", "written", "skipped", "imports", "type-checks", "differs", "without a note")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("folder", type=Path)
+    parser.add_argument("directory", type=Path)
     parser.add_argument("app")
     parser.add_argument("--python", default=sys.executable)
-    parser.add_argument("--verbose", action="store_true", help="also list the notes, and what has none")
+    parser.add_argument(
+        "--verbose", action="store_true", help="also list the notes, and the differences that have none"
+    )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as temporary:
         module = Path(temporary) / "moved_jobs.py"
@@ -41,44 +49,48 @@ def main() -> None:
 
         def run(*arguments: str) -> str:
             command = [options.python, "-m", *arguments]
-            done = subprocess.run(
-                command, cwd=options.folder, env=environment, capture_output=True, text=True, check=False
+            result = subprocess.run(
+                command, cwd=options.directory, env=environment, capture_output=True, text=True, check=False
             )
-            if done.returncode:
-                sys.exit(f"{' '.join(command)}: {done.stderr[-3000:]}{done.stdout[-1000:]}")
-            return done.stdout
+            if result.returncode:
+                sys.exit(f"{' '.join(command)}: {result.stderr[-3000:]}{result.stdout[-1000:]}")
+            return result.stdout
 
         notes = run("actorjobs", "migrate", "celery", options.app, "--to", str(module))
-        found = json.loads(run("benchmarks.features.celery_app_read", options.app).splitlines()[-1])
+        comparison = json.loads(run("benchmarks.features.celery_app_read", options.app).splitlines()[-1])
         checker = (sys.executable, "-m", "mypy", "--config-file=", "--python-executable", options.python)
         checked = subprocess.run(
             [*checker, "--ignore-missing-imports", "--follow-imports=silent", "--cache-dir", temporary, str(module)],
-            cwd=options.folder,
-            env=environment | {"MYPYPATH": f"{options.folder}:{ROOT}"},
+            cwd=options.directory,
+            env=environment | {"MYPYPATH": f"{options.directory}:{ROOT}"},
             capture_output=True,
             text=True,
             check=False,
         )
-    silent = {name: why for name, (place, why) in found["differs"].items() if not is_noted(place, notes)}
+    unreported = {
+        name: reason for name, (location, reason) in comparison["differs"].items() if not has_note(location, notes)
+    }
     row = (
         options.app,
-        str(found["found"]),
-        str(found["found"] - len(found["missing"])),
-        str(len(found["missing"])),
+        str(comparison["found"]),
+        str(comparison["found"] - len(comparison["missing"])),
+        str(len(comparison["missing"])),
         "yes",
         "yes" if checked.returncode == 0 else "no",
-        str(len(found["differs"])),
-        str(len(silent)),
+        str(len(comparison["differs"])),
+        str(len(unreported)),
     )
-    print(table(HEADS, [row]))
+    print(table(HEADERS, [row]))
     if options.verbose:
-        print(notes, *(f"left out: {one}" for one in found["missing"]), sep="\n")
-        print(*(f"without a note: {name}: {why}" for name, why in silent.items()), checked.stdout, sep="\n")
+        print(notes, *(f"skipped: {name}" for name in comparison["missing"]), sep="\n")
+        print(*(f"without a note: {name}: {reason}" for name, reason in unreported.items()), checked.stdout, sep="\n")
 
 
-def is_noted(place: str, notes: str) -> bool:
-    """Whether a line of the notes is about this place."""
-    return any(re.search(rf"{re.escape(place)}\b", line) for line in notes.splitlines() if not line.startswith("to do"))
+def has_note(location: str, notes: str) -> bool:
+    """Return whether a migration note mentions `location`."""
+    return any(
+        re.search(rf"{re.escape(location)}\b", line) for line in notes.splitlines() if not line.startswith("to do")
+    )
 
 
 if __name__ == "__main__":

@@ -38,40 +38,45 @@ def main() -> None:
 
         django.setup()
     module = importlib.import_module("moved_jobs")
-    jobs = {name: one for one in find_definitions(module) for name in (one.name, *one.aliases)}
+    jobs = {name: job for job in find_definitions(module) for name in (job.name, *job.aliases)}
     tasks = {str.__str__(name): task for name, task in app.tasks.items() if not name.startswith("celery.")}
-    schedules = {one.name: one for one in _schedules_of(module)}
+    schedules = {schedule.name: schedule for schedule in _get_schedules(module)}
     entries: dict[str, Any] = dict(app.conf.beat_schedule)
     missing = [name for name in tasks if job_name(name) not in jobs]
     missing += [name for name in entries if job_name(name).rstrip("-") not in schedules]
     differs: dict[str, tuple[str, str]] = {}
     for name, task in tasks.items():
-        if why := "; ".join(_differences(task, jobs[job_name(name)]) if name not in missing else ()):
-            differs[name] = (source_location(get_task_function(task)) or name, why)
+        if reason := "; ".join(_differences(task, jobs[job_name(name)]) if name not in missing else ()):
+            differs[name] = (source_location(get_task_function(task)) or name, reason)
     for name, entry in entries.items():
-        if name not in missing and (other := _other_ticks(entry, schedules[job_name(name).rstrip("-")], app)):
-            differs[name] = (f"({name})", other)
+        if name not in missing and (difference := _tick_difference(entry, schedules[job_name(name).rstrip("-")], app)):
+            differs[name] = (f"({name})", difference)
     print(json.dumps({"found": len(tasks) + len(entries), "missing": missing, "differs": differs}))
 
 
-def _schedules_of(module: Any) -> Any:
-    """Those of a Django project have a name of their own."""
+def _get_schedules(module: Any) -> Any:
+    """Return the module's schedules. A Django project has them in `SCHEDULES`."""
     return module.runtime._options.schedules if hasattr(module, "runtime") else getattr(module, "SCHEDULES", ())
 
 
 def _differences(task: Any, job: Definition) -> Iterator[str]:
-    """What the job would do in another way than a worker of Celery's."""
-    taken = _parameters(job)
-    given = [*signature(task.run).parameters.values()][3 if job.is_async else 0 :]  # after what errbacks are told
-    for one in given:
-        if one.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD):
+    """Yield the ways in which the job behaves differently from the Celery task."""
+    job_parameters = _parameters(job)
+    # An async job is an errback, whose first three arguments Celery supplies.
+    task_parameters = list(signature(task.run).parameters.values())[3 if job.is_async else 0 :]
+    for parameter in task_parameters:
+        if parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD):
             continue
-        if one.name not in taken and not {"*args", "**kwargs"} & taken.keys():
-            yield f"does not take {one.name}"
-        elif one.name in taken and one.default is not Parameter.empty and taken[one.name]:
-            yield f"{one.name} is required"
+        if parameter.name not in job_parameters and not {"*args", "**kwargs"} & job_parameters.keys():
+            yield f"does not take {parameter.name}"
+        elif (
+            parameter.name in job_parameters
+            and parameter.default is not Parameter.empty
+            and job_parameters[parameter.name]
+        ):
+            yield f"{parameter.name} is required"
     conf = task.app.conf
-    hard, soft = (getattr(task, one) or conf[f"task_{one}"] for one in ("time_limit", "soft_time_limit"))
+    hard, soft = (getattr(task, option) or conf[f"task_{option}"] for option in ("time_limit", "soft_time_limit"))
     if conf.worker_pool in ("threads", "solo"):
         hard = soft = None
     if hard != job.timeout:
@@ -85,20 +90,23 @@ def _differences(task: Any, job: Definition) -> Iterator[str]:
 
 
 def _parameters(job: Definition) -> Mapping[str, bool]:
-    """Whether each is required. Those for other arguments have the names `*args` and `**kwargs`."""
-    taken: dict[str, bool] = {}
-    for one in signature(job.handler).parameters.values():
-        marks = [mark.value for mark in getattr(one.annotation, "__metadata__", ()) if isinstance(mark, Extras)]
-        taken[marks[0] if marks else one.name] = one.default is Parameter.empty
-    return taken
+    """Map each parameter to whether it is required. Extras are `*args` and `**kwargs`."""
+    required: dict[str, bool] = {}
+    for parameter in signature(job.handler).parameters.values():
+        markers = [
+            marker.value for marker in getattr(parameter.annotation, "__metadata__", ()) if isinstance(marker, Extras)
+        ]
+        required[markers[0] if markers else parameter.name] = parameter.default is Parameter.empty
+    return required
 
 
-def _other_ticks(entry: Mapping[str, Any], schedule: Any, app: Celery) -> str | None:
-    """The first of the next ticks that differs."""
+def _tick_difference(entry: Mapping[str, Any], schedule: Any, app: Celery) -> str | None:
+    """Describe the first upcoming tick that differs, or return `None` if all match."""
     when: Any = maybe_schedule(entry["schedule"])
     if not isinstance(when, crontab):
-        expected, given = when.run_every.total_seconds(), schedule.timing.every
-        return None if expected == given else f"every {expected} s, here {given}"
+        expected = when.run_every.total_seconds()
+        actual = schedule.timing.every
+        return None if expected == actual else f"expected every {expected} s, got {actual}"
     when.app = app
     last = when.now()
     when.nowfun = lambda: last  # type: ignore[attr-defined]
@@ -106,7 +114,7 @@ def _other_ticks(entry: Mapping[str, Any], schedule: Any, app: Celery) -> str | 
     for _ in range(TICKS):
         begun, delta, _now = when.remaining_delta(last)
         if abs((tick := next(ticks)) - (begun + delta)) > timedelta(seconds=1):
-            return f"after {last}: {begun + delta}, here {tick}"
+            return f"after {last}: expected {begun + delta}, got {tick}"
         last = tick
     return None
 

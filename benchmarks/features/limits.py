@@ -1,13 +1,14 @@
-"""What limits cost, and how exact they are.
+"""Measure the overhead and accuracy of limits.
 
     python -m benchmarks.features.limits [--runs 50000] [--repeat 3] [--systems sqlite postgresql]
 
-- Drains of the same empty runs by one process, in turn: without limits, with a limit for all that never binds, and with
-  10,000 keys of which each allows one run at a time. Rates are from the first start to the last end by the database's
-  clock.
-- How many runs of a job with `Rate(1000, per=1)` start in any second, by the database's clock, when four processes have
-  enough to do.
-- How long another tenant's runs take to start while 100,000 runs of one tenant wait in a fair queue.
+- Throughput: one process drains empty runs with no limit, with a global limit that is
+  never reached, and with 10,000 keys that each allow one run at a time. Rates are from
+  the first start to the last end on the database's clock.
+- Accuracy: the peak number of starts in any second, on the database's clock, when four
+  processes perform a backlog of a job with `Rate(1000, per=1)`.
+- Fairness: the latency of one tenant's runs while another tenant has 100,000 runs
+  waiting in a fair queue.
 """
 
 from __future__ import annotations
@@ -26,31 +27,34 @@ from sqlalchemy import func, select
 import actorjobs as aj
 from actorjobs._cli.worker.process import freeze_gc, run_on_uvloop
 from actorjobs._store.schema.tables import runs
-from benchmarks.features.batches import CHUNK, CONCURRENCY, SQLITE, new_store, until_drained
-from benchmarks.harness.command import at_least_one, parse
+from benchmarks.features.batches import CHUNK, CONCURRENCY, SQLITE, new_store, wait_until_drained
+from benchmarks.harness.command import parse, positive_int
 from benchmarks.systems import MARIADB, POSTGRESQL
 
 KEYS = 10_000
 
 
 @aj.job("bench:free", queue="bench")
-async def free(n: int) -> None: ...
+async def unlimited(n: int) -> None: ...
 
 
 @aj.job("bench:together", queue="bench", limits=[aj.Concurrency(KEYS, key="all")])
-async def together(n: int) -> None: ...
+async def globally_limited(n: int) -> None: ...
 
 
 @aj.job("bench:keys", queue="bench", limits=[aj.Concurrency(1, by="n")])
-async def keys(n: int) -> None: ...
+async def keyed(n: int) -> None: ...
 
 
-PER_SECOND, SECONDS, PROCESSES = 1000, 10, 4
-BACKLOG, OTHERS = 100_000, 50
+PER_SECOND = 1000
+SECONDS = 10
+PROCESSES = 4
+BACKLOG = 100_000
+SMALL_TENANT_RUNS = 50
 
 
 @aj.job("bench:rate", queue="bench", limits=[aj.Rate(PER_SECOND, per=1)])
-async def rated(n: int) -> None: ...
+async def rate_limited(n: int) -> None: ...
 
 
 @aj.job("bench:fair", queue="bench")
@@ -58,22 +62,22 @@ async def fair(n: int) -> None:
     await asyncio.sleep(0.02)
 
 
-rated_runtime = aj.Runtime(jobs=[rated], queues={"bench": CONCURRENCY})
+rated_runtime = aj.Runtime(jobs=[rate_limited], queues={"bench": CONCURRENCY})
 
-JOBS: Mapping[str, Any] = {"no limit": free, "a limit for all": together, f"{KEYS:,} keys": keys}
+JOBS: Mapping[str, Any] = {"no limit": unlimited, "global limit": globally_limited, f"{KEYS:,} keys": keyed}
 
 
-async def drained(store: str, job: Any, count: int) -> float:
-    """Runs a second."""
+async def measure_drain(store: str, job: Any, count: int) -> float:
+    """Return the drain rate in runs per second."""
     runtime = aj.Runtime(store=store, jobs=[job], queues={"bench": CONCURRENCY})
     async with runtime.client():
         await dispatch(runtime, job, count)
     async with runtime:
-        await until_drained(runtime)
+        await wait_until_drained(runtime)
         async with runtime.store.engine.connect() as connection:
             times = select(func.min(runs.c.attempted_at), func.max(runs.c.finished_at))
-            began, ended = (await connection.execute(times)).one()
-    return float(count / (ended - began).total_seconds())
+            started_at, ended_at = (await connection.execute(times)).one()
+    return float(count / (ended_at - started_at).total_seconds())
 
 
 async def dispatch(runtime: aj.Runtime, job: Any, count: int, **options: Any) -> None:
@@ -83,10 +87,10 @@ async def dispatch(runtime: aj.Runtime, job: Any, count: int, **options: Any) ->
         )
 
 
-async def most_in_a_second(store: str) -> tuple[int, float]:
-    """The most runs that started in any second, and the average."""
-    async with aj.Runtime(store=store, jobs=[rated]).client() as runtime:
-        await dispatch(runtime, rated, PER_SECOND * SECONDS)
+async def measure_start_rate(store: str) -> tuple[int, float]:
+    """Return the peak and the average number of starts per second."""
+    async with aj.Runtime(store=store, jobs=[rate_limited]).client() as runtime:
+        await dispatch(runtime, rate_limited, PER_SECOND * SECONDS)
         command = (
             sys.executable,
             "-m",
@@ -103,21 +107,23 @@ async def most_in_a_second(store: str) -> tuple[int, float]:
             worker.terminate()
             await worker.wait()
         async with runtime.store.engine.connect() as connection:
-            found = (await connection.execute(select(runs.c.claimed_at).order_by(runs.c.claimed_at))).scalars().all()
-    starts = [moment.timestamp() for moment in found if moment is not None]
-    most = max(bisect_left(starts, start + 1) - number for number, start in enumerate(starts))
-    last = bisect_left(starts, starts[-1] - 0.5)  # the last second is not full
-    return most, last / (starts[last] - starts[0])
+            claim_times = (
+                (await connection.execute(select(runs.c.claimed_at).order_by(runs.c.claimed_at))).scalars().all()
+            )
+    starts = [claimed_at.timestamp() for claimed_at in claim_times if claimed_at is not None]
+    peak = max(bisect_left(starts, start + 1) - number for number, start in enumerate(starts))
+    last = bisect_left(starts, starts[-1] - 0.5)  # Exclude the final, partial second.
+    return peak, last / (starts[last] - starts[0])
 
 
-async def delays_of_others(store: str) -> list[float]:
-    """Seconds from dispatch to start, for runs of another tenant."""
+async def measure_small_tenant(store: str) -> list[float]:
+    """Return the seconds from dispatch to start for each run of the small tenant."""
     runtime = aj.Runtime(store=store, jobs=[fair], queues={"bench": aj.Queue(10, fair_by="tenant")})
     async with runtime.client():
         await dispatch(runtime, fair, BACKLOG, tenant="big")
     async with runtime:
         await asyncio.sleep(2)
-        for number in range(OTHERS):
+        for number in range(SMALL_TENANT_RUNS):
             await fair.options(tenant="small").dispatch(number)
             await asyncio.sleep(0.1)
         async with runtime.store.engine.connect() as connection:
@@ -125,41 +131,41 @@ async def delays_of_others(store: str) -> list[float]:
             return [(row[1] - row[0]).total_seconds() for row in await connection.execute(times) if row[1] is not None]
 
 
-async def main(asked: argparse.Namespace) -> None:
+async def main(args: argparse.Namespace) -> None:
     freeze_gc()
-    for system in asked.systems:
+    for system in args.systems:
         rates: dict[str, list[float]] = {name: [] for name in JOBS}
-        for name, job in [*JOBS.items()] * asked.repeat:
+        for name, job in list(JOBS.items()) * args.repeat:
             async with new_store(system) as store:
                 if store is None:
                     break
-                rates[name].append(await drained(store, job, asked.runs))
+                rates[name].append(await measure_drain(store, job, args.runs))
         if not all(rates.values()):
-            print(f"{system}: skipped, there is no server")
+            print(f"{system}: skipped, no server is configured")
             continue
-        alone, *others = (median(each) for each in rates.values())
-        told = (f"{name} {rate:,.0f}/s ({rate / alone:.0%})" for name, rate in zip([*JOBS][1:], others, strict=True))
-        print(f"{system}: no limit {alone:,.0f}/s, {', '.join(told)}", flush=True)
-        async with new_store(system) as store:
-            assert store is not None
-            most, average = await most_in_a_second(store)
-        print(
-            f"{system}: {PER_SECOND:,} a second: {most:,} at most in any second, {average:,.0f} on average", flush=True
+        baseline, *others = (median(values) for values in rates.values())
+        summaries = (
+            f"{name} {rate:,.0f}/s ({rate / baseline:.0%})" for name, rate in zip(list(JOBS)[1:], others, strict=True)
         )
+        print(f"{system}: no limit {baseline:,.0f}/s, {', '.join(summaries)}", flush=True)
         async with new_store(system) as store:
             assert store is not None
-            delays = sorted(await delays_of_others(store))
+            peak, average = await measure_start_rate(store)
+        print(f"{system}: limit {PER_SECOND:,}/s: peak {peak:,}/s, average {average:,.0f}/s", flush=True)
+        async with new_store(system) as store:
+            assert store is not None
+            delays = sorted(await measure_small_tenant(store))
         print(
-            f"{system}: beside {BACKLOG:,} waiting runs of one tenant, another's start after "
-            f"{1000 * median(delays):.0f} ms, {1000 * delays[-1]:.0f} ms at most",
+            f"{system}: latency behind another tenant's {BACKLOG:,} runs: "
+            f"median {1000 * median(delays):.0f} ms, max {1000 * delays[-1]:.0f} ms",
             flush=True,
         )
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--runs", type=at_least_one, default=50_000)
-    parser.add_argument("--repeat", type=at_least_one, default=3)
+    parser.add_argument("--runs", type=positive_int, default=50_000)
+    parser.add_argument("--repeat", type=positive_int, default=3)
     names = (SQLITE, POSTGRESQL, MARIADB)
     parser.add_argument("--systems", nargs="+", choices=names, default=[SQLITE, POSTGRESQL])
     run_on_uvloop(main(parse(parser)))

@@ -1,4 +1,7 @@
-"""Run five empty steps with DBOS: `python -m benchmarks.features.steps_dbos DATABASE RUNS`."""
+"""Run five empty steps with DBOS.
+
+python -m benchmarks.features.steps_dbos DATABASE RUNS
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from typing import Any
 
-DURATION_BUCKETS, TOGETHER, CONNECTIONS = 5, 100, 10
+STEP_COUNT = 5
+CONCURRENCY = 100
+CONNECTIONS = 10
 
 
 def main(database: str, count: int) -> None:
@@ -23,17 +28,17 @@ def main(database: str, count: int) -> None:
     step = dbos.DBOS.step()(add_one)
 
     def add_all(number: int) -> int:
-        for _ in range(DURATION_BUCKETS):
+        for _ in range(STEP_COUNT):
             number = step(number)
         return number
 
     flow = dbos.DBOS.workflow()(add_all)
     dbos.DBOS.launch()
     flow(1)
-    began = time.perf_counter()
-    with ThreadPoolExecutor(TOGETHER) as pool:
-        assert sum(pool.map(flow, range(count))) == sum(range(count)) + DURATION_BUCKETS * count
-    seconds = time.perf_counter() - began
+    started_at = time.perf_counter()
+    with ThreadPoolExecutor(CONCURRENCY) as pool:
+        assert sum(pool.map(flow, range(count))) == sum(range(count)) + STEP_COUNT * count
+    seconds = time.perf_counter() - started_at
     dbos.DBOS.destroy()
     print(json.dumps(count / seconds))
 

@@ -1,7 +1,9 @@
-"""Five empty activities with Temporal's development server, for `benchmarks.features.steps`.
+"""Run five empty activities on Temporal's development server.
 
-`python -m benchmarks.features.steps_temporal PROGRAM RUNS`. PROGRAM is the Temporal CLI, which keeps its state in a
-SQLite file."""
+    python -m benchmarks.features.steps_temporal EXECUTABLE RUNS
+
+EXECUTABLE is the Temporal CLI, which stores its state in a SQLite file.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,8 @@ from datetime import timedelta
 from importlib import import_module
 from typing import Any
 
-DURATION_BUCKETS, TOGETHER = 5, 100
+STEP_COUNT = 5
+CONCURRENCY = 100
 PORT = 17233
 
 activity: Any = import_module("temporalio.activity")
@@ -28,7 +31,7 @@ async def add_one(number: int) -> int:
 
 class AddAll:
     async def run(self, number: int) -> int:
-        for _ in range(DURATION_BUCKETS):
+        for _ in range(STEP_COUNT):
             number = await workflow.execute_activity(add_one, number, start_to_close_timeout=timedelta(minutes=5))
         return number
 
@@ -38,43 +41,44 @@ workflow.run(AddAll.run)
 workflow.defn(AddAll)
 
 
-async def connected() -> Any:
+async def connect() -> Any:
     client: Any = import_module("temporalio.client").Client
     while True:
         try:
             return await client.connect(f"127.0.0.1:{PORT}")
-        except RuntimeError:  # it still starts
+        except RuntimeError:  # The server is still starting.
             await asyncio.sleep(0.2)
 
 
-async def measured(count: int) -> float:
-    """Workflows a second."""
+async def measure(count: int) -> float:
+    """Return the workflows per second."""
     worker: Any = import_module("temporalio.worker")
-    client, numbers = await connected(), iter(range(count))
+    client = await connect()
+    numbers = iter(range(count))
 
     async def perform() -> None:
         for number in numbers:
-            found = await client.execute_workflow(AddAll.run, number, id=f"run-{number}", task_queue="bench")
-            assert found == number + DURATION_BUCKETS
+            result = await client.execute_workflow(AddAll.run, number, id=f"run-{number}", task_queue="bench")
+            assert result == number + STEP_COUNT
 
     runner = worker.UnsandboxedWorkflowRunner()
     async with worker.Worker(
         client, task_queue="bench", workflows=[AddAll], activities=[add_one], workflow_runner=runner
     ):
         await client.execute_workflow(AddAll.run, 1, id="first", task_queue="bench")
-        began = time.perf_counter()
-        await asyncio.gather(*(perform() for _ in range(TOGETHER)))
-        return count / (time.perf_counter() - began)
+        started_at = time.perf_counter()
+        await asyncio.gather(*(perform() for _ in range(CONCURRENCY)))
+        return count / (time.perf_counter() - started_at)
 
 
-def main(program: str, count: int) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        command = [program, "server", "start-dev", "--headless", "--log-level", "never", "--port", str(PORT)]
+def main(executable: str, count: int) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        command = [executable, "server", "start-dev", "--headless", "--log-level", "never", "--port", str(PORT)]
         with subprocess.Popen(
-            [*command, "--db-filename", f"{folder}/temporal.db"], stdout=subprocess.DEVNULL
+            [*command, "--db-filename", f"{directory}/temporal.db"], stdout=subprocess.DEVNULL
         ) as server:
             try:
-                print(json.dumps(asyncio.run(measured(count))))
+                print(json.dumps(asyncio.run(measure(count))))
             finally:
                 server.terminate()
 

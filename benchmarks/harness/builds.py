@@ -1,4 +1,4 @@
-"""Other builds of actorjobs: a system named `actorjobs postgresql@COMMIT` is measured as that commit has it."""
+"""Check out other builds, for system names such as `actorjobs postgresql@COMMIT`."""
 
 from __future__ import annotations
 
@@ -30,26 +30,28 @@ def __getattr__(name):
 
 
 @cache
-def folder_of(build: str | None) -> Path:
-    """The folder whose `actorjobs` a process gets that is started there; None for that of this checkout.
+def build_directory(build: str | None) -> Path:
+    """Return the working directory in which a process imports `build`.
 
-    Its `benchmarks` are those of today, so that both builds do the same."""
+    `None` selects this checkout. Every build uses the current `benchmarks` package, so
+    that all builds run the same code.
+    """
     if build is None:
         return ROOT
-    folder = DIRECTORY / "builds" / _git("rev-parse", "--verify", f"{build}^{{commit}}").decode().strip()
-    if not folder.is_dir():
-        folder.parent.mkdir(parents=True, exist_ok=True)
-        made = Path(tempfile.mkdtemp(dir=folder.parent))
-        subprocess.run(["tar", "-x", "-C", made], input=_git("archive", folder.name, "actorjobs"), check=True)
-        (made / "benchmarks").symlink_to(ROOT / "benchmarks")
-        made.rename(folder)  # whole or not at all
-    if (folder / "actorjobs" / "stores").is_dir():
-        _add_aliases(folder / "actorjobs")
-    return folder
+    directory = DIRECTORY / "builds" / _git("rev-parse", "--verify", f"{build}^{{commit}}").decode().strip()
+    if not directory.is_dir():
+        directory.parent.mkdir(parents=True, exist_ok=True)
+        staging = Path(tempfile.mkdtemp(dir=directory.parent))
+        subprocess.run(["tar", "-x", "-C", staging], input=_git("archive", directory.name, "actorjobs"), check=True)
+        (staging / "benchmarks").symlink_to(ROOT / "benchmarks")
+        staging.rename(directory)  # The rename is atomic, so a build is never incomplete.
+    if (directory / "actorjobs" / "stores").is_dir():
+        _add_aliases(directory / "actorjobs")
+    return directory
 
 
 def _add_aliases(package: Path) -> None:
-    """Make a build with the former flat layout importable by today's module names."""
+    """Make a build with the former flat layout importable by the current module names."""
     for name, former_name in MOVED_MODULES.items():
         directory = package.joinpath(*name.split("."))
         directory.mkdir(parents=True, exist_ok=True)

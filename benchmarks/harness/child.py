@@ -1,6 +1,8 @@
-"""What a measurement starts: `python -m benchmarks.harness.child prepare|produce|work SYSTEM [DEMAND]`.
+"""The entry point of a trial's child processes.
 
-It runs in the environment of the system measured, where actorjobs need not be installed.
+    python -m benchmarks.harness.child prepare|produce|work SYSTEM [REQUEST]
+
+It runs in the environment of the measured system, which may not include actorjobs.
 """
 
 from __future__ import annotations
@@ -14,44 +16,44 @@ from dataclasses import asdict
 from importlib import import_module
 from typing import Any, cast
 
-from benchmarks.harness.plan import Demand
+from benchmarks.harness.plan import ProduceRequest
 from benchmarks.harness.producer import Adapter, produce
 from benchmarks.reporting.sampling import Sampler
 
 
-def adapter_of(module: str) -> Adapter:
-    # By name, so that what is imported is the one system that is here, and its jobs are the worker's jobs.
+def load_adapter(module: str) -> Adapter:
+    # Import by name, because only this system is installed and the worker must register its jobs.
     return cast("Adapter", import_module(f"benchmarks.systems.{module}"))
 
 
-async def _produce(adapter: Adapter, demand: Demand) -> None:
-    async with adapter.sending() as sender:
+async def _produce(adapter: Adapter, request: ProduceRequest) -> None:
+    async with adapter.open_sender() as sender:
         sampler = Sampler()
         sampler.start()
-        produced = await produce(sender, demand)
+        produced = await produce(sender, request)
         sampler.stop()
     sys.stdout.write(json.dumps(asdict(produced)) + "\n")
 
 
 def _run_on_uvloop(work: Coroutine[Any, Any, None]) -> None:
-    """As `actorjobs worker` does where it is installed: what is compared is systems, not event loops."""
+    """Use uvloop if installed, as `actorjobs worker` does, to keep the comparison fair."""
     run: Callable[[Coroutine[Any, Any, None]], None] = asyncio.run
     with suppress(ImportError):
         run = import_module("uvloop").run
     run(work)
 
 
-def main(command: str, module: str, demand: str = "") -> None:
-    adapter = adapter_of(module)
+def main(command: str, module: str, request: str = "") -> None:
+    adapter = load_adapter(module)
     match command:
         case "prepare":
             asyncio.run(adapter.prepare())
         case "produce":
-            asyncio.run(_produce(adapter, Demand.from_json(demand)))
+            asyncio.run(_produce(adapter, ProduceRequest.from_json(request)))
         case "work":
             _run_on_uvloop(adapter.work())
         case _:
-            sys.exit(f"prepare, produce or work, not {command!r}")
+            sys.exit(f"Expected 'prepare', 'produce' or 'work', got {command!r}.")
 
 
 if __name__ == "__main__":

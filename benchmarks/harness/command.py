@@ -1,4 +1,4 @@
-"""The command line of every program here: figures that make sense, and an end that leaves nothing behind."""
+"""Argument types and signal handling shared by all benchmark commands."""
 
 from __future__ import annotations
 
@@ -7,51 +7,51 @@ import signal
 import sys
 from pathlib import Path
 
-_ENDED_BY_SIGNAL = 128
+_SIGNAL_EXIT_BASE = 128
 
 
 def parse(parser: argparse.ArgumentParser) -> argparse.Namespace:
-    """What was asked for. From here on SIGTERM ends the program in order: what it has started is stopped first."""
-    asked = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(_ENDED_BY_SIGNAL + number))
-    return asked
+    """Parse the arguments, and make SIGTERM run cleanup code before exiting."""
+    args = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(_SIGNAL_EXIT_BASE + number))
+    return args
 
 
-def at_least_one(word: str) -> int:
-    """A number of one or more."""
-    number = int(word)
+def positive_int(value: str) -> int:
+    """Parse an integer of at least 1."""
+    number = int(value)
     if number < 1:
-        raise argparse.ArgumentTypeError(f"{word}: one is the least")
+        raise argparse.ArgumentTypeError(f"Expected a positive integer, got {value!r}.")
     return number
 
 
-def not_negative(word: str) -> float:
-    """So many seconds, or none."""
-    number = float(word)
+def non_negative_float(value: str) -> float:
+    """Parse a finite number of at least 0."""
+    number = float(value)
     if not 0 <= number < float("inf"):
-        raise argparse.ArgumentTypeError(f"{word}: it has to be 0 or more")
+        raise argparse.ArgumentTypeError(f"Expected a non-negative number, got {value!r}.")
     return number
 
 
-def new_file(word: str) -> Path:
-    """A file that can be written once all is measured."""
-    path = Path(word)
+def output_file(value: str) -> Path:
+    """Parse an output path, so that a bad one fails before anything is measured."""
+    path = Path(value)
     if path.is_dir() or not path.absolute().parent.is_dir():
-        raise argparse.ArgumentTypeError(f"{word}: no file can be written there")
+        raise argparse.ArgumentTypeError(f"Expected a file path in an existing directory, got {value!r}.")
     return path
 
 
-def old_file(word: str) -> Path:
-    """A file that is there."""
-    path = Path(word)
+def existing_file(value: str) -> Path:
+    """Parse the path of an existing file."""
+    path = Path(value)
     if not path.is_file():
-        raise argparse.ArgumentTypeError(f"{word}: there is no such file")
+        raise argparse.ArgumentTypeError(f"File {value!r} does not exist.")
     return path
 
 
-def positive(word: str) -> float:
-    """So many seconds, or a rate: more than nothing."""
-    number = float(word)
+def positive_float(value: str) -> float:
+    """Parse a finite number greater than 0."""
+    number = float(value)
     if not 0 < number < float("inf"):
-        raise argparse.ArgumentTypeError(f"{word}: it has to be more than 0")
+        raise argparse.ArgumentTypeError(f"Expected a positive number, got {value!r}.")
     return number

@@ -1,4 +1,4 @@
-"""The environments of the peers: which versions, on which Python, and how they come into `.bench/`."""
+"""Install each peer into its own virtual environment under `.bench/`."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from benchmarks.harness.plan import DIRECTORY
 _STAMP = "installed.txt"
 _FAILURE = "failed.txt"
 _UVLOOP = "uvloop>=0.21,<1"
-"""The loop that `actorjobs worker` takes where it is installed: all asyncio workers have the same one."""
+"""`actorjobs worker` uses uvloop if it is installed, so every asyncio peer gets it too."""
 _VERSIONS = ("3.14", "3.13", "3.12", "3.11")
 
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """What is installed for a peer."""
+    """The requirements of a peer."""
 
     requirements: tuple[str, ...]
     oldest_python: tuple[int, int] = (3, 11)
@@ -44,73 +44,78 @@ ENVIRONMENTS = {
     "temporal": Environment(("temporalio>=1.38,<2",)),
     "saq": Environment(("saq[postgres]>=0.26.4,<0.27", "psycopg[binary,pool]>=3.2,<4", _UVLOOP)),
 }
-"""The bounds of every peer, here and nowhere else."""
+"""The single source of every peer's version bounds."""
 
 
 class NotInstallable(Exception):
-    """Says why a peer cannot be measured here."""
+    """A peer cannot be installed on this machine."""
 
 
-def interpreter_of(name: str) -> Path:
+def interpreter_path(name: str) -> Path:
     return DIRECTORY / name / "bin" / "python"
 
 
 def is_installed(name: str) -> bool:
-    """Whether the environment is there, with the bounds that hold now."""
+    """Return whether the environment exists and matches the current requirements."""
     stamp = DIRECTORY / name / _STAMP
     return stamp.is_file() and stamp.read_text(encoding="utf-8") == ENVIRONMENTS[name].stamp
 
 
 def install(name: str) -> None:
-    """Make the environment and fill it from the package index, unless it is there. `NotInstallable` if that fails."""
+    """Create the environment and install its requirements, unless already installed.
+
+    Raises:
+        NotInstallable: No suitable Python was found, or the installation failed.
+    """
     if is_installed(name):
         return
-    environment, folder = ENVIRONMENTS[name], DIRECTORY / name
-    shutil.rmtree(folder, ignore_errors=True)
+    environment = ENVIRONMENTS[name]
+    directory = DIRECTORY / name
+    shutil.rmtree(directory, ignore_errors=True)
     try:
-        _fill(environment, name)
+        _create(environment, name)
     except NotInstallable as error:
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / _FAILURE).write_text(str(error), encoding="utf-8")
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / _FAILURE).write_text(str(error), encoding="utf-8")
         raise
-    (folder / _STAMP).write_text(environment.stamp, encoding="utf-8")
+    (directory / _STAMP).write_text(environment.stamp, encoding="utf-8")
 
 
-def why_missing(name: str) -> str:
-    """Of an environment that is not installed: what went wrong when it was tried, or how to try it."""
+def missing_reason(name: str) -> str:
+    """Return why an installation failed, or how to install if it was never tried."""
     failure = DIRECTORY / name / _FAILURE
     if failure.is_file():
-        return f"its installation failed: {failure.read_text(encoding='utf-8')}"
-    return "it is not installed: python -m benchmarks.peers --install"
+        return f"installation failed: {failure.read_text(encoding='utf-8')}"
+    return "not installed (run `python -m benchmarks.peers --install`)"
 
 
-def _fill(environment: Environment, name: str) -> None:
-    _checked([str(find_python(environment.oldest_python)), "-m", "venv", "--clear", str(DIRECTORY / name)])
-    _checked([str(interpreter_of(name)), "-m", "pip", "install", "-qq", *environment.requirements])
+def _create(environment: Environment, name: str) -> None:
+    _check_output([str(find_python(environment.oldest_python)), "-m", "venv", "--clear", str(DIRECTORY / name)])
+    _check_output([str(interpreter_path(name)), "-m", "pip", "install", "-qq", *environment.requirements])
 
 
 def versions(name: str) -> dict[str, str]:
-    """What is installed of the packages that the bounds name."""
+    """Return the installed version of each direct requirement."""
     names = [requirement.split(">")[0].split("[")[0] for requirement in ENVIRONMENTS[name].requirements]
     code = "import sys; from importlib.metadata import version; print(*map(version, sys.argv[1:]))"
-    answer = _checked([str(interpreter_of(name)), "-c", code, *names])
-    return dict(zip(names, answer.split(), strict=True))
+    output = _check_output([str(interpreter_path(name)), "-c", code, *names])
+    return dict(zip(names, output.split(), strict=True))
 
 
 def find_python(oldest: tuple[int, int]) -> Path:
-    """An interpreter that is new enough and can make environments: the driver's own before all others."""
+    """Find a recent enough interpreter with `venv`, preferring the current one."""
     for candidate in _candidates():
         if _is_new_enough(candidate, oldest):
             return candidate
-    raise NotInstallable(f"it needs Python {oldest[0]}.{oldest[1]} or newer, and none was found")
+    raise NotInstallable(f"Python {oldest[0]}.{oldest[1]} or newer is required, but was not found.")
 
 
 def _candidates() -> Iterator[Path]:
     yield Path(sys.executable)
     for version in _VERSIONS:
-        if (found := shutil.which(f"python{version}")) is not None:
-            yield Path(found)
-    # A shim on PATH fails for a version that is not switched on: the interpreters themselves do not.
+        if (executable := shutil.which(f"python{version}")) is not None:
+            yield Path(executable)
+    # A pyenv shim fails unless its version is active, so try the real interpreters too.
     pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv")
     yield from sorted(pyenv.glob("versions/*/bin/python3"))
 
@@ -123,8 +128,8 @@ def _is_new_enough(python: Path, oldest: tuple[int, int]) -> bool:
         return False
 
 
-def _checked(command: list[str]) -> str:
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise NotInstallable(" ".join((done.stderr or done.stdout).split())[-400:] or f"{command} failed")
-    return done.stdout
+def _check_output(command: list[str]) -> str:
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise NotInstallable(" ".join((result.stderr or result.stdout).split())[-400:] or f"{command} failed")
+    return result.stdout

@@ -1,4 +1,4 @@
-"""Fills a store with runs that are over, and their attempts, by SQL: it is not dispatching that is measured."""
+"""Fill a store with finished runs and attempts, using SQL because it is faster."""
 
 from __future__ import annotations
 
@@ -50,29 +50,34 @@ DIALECTS = {
 
 
 async def fill(engine: AsyncEngine, runs: int, *, namespace: str, waiting: int = 0) -> None:
-    """Add so many runs, as `add` does, and leave the database as one that has grown for weeks."""
+    """Add runs with `add`, then vacuum so that the database is in a steady state."""
     await add(engine, 0, runs, namespace=namespace, waiting=waiting)
     if engine.url.get_backend_name() == "postgresql":
-        await _settled(engine)
+        await _vacuum(engine)
 
 
 async def add(engine: AsyncEngine, low: int, high: int, *, namespace: str, waiting: int = 0) -> None:
-    """The runs with these numbers and their attempts, the last `waiting` of them still to be done and the others over.
-    They end a millisecond after each other, the first one yesterday."""
-    words = DIALECTS[engine.url.get_backend_name()]
-    of_runs: dict[str, object] = {"waiting_from": high - waiting}
+    """Insert the runs numbered from `low` up to `high`, with their attempts.
+
+    The last `waiting` runs are queued. The others finished one millisecond apart,
+    starting a day ago.
+    """
+    fragments = DIALECTS[engine.url.get_backend_name()]
+    parameters: dict[str, object] = {"waiting_from": high - waiting}
     for first in range(low, high, CHUNK):
-        bounds = of_runs | {"low": first, "high": min(first + CHUNK, high)}
+        bounds = parameters | {"low": first, "high": min(first + CHUNK, high)}
         async with engine.begin() as connection:
-            await connection.execute(text(RUNS.format(**words)), bounds | {"namespace": namespace})
-            await connection.execute(text(ATTEMPTS.format(**words)), bounds)
+            await connection.execute(text(RUNS.format(**fragments)), bounds | {"namespace": namespace})
+            await connection.execute(text(ATTEMPTS.format(**fragments)), bounds)
 
 
-async def _settled(engine: AsyncEngine) -> None:
-    """What filling leaves to be done, and a store that has grown for weeks has behind it, must not be done while the
-    drain is measured: a million new rows set off the vacuum of their table, and its statistics."""
+async def _vacuum(engine: AsyncEngine) -> None:
+    """Vacuum, analyze and checkpoint now, so that none of them disturbs a measurement.
+
+    A million new rows would otherwise trigger autovacuum during the drain.
+    """
     async with engine.connect() as connection:
         await connection.execution_options(isolation_level="AUTOCOMMIT")
         await connection.execute(text("VACUUM (ANALYZE)"))
-        with suppress(DBAPIError):  # a right that the user may not have
+        with suppress(DBAPIError):  # The role may lack the privilege.
             await connection.execute(text("CHECKPOINT"))

@@ -1,6 +1,7 @@
-"""What the jobs do, the same in every system: almost nothing, and write down when.
+"""Job handlers shared by all systems. They do little except record their timing.
 
-Systems that await their handlers get the `async def` ones, systems with threads and processes the `blocking` ones.
+Async systems use the `async def` handlers. Thread- and process-based systems use the
+`_blocking` ones.
 """
 
 from __future__ import annotations
@@ -21,34 +22,35 @@ HOLD_SECONDS = 120.0
 RETRY_SECONDS = 1.0
 
 _recorder: Recorder | None = None
-_making = threading.Lock()
-"""Threads start their first runs at the same moment."""
+_lock = threading.Lock()
+"""Guards the creation of the recorder, since threads start their first runs together."""
 
 
-class Failing(Exception):
-    """A first attempt that is meant to fail."""
+class PlannedFailure(Exception):
+    """The intentional failure of a first attempt."""
 
 
 def recorder() -> Recorder:
-    """This process's own."""
-    return _recorder or _made()
+    """Return this process's recorder."""
+    return _recorder or _create_recorder()
 
 
-def _made() -> Recorder:
+def _create_recorder() -> Recorder:
     global _recorder
-    with _making:
+    with _lock:
         if _recorder is None:
-            _recorder = Recorder(Path(Plan.current().folder))
+            _recorder = Recorder(Path(Plan.current().directory))
         return _recorder
 
 
-def _forget_recorder() -> None:
-    global _recorder, _making
-    _recorder, _making = None, threading.Lock()
+def _reset_recorder() -> None:
+    global _recorder, _lock
+    _recorder = None
+    _lock = threading.Lock()
 
 
-# A forked child writes to a file of its own.
-os.register_at_fork(after_in_child=_forget_recorder)
+# A forked child writes to its own file.
+os.register_at_fork(after_in_child=_reset_recorder)
 
 
 async def noop(email: str, title: str) -> None:
@@ -61,8 +63,8 @@ async def io(email: str, title: str) -> None:
     recorder().finished(started)
 
 
-async def latency(promised: float, email: str, title: str) -> None:
-    latency_blocking(promised, email, title)
+async def latency(due_at: float, email: str, title: str) -> None:
+    latency_blocking(due_at, email, title)
 
 
 async def retry(index: int, email: str, title: str) -> None:
@@ -70,7 +72,7 @@ async def retry(index: int, email: str, title: str) -> None:
 
 
 async def hold(email: str, title: str) -> None:
-    """Occupies its place until the worker is stopped."""
+    """Occupy a concurrency slot until the worker is stopped."""
     recorder().finished(time.monotonic())
     await asyncio.sleep(HOLD_SECONDS)
 
@@ -85,17 +87,17 @@ def io_blocking(email: str, title: str) -> None:
     recorder().finished(started)
 
 
-def latency_blocking(promised: float, email: str, title: str) -> None:
-    recorder().finished(time.monotonic(), promised)
+def latency_blocking(due_at: float, email: str, title: str) -> None:
+    recorder().finished(time.monotonic(), due_at)
 
 
 def retry_blocking(index: int, email: str, title: str) -> None:
-    """Fails the first time; the second attempt was promised for a second after that."""
+    """Fail the first attempt, and record the second as due one second later."""
     now = time.monotonic()
     failed_at = recorder().failed_at(index)
     if failed_at == 0.0:
         recorder().failed(index, now)
-        raise Failing("the first attempt fails")
+        raise PlannedFailure("The first attempt always fails.")
     recorder().finished(now, failed_at + RETRY_SECONDS)
 
 
@@ -106,4 +108,4 @@ BLOCKING: dict[str, Callable[..., Any]] = {
     "latency": latency_blocking,
     "retry": retry_blocking,
 }
-"""By the name under which a system registers them."""
+"""The handlers, keyed by the name under which systems register them."""

@@ -1,4 +1,7 @@
-"""What the driver tells the processes that it starts. Needs nothing but the standard library: peers import it too."""
+"""Data exchanged between the driver and its child processes.
+
+Peers import this module too, so it must use only the standard library.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +15,10 @@ from random import Random
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
-"""The project's folder, which every process of a measurement works in."""
+"""The project root, which is the working directory of the measured processes."""
 
 DIRECTORY = ROOT / ".bench"
-"""Whatever measurements make on disk: environments of peers, trials at work, compiled code."""
+"""The directory for peer environments, running trials and bytecode."""
 
 VARIABLE = "BENCHMARK_PLAN"
 IN_FLIGHT = 200
@@ -24,8 +27,11 @@ _SEED = 7
 
 
 def bare_environment() -> dict[str, str]:
-    """The variables of processes that are measured: without settings of the machine's own, and with compiled code kept,
-    as it is wherever a package is installed."""
+    """Return the environment for measured processes.
+
+    It omits the host's `ACTORJOBS_*` settings and caches bytecode, as an installed
+    package would.
+    """
     unwanted = ("ACTORJOBS_", "PYTHONDONTWRITEBYTECODE")
     kept = {name: value for name, value in os.environ.items() if not name.startswith(unwanted)}
     return kept | {"PYTHONPYCACHEPREFIX": str(DIRECTORY / "compiled")}
@@ -33,18 +39,18 @@ def bare_environment() -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """Where one trial takes place: told to producer and worker in their environment, as JSON."""
+    """The configuration of a trial, passed to child processes as JSON in `VARIABLE`."""
 
-    folder: str
-    """Where job bodies write down what they did."""
+    directory: str
+    """The directory in which handlers record their runs."""
     name: str
-    """Begins the name of whatever the system makes on a server that it shares; [a-z0-9-]."""
+    """The prefix of everything that the trial creates on a shared server: [a-z0-9-]."""
     store: str | None
-    """The URL of a database that is this trial's own."""
+    """The URL of the trial's dedicated database."""
     broker: str | None
     concurrency: int
     queues: int = 0
-    """How many numbered queues are declared besides the one that all workloads use; growth only."""
+    """The number of extra queues to declare. Only `benchmarks.growth` sets it."""
     is_traced: bool = False
     has_session: bool = False
 
@@ -53,71 +59,71 @@ class Plan:
 
     @classmethod
     def current(cls) -> Plan:
-        """The plan that this process was started with."""
+        """Return the plan that this process was started with."""
         return cls(**json.loads(os.environ[VARIABLE]))
 
     @property
     def server(self) -> str:
-        """The broker's URL; an error where the system was given none."""
+        """The broker URL. Raises `RuntimeError` if the plan has none."""
         if self.broker is None:
-            raise RuntimeError("this system needs a broker")
+            raise RuntimeError("This system requires a broker.")
         return self.broker
 
     @property
     def database(self) -> str:
-        """The database's URL; an error where the system was given none."""
+        """The database URL. Raises `RuntimeError` if the plan has none."""
         if self.store is None:
-            raise RuntimeError("this system needs a database")
+            raise RuntimeError("This system requires a database.")
         return self.store
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One run to ask for. `promised` is when it should start, in seconds of the monotonic clock."""
+    """A run to dispatch. `due_at` is its intended start time on the monotonic clock."""
 
     job: str
     index: int
-    promised: float
+    due_at: float
     delay: float | None = None
-    """Seconds from now on; None for at once."""
+    """The delay in seconds, or `None` to start immediately."""
 
     @property
     def arguments(self) -> dict[str, Any]:
-        """What the job is called with: always an address and a title, about 100 bytes as JSON."""
+        """The job's arguments, which include an email and a title (about 100 bytes)."""
         payload: dict[str, Any] = {
             "email": f"user{self.index:06d}@example.org",
             "title": f"Welcome to the newsletter, subscriber {self.index:06d}",
         }
         if self.job == "latency":
-            payload["promised"] = self.promised
+            payload["due_at"] = self.due_at
         elif self.job == "retry":
             payload["index"] = self.index
         return payload
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Demand:
-    """What a producer is asked for."""
+class ProduceRequest:
+    """The runs that a producer should dispatch, and how."""
 
     job: str
     count: int
     in_flight: int = IN_FLIGHT
     bulk: int = 0
-    """So many in one call, one call after the other; 0 for one by one."""
+    """The number of runs per bulk call, or 0 to dispatch individually."""
     per_second: float = 0.0
-    """Evenly spread; 0 for as fast as it goes."""
+    """The dispatch rate, or 0 for no limit."""
     delays: tuple[float, float] | None = None
-    """Seconds from and to, uniform, the same ones every time."""
+    """The range of delays in seconds, sampled uniformly with a fixed seed."""
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
 
     @classmethod
-    def from_json(cls, text: str) -> Demand:
+    def from_json(cls, text: str) -> ProduceRequest:
         return cls(**json.loads(text))
 
     def messages(self) -> Iterator[Message]:
-        """Each is made when it is asked for, so that its time is that of its dispatch."""
+        """Yield messages lazily, so that `due_at` is relative to the actual dispatch."""
         random = Random(_SEED)
         for index in range(self.count):
             delay = None if self.delays is None else random.uniform(*self.delays)
@@ -126,12 +132,12 @@ class Demand:
 
 @dataclass(frozen=True, slots=True)
 class Produced:
-    """What a producer reports, once all is accepted. `began` and `ended` are of the monotonic clock, `cpu` seconds."""
+    """A producer's monotonic start and end times, and the CPU seconds it used."""
 
-    began: float
-    ended: float
+    started_at: float
+    ended_at: float
     cpu: float
 
     @property
     def seconds(self) -> float:
-        return self.ended - self.began
+        return self.ended_at - self.started_at

@@ -1,4 +1,4 @@
-"""The producer's side: dispatches what is demanded, in the same way through every system's own client."""
+"""Dispatch runs the same way for every system, through the system's own client."""
 
 from __future__ import annotations
 
@@ -9,67 +9,69 @@ from contextlib import AbstractAsyncContextManager
 from itertools import islice
 from typing import Protocol
 
-from benchmarks.harness.plan import Demand, Message, Produced
+from benchmarks.harness.plan import Message, Produced, ProduceRequest
 
 
 class Sender(Protocol):
     """A system's connected client."""
 
     async def send(self, message: Message) -> None:
-        """Return once the run is accepted: confirmed by the broker, or committed by the database."""
+        """Dispatch a run, returning after the broker confirm or the database commit."""
         ...
 
     async def send_many(self, messages: Sequence[Message]) -> None:
-        """The same for several of one job, by the system's bulk call; only asked of systems that have one."""
+        """Dispatch runs of one job in bulk. Only called for systems with a bulk API."""
         ...
 
 
 class Adapter(Protocol):
-    """What a module of `benchmarks.systems` has. `work` only where the system has no worker command of its own."""
+    """The interface of a module in `benchmarks.systems`."""
 
     async def prepare(self) -> None:
-        """Make tables and queues, so that what is dispatched before a worker runs is kept."""
+        """Create tables and queues, so that runs can be dispatched before a worker starts."""
         ...
 
-    def sending(self) -> AbstractAsyncContextManager[Sender]: ...
+    def open_sender(self) -> AbstractAsyncContextManager[Sender]: ...
 
     async def work(self) -> None:
-        """Perform runs until a signal ends it."""
+        """Perform runs until terminated. Only called if there is no worker command."""
         ...
 
 
-async def produce(sender: Sender, demand: Demand) -> Produced:
-    """Connecting is not counted."""
-    cpu, began = time.process_time(), time.monotonic()
-    if demand.per_second:
-        await _paced(sender, demand)
-    elif demand.bulk:
-        await _in_bulk(sender, demand)
+async def produce(sender: Sender, request: ProduceRequest) -> Produced:
+    """Dispatch the requested runs through a connected sender and return the timing."""
+    cpu = time.process_time()
+    started_at = time.monotonic()
+    if request.per_second:
+        await _send_paced(sender, request)
+    elif request.bulk:
+        await _send_in_bulk(sender, request)
     else:
-        await _in_flight(sender, demand)
-    return Produced(began, time.monotonic(), time.process_time() - cpu)
+        await _send_concurrently(sender, request)
+    return Produced(started_at, time.monotonic(), time.process_time() - cpu)
 
 
-async def _in_flight(sender: Sender, demand: Demand) -> None:
-    messages = demand.messages()
+async def _send_concurrently(sender: Sender, request: ProduceRequest) -> None:
+    messages = request.messages()
 
-    async def one_after_the_other() -> None:
+    async def send_sequentially() -> None:
         for message in messages:
             await sender.send(message)
 
     async with asyncio.TaskGroup() as group:
-        for _ in range(demand.in_flight):
-            group.create_task(one_after_the_other())
+        for _ in range(request.in_flight):
+            group.create_task(send_sequentially())
 
 
-async def _in_bulk(sender: Sender, demand: Demand) -> None:
-    messages = demand.messages()
-    while some := list(islice(messages, demand.bulk)):
-        await sender.send_many(some)
+async def _send_in_bulk(sender: Sender, request: ProduceRequest) -> None:
+    messages = request.messages()
+    while chunk := list(islice(messages, request.bulk)):
+        await sender.send_many(chunk)
 
 
-async def _paced(sender: Sender, demand: Demand) -> None:
-    messages, began = demand.messages(), time.monotonic()
-    for index in range(demand.count):
-        await asyncio.sleep(began + index / demand.per_second - time.monotonic())
+async def _send_paced(sender: Sender, request: ProduceRequest) -> None:
+    messages = request.messages()
+    started_at = time.monotonic()
+    for index in range(request.count):
+        await asyncio.sleep(started_at + index / request.per_second - time.monotonic())
         await sender.send(next(messages))

@@ -1,4 +1,4 @@
-"""The measuring loop: alternating runs, A B C A B C, so that a slow minute of the machine strikes all systems alike."""
+"""Run trials in alternating order (A B C A B C), so that noise affects all systems."""
 
 from __future__ import annotations
 
@@ -10,88 +10,98 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from benchmarks.harness import servers
-from benchmarks.harness.command import at_least_one, new_file, positive
+from benchmarks.harness.command import output_file, positive_float, positive_int
 from benchmarks.harness.plan import CONCURRENCY
-from benchmarks.harness.trial import why_failed
+from benchmarks.harness.trial import describe_failure
 from benchmarks.harness.workloads import DELAYED_RUNS, LATENCY_SECONDS, RETRIED_RUNS, RUNS, WORKLOADS, Size
 from benchmarks.reporting import machine
-from benchmarks.reporting.report import Measured, Report, render, shown
+from benchmarks.reporting.report import Measurement, Report, format_values, render
 from benchmarks.systems import System
 
 
-def say(line: str) -> None:
+def print_line(line: str) -> None:
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
 
 
 def add_options(parser: argparse.ArgumentParser, *, workloads: Sequence[str]) -> None:
-    """What every program that measures workloads understands."""
+    """Add the options shared by all commands that measure workloads."""
     parser.add_argument("--workloads", nargs="+", choices=workloads, default=list(workloads), metavar="NAME")
     parser.add_argument(
-        "--runs", type=at_least_one, default=RUNS, help=f"of noop and io; fewer for slow systems ({RUNS:,})"
+        "--runs",
+        type=positive_int,
+        default=RUNS,
+        help=f"runs for noop and io, scaled down for slow systems (default: {RUNS:,})",
     )
-    parser.add_argument("--concurrency", type=at_least_one, default=CONCURRENCY, help=f"of noop and io ({CONCURRENCY})")
-    parser.add_argument("--latency-seconds", type=positive, default=LATENCY_SECONDS)
-    parser.add_argument("--delayed", type=at_least_one, default=DELAYED_RUNS, help="runs of the workload delayed")
-    parser.add_argument("--retried", type=at_least_one, default=RETRIED_RUNS, help="runs of the workload retry")
-    parser.add_argument("--repeat", type=at_least_one, default=3)
-    parser.add_argument("--json", type=new_file, help="also write everything that was measured to this file")
+    parser.add_argument(
+        "--concurrency",
+        type=positive_int,
+        default=CONCURRENCY,
+        help=f"concurrency for noop and io (default: {CONCURRENCY})",
+    )
+    parser.add_argument("--latency-seconds", type=positive_float, default=LATENCY_SECONDS)
+    parser.add_argument("--delayed", type=positive_int, default=DELAYED_RUNS, help="runs for the delayed workload")
+    parser.add_argument("--retried", type=positive_int, default=RETRIED_RUNS, help="runs for the retry workload")
+    parser.add_argument("--repeat", type=positive_int, default=3)
+    parser.add_argument("--json", type=output_file, help="also write the raw results to this file")
 
 
-def read_size(asked: argparse.Namespace) -> Size:
+def read_size(args: argparse.Namespace) -> Size:
     return Size(
-        runs=asked.runs,
-        concurrency=asked.concurrency,
-        latency_seconds=asked.latency_seconds,
-        delayed=asked.delayed,
-        retried=asked.retried,
+        runs=args.runs,
+        concurrency=args.concurrency,
+        latency_seconds=args.latency_seconds,
+        delayed=args.delayed,
+        retried=args.retried,
     )
 
 
 def new_report(repeats: int) -> Report:
-    return Report(f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC", machine.described(), repeats)
+    return Report(f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC", machine.describe(), repeats)
 
 
 def measure(
     systems: Sequence[System], workloads: Sequence[str], size: Size, report: Report, path: Path | None = None
 ) -> None:
-    """All repeats of all workloads, into the report, and after each trial into the file. One that fails is on record
-    and ends nothing else."""
-    present = [system for system in systems if not _is_skipped(system, report)]
+    """Run every repeat of every workload, saving the report to `path` after each.
+
+    A failed trial is recorded and does not stop the others.
+    """
+    available = [system for system in systems if not _is_skipped(system, report)]
     for workload in workloads:
         for repeat in range(1, report.repeats + 1):
-            for system in present:
-                if workload not in system.lacks:
-                    report.measured.append(_measured(system, workload, repeat, size))
+            for system in available:
+                if workload not in system.unsupported:
+                    report.measured.append(_measure_once(system, workload, repeat, size))
                     if path is not None:
                         path.write_text(report.to_json(), encoding="utf-8")
 
 
 def _is_skipped(system: System, report: Report) -> bool:
-    why = report.skipped.get(system.name) or servers.missing((system.store, system.broker))
-    if why is not None:
-        report.skipped[system.name] = why
-        say(f"{system.name}: SKIPPED, {why}")
-    return why is not None
+    reason = report.skipped.get(system.name) or servers.missing((system.store, system.broker))
+    if reason is not None:
+        report.skipped[system.name] = reason
+        print_line(f"{system.name}: SKIPPED, {reason}")
+    return reason is not None
 
 
-def _measured(system: System, workload: str, repeat: int, size: Size) -> Measured:
+def _measure_once(system: System, workload: str, repeat: int, size: Size) -> Measurement:
     try:
-        figures = WORKLOADS[workload].measure(system, size)
+        results = WORKLOADS[workload].measure(system, size)
     except Exception as error:
-        why = why_failed(error)
-        say(f"{workload} {repeat} {system.name}: FAILED, {why}")
-        return Measured(system.name, workload, repeat, {}, why)
-    known = [metric for metric in WORKLOADS[workload].metrics if metric.name in figures]
-    line = "  ".join(f"{metric.name} {shown([figures[metric.name]], metric.digits)}" for metric in known)
-    say(f"{workload} {repeat} {system.name}: {line}  (load {os.getloadavg()[0]:.1f})")
-    return Measured(system.name, workload, repeat, figures)
+        reason = describe_failure(error)
+        print_line(f"{workload} {repeat} {system.name}: FAILED, {reason}")
+        return Measurement(system.name, workload, repeat, {}, reason)
+    metrics = [metric for metric in WORKLOADS[workload].metrics if metric.name in results]
+    line = "  ".join(f"{metric.name} {format_values([results[metric.name]], metric.digits)}" for metric in metrics)
+    print_line(f"{workload} {repeat} {system.name}: {line}  (load {os.getloadavg()[0]:.1f})")
+    return Measurement(system.name, workload, repeat, results)
 
 
 def finish(report: Report, path: Path | None) -> None:
-    """Print the tables, and write the file if one is wanted."""
+    """Print the tables, and save the report if `path` is set."""
     if report.measured or report.skipped:
-        say("\n" + render(report))
+        print_line("\n" + render(report))
     if path is not None:
         path.write_text(report.to_json(), encoding="utf-8")
-        say(f"\nwritten to {path}")
+        print_line(f"\nSaved {path}")

@@ -1,4 +1,4 @@
-"""The servers that trials use, and what trials make on them: databases of their own, deleted afterwards."""
+"""Locate the servers, and create and delete the databases and queues of trials."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ VARIABLES = {
 _DRIVERS = {POSTGRESQL: "postgresql+asyncpg", MARIADB: "mysql+asyncmy"}
 _PORTS = {POSTGRESQL: 5432, MARIADB: 3306, RABBITMQ: 5672}
 DEFAULT_HOST = "%2F"
-"""RabbitMQ's virtual host `/`, as it is written in a URL that every client understands."""
+"""RabbitMQ's default virtual host `/`, percent-encoded so that every client accepts it."""
 
 
-def address(kind: str) -> str | None:
-    """The URL of the server of that kind, from the environment; None without one."""
+def server_url(kind: str) -> str | None:
+    """Return the server's URL from the environment, or `None` if it is not set."""
     url = os.environ.get(VARIABLES[kind]) or None
     if url is not None and kind == RABBITMQ and url.rstrip("/").count("/") == 2:
         return f"{url.rstrip('/')}/{DEFAULT_HOST}"
@@ -37,20 +37,20 @@ def address(kind: str) -> str | None:
 
 
 def process(kind: str | None) -> int | None:
-    """The id of that server's first process, if it runs on this machine and may be looked at."""
-    url = address(kind) if kind in VARIABLES else None
-    return None if url is None or kind is None else machine.listener(urlsplit(url).port or _PORTS[kind])
+    """Return the server's main PID, or `None` if it is remote or inaccessible."""
+    url = server_url(kind) if kind in VARIABLES else None
+    return None if url is None or kind is None else machine.find_listener(urlsplit(url).port or _PORTS[kind])
 
 
 def missing(kinds: Iterable[str | None]) -> str | None:
-    """Why these servers cannot be used, for people; None if all are there."""
-    absent = [kind for kind in kinds if kind in VARIABLES and address(kind) is None]
+    """Return a message that names the unconfigured servers, or `None` if all are set."""
+    absent = [kind for kind in kinds if kind in VARIABLES and server_url(kind) is None]
     return ", ".join(f"{VARIABLES[kind]} is not set" for kind in absent) or None
 
 
 async def create_database(kind: str) -> str | None:
-    """The URL of a new and empty database on the server of that kind; None without a server."""
-    server = address(kind)
+    """Create an empty database and return its URL, or `None` if there is no server."""
+    server = server_url(kind)
     if server is None:
         return None
     name = f"aj_bench_{uuid.uuid4().hex[:8]}"
@@ -59,17 +59,17 @@ async def create_database(kind: str) -> str | None:
 
 
 async def drop_database(url: str) -> None:
-    """Delete a database that `create_database` made, whoever is connected."""
+    """Drop a database from `create_database`, even if clients are connected."""
     kind = POSTGRESQL if make_url(url).get_backend_name() == "postgresql" else MARIADB
-    server = address(kind)
+    server = server_url(kind)
     if server is None:
-        raise RuntimeError(f"{VARIABLES[kind]} is not set any more")
+        raise RuntimeError(f"{VARIABLES[kind]} is no longer set.")
     force = " WITH (FORCE)" if kind == POSTGRESQL else ""
     await _execute(engine_url(server, kind), f"DROP DATABASE IF EXISTS {make_url(url).database}{force}")
 
 
 async def server_store(kind: str) -> str | None:
-    """The URL of a new database on the server of that kind, with our tables in it; None without a server."""
+    """Create a migrated database and return its URL, or `None` if there is no server."""
     url = await create_database(kind)
     if url is not None:
         store = await open_store(url, namespace="bench", clock=SystemClock())
@@ -79,11 +79,11 @@ async def server_store(kind: str) -> str | None:
 
 
 async def delete_from_broker(broker: str, queues: Sequence[str], exchanges: Sequence[str]) -> None:
-    """Delete these from RabbitMQ, if they are there."""
-    from actorjobs._brokers.rabbitmq import connect_first, parse_broker_url  # the driver may not be installed
+    """Delete the queues and exchanges from RabbitMQ, if they exist."""
+    from actorjobs._brokers.rabbitmq import connect_first, parse_broker_url  # The driver is optional.
 
-    async with connect_first(parse_broker_url(broker), name="benchmarks") as link:
-        channel = await link.channel()
+    async with connect_first(parse_broker_url(broker), name="benchmarks") as connection:
+        channel = await connection.channel()
         for queue in queues:
             await channel.queue_delete(queue)
         for exchange in exchanges:
@@ -91,20 +91,20 @@ async def delete_from_broker(broker: str, queues: Sequence[str], exchanges: Sequ
 
 
 async def delete_namespace(broker: str, namespace: str, queues: Sequence[str]) -> None:
-    """Delete what a namespace of actorjobs has in RabbitMQ."""
-    from actorjobs._brokers.rabbitmq.topology import BrokerQueue, Exchange, Topology  # the driver may not be installed
+    """Delete the queues and exchanges of an actorjobs namespace from RabbitMQ."""
+    from actorjobs._brokers.rabbitmq.topology import BrokerQueue, Exchange, Topology  # The driver is optional.
 
     topology = Topology(namespace)
-    parts = [*topology.ladder(), *(part for queue in queues for part in topology.queue(queue))]
+    entities = [*topology.ladder(), *(entity for queue in queues for entity in topology.queue(queue))]
     await delete_from_broker(
         broker,
-        [part.name for part in parts if isinstance(part, BrokerQueue)],
-        [part.name for part in parts if isinstance(part, Exchange)],
+        [entity.name for entity in entities if isinstance(entity, BrokerQueue)],
+        [entity.name for entity in entities if isinstance(entity, Exchange)],
     )
 
 
 def engine_url(server: str, kind: str) -> URL:
-    """The same address as SQLAlchemy wants it."""
+    """Return the server URL with the SQLAlchemy async driver name."""
     return make_url(server).set(drivername=_DRIVERS[kind])
 
 

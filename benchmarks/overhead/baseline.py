@@ -1,10 +1,10 @@
-"""What jobs that wait can reach at most: `python -m benchmarks.overhead.baseline`.
+"""Measure the upper bound for the throughput of the `io` workload.
 
     python -m benchmarks.overhead.baseline [--concurrency 100] [--wait 0.01] [--runs 20000]
 
-So many places in one process do nothing but wait, and then occupy the loop for so many microseconds: no broker, no
-database, no library of jobs. What the timers of the loop and that work leave of the ideal is the bound of the workload
-io.
+Concurrent tasks in one process sleep and then block the event loop for a few
+microseconds, with no broker, database or job library. The result shows how much of the
+ideal rate remains after timer overhead and that work.
 """
 
 from __future__ import annotations
@@ -14,43 +14,45 @@ import asyncio
 import time
 
 from actorjobs._cli.worker.process import run_on_uvloop
-from benchmarks.harness.command import at_least_one, parse, positive
+from benchmarks.harness.command import parse, positive_float, positive_int
 
 WORK_MICROSECONDS = (0, 15, 30, 60)
 
 
-async def reached(concurrency: int, wait: float, runs: int, work: float) -> float:
-    """Runs per second; `wait` and `work` are seconds of each."""
-    left = runs
+async def measure_rate(concurrency: int, wait: float, runs: int, work: float) -> float:
+    """Return the runs per second. `wait` and `work` are in seconds per run."""
+    remaining = runs
 
-    async def place() -> None:
-        nonlocal left
-        while left > 0:
-            left -= 1
+    async def run_slot() -> None:
+        nonlocal remaining
+        while remaining > 0:
+            remaining -= 1
             await asyncio.create_task(asyncio.sleep(wait))
-            _occupy(work)
+            _busy_wait(work)
 
-    began = time.perf_counter()
-    await asyncio.gather(*(place() for _ in range(concurrency)))
-    return runs / (time.perf_counter() - began)
+    started_at = time.perf_counter()
+    await asyncio.gather(*(run_slot() for _ in range(concurrency)))
+    return runs / (time.perf_counter() - started_at)
 
 
-def _occupy(seconds: float) -> None:
+def _busy_wait(seconds: float) -> None:
     end = time.perf_counter() + seconds
     while time.perf_counter() < end:
         pass
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.overhead.baseline", description="Bound jobs that wait.")
-    parser.add_argument("--concurrency", type=at_least_one, default=100)
-    parser.add_argument("--wait", type=positive, default=0.01, help="seconds that a job waits")
-    parser.add_argument("--runs", type=at_least_one, default=20_000)
-    asked = parse(parser)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.overhead.baseline", description="Measure the io baseline."
+    )
+    parser.add_argument("--concurrency", type=positive_int, default=100)
+    parser.add_argument("--wait", type=positive_float, default=0.01, help="seconds that a job waits")
+    parser.add_argument("--runs", type=positive_int, default=20_000)
+    args = parse(parser)
     for microseconds in WORK_MICROSECONDS:
-        rate = run_on_uvloop(reached(asked.concurrency, asked.wait, asked.runs, microseconds / 1e6))
-        ideal = rate * asked.wait / asked.concurrency
-        print(f"{microseconds:3} us of work a run: {rate:7,.0f}/s, {ideal:.0%} of the ideal")
+        rate = run_on_uvloop(measure_rate(args.concurrency, args.wait, args.runs, microseconds / 1e6))
+        ideal = rate * args.wait / args.concurrency
+        print(f"{microseconds:3} us of work per run: {rate:7,.0f}/s, {ideal:.0%} of the ideal")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What `import actorjobs` costs: seconds in a fresh interpreter, and which optional libraries it loads."""
+"""Measure the time of `import actorjobs` and list the optional libraries it loads."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ OPTIONAL = (
     *("opentelemetry.sdk", "watchfiles", "rich", "typer", "alembic"),
     *("fastapi", "aiohttp", "prometheus_client", "grpc"),
 )
-"""Not needed before something of theirs is used."""
+"""Libraries that must not be imported until they are used."""
 
 TIMES = 5
 _CODE = """
@@ -29,25 +29,27 @@ print(json.dumps([took, [name for name in sys.argv[1:] if name in sys.modules]])
 
 @dataclass(frozen=True, slots=True)
 class Import:
-    """Seconds of each try, and the optional libraries that were loaded."""
+    """The duration of each import in seconds, and the optional libraries loaded."""
 
     seconds: tuple[float, ...]
     loaded: tuple[str, ...]
 
     def __str__(self) -> str:
-        median, least, most = statistics.median(self.seconds), min(self.seconds), max(self.seconds)
+        median = statistics.median(self.seconds)
+        fastest = min(self.seconds)
+        slowest = max(self.seconds)
         loaded = ", ".join(self.loaded) or "none"
-        return f"import actorjobs: {median:.3f} s ({least:.3f}–{most:.3f}); optional libraries loaded: {loaded}"  # noqa: RUF001
+        return f"import actorjobs: {median:.3f} s ({fastest:.3f}–{slowest:.3f}); optional libraries loaded: {loaded}"  # noqa: RUF001
 
 
 def measure_import(times: int = TIMES) -> Import:
-    _once()  # compiles what was not compiled yet
-    tries = [_once() for _ in range(times)]
-    return Import(tuple(seconds for seconds, _ in tries), tuple(tries[0][1]))
+    _import_once()  # Warm the bytecode cache.
+    samples = [_import_once() for _ in range(times)]
+    return Import(tuple(seconds for seconds, _ in samples), tuple(samples[0][1]))
 
 
-def _once() -> tuple[float, list[str]]:
+def _import_once() -> tuple[float, list[str]]:
     command = [sys.executable, "-c", _CODE, *OPTIONAL]
-    done = subprocess.run(command, env=bare_environment(), cwd=ROOT, capture_output=True, text=True, check=True)
-    seconds, loaded = json.loads(done.stdout)
+    result = subprocess.run(command, env=bare_environment(), cwd=ROOT, capture_output=True, text=True, check=True)
+    seconds, loaded = json.loads(result.stdout)
     return seconds, loaded

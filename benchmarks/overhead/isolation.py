@@ -1,8 +1,9 @@
-"""What a child process costs: to start, and per run, beside the same handler performed in the worker itself.
+"""Measure the startup and per-run overhead of process isolation.
 
-    python -m benchmarks.overhead.isolation [--runs N] [--beside COMMIT]
+    python -m benchmarks.overhead.isolation [--runs N] [--against COMMIT]
 
-One run at a time, on SQLite, the two jobs in turn. Medians; machines are noisy. `--beside` measures an older build too.
+An isolated job and an in-process job alternate on SQLite, one run at a time. The
+results are medians. `--against` also measures an older build.
 """
 
 from __future__ import annotations
@@ -17,15 +18,15 @@ import time
 from typing import Any
 
 import actorjobs as aj
-from benchmarks.harness.builds import folder_of
-from benchmarks.harness.command import at_least_one, parse
+from benchmarks.harness.builds import build_directory
+from benchmarks.harness.command import parse, positive_int
 
 ROUNDS = 3
-"""How often each build has its turn."""
+"""The number of times that each build is measured."""
 
 
-@aj.job("bench:here")
-async def here(text: str) -> str:
+@aj.job("bench:in-process")
+async def in_process(text: str) -> str:
     return text
 
 
@@ -34,48 +35,48 @@ async def isolated(text: str) -> str:
     return text
 
 
-async def milliseconds(job: Any, text: str) -> float:
-    began = time.perf_counter()
+async def time_run_ms(job: Any, text: str) -> float:
+    started_at = time.perf_counter()
     await (await job.dispatch(text)).result()
-    return (time.perf_counter() - began) * 1000
+    return (time.perf_counter() - started_at) * 1000
 
 
 async def measure(runs: int) -> None:
     with tempfile.TemporaryDirectory() as directory:
         starts: list[float] = []
         for _ in range(5):
-            async with aj.Runtime(store=f"sqlite:///{directory}/runs.db", jobs=[here, isolated]):
-                await milliseconds(here, "")
-                starts.append(await milliseconds(isolated, ""))
-        print(f"first run, which starts a child: {statistics.median(starts):8.1f} ms")
-        async with aj.Runtime(store=f"sqlite:///{directory}/runs.db", jobs=[here, isolated]):
+            async with aj.Runtime(store=f"sqlite:///{directory}/runs.db", jobs=[in_process, isolated]):
+                await time_run_ms(in_process, "")
+                starts.append(await time_run_ms(isolated, ""))
+        print(f"first run, including child startup: {statistics.median(starts):8.1f} ms")
+        async with aj.Runtime(store=f"sqlite:///{directory}/runs.db", jobs=[in_process, isolated]):
             for size in (10, 200_000):
                 text = "x" * size
-                await milliseconds(isolated, text)
-                pairs = [(await milliseconds(here, text), await milliseconds(isolated, text)) for _ in range(runs)]
+                await time_run_ms(isolated, text)
+                pairs = [(await time_run_ms(in_process, text), await time_run_ms(isolated, text)) for _ in range(runs)]
                 inside, outside = (statistics.median(column) for column in zip(*pairs, strict=True))
-                extra = statistics.median(there - local for local, there in pairs)
+                extra = statistics.median(child - local for local, child in pairs)
                 print(
-                    f"{size:7} bytes there and back: {extra:6.2f} ms more in a child "
-                    f"({outside:.2f} ms, in the worker {inside:.2f} ms)",
+                    f"{size:7} byte round trip: {extra:6.2f} ms overhead "
+                    f"({outside:.2f} ms isolated, {inside:.2f} ms in process)",
                     flush=True,
                 )
 
 
 def compare(runs: int, commit: str) -> None:
-    """Measure today's build and that of `commit` in turn."""
+    """Measure the current build and `commit` alternately."""
     for _ in range(ROUNDS):
-        for name, folder in (("today", folder_of(None)), (commit, folder_of(commit))):
+        for name, directory in (("current", build_directory(None)), (commit, build_directory(commit))):
             print(f"{name}:", flush=True)
-            subprocess.run([sys.executable, "-m", __spec__.name, "--runs", str(runs)], cwd=folder, check=True)
+            subprocess.run([sys.executable, "-m", __spec__.name, "--runs", str(runs)], cwd=directory, check=True)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--runs", type=at_least_one, default=300)
-    parser.add_argument("--beside", metavar="COMMIT")
-    asked = parse(parser)
-    if asked.beside:
-        compare(asked.runs, asked.beside)
+    parser.add_argument("--runs", type=positive_int, default=300)
+    parser.add_argument("--against", metavar="COMMIT")
+    args = parse(parser)
+    if args.against:
+        compare(args.runs, args.against)
     else:
-        asyncio.run(measure(asked.runs))
+        asyncio.run(measure(args.runs))

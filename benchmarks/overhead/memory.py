@@ -1,9 +1,10 @@
-"""What a worker takes up in memory, beside an older build.
+"""Compare a worker's memory use with that of an older build.
 
     python -m benchmarks.overhead.memory [--against 2ae75b0] [--processes 1 8] [--runs 5000] [--repeat 1]
 
-A small application on SQLite, and on RabbitMQ with PostgreSQL. Each figure is the proportional set size of the worker
-with all its processes, after so many runs each: what several processes share is counted once.
+A small application runs on SQLite, and on RabbitMQ with PostgreSQL. Each result is the
+proportional set size of all worker processes after `--runs` runs per process, so shared
+memory is counted once.
 """
 
 from __future__ import annotations
@@ -13,52 +14,52 @@ import time
 from dataclasses import replace
 from statistics import median
 
-from benchmarks.harness.command import at_least_one, parse
-from benchmarks.harness.plan import Demand
-from benchmarks.harness.trial import CALM_SECONDS, Trial, TrialFailed, why_failed
+from benchmarks.harness.command import parse, positive_int
+from benchmarks.harness.plan import ProduceRequest
+from benchmarks.harness.trial import SETTLE_SECONDS, Trial, TrialFailed, describe_failure
 from benchmarks.reporting import machine
-from benchmarks.systems import OURS, POSTGRESQL, RABBITMQ, SQLITE, System, find_system
+from benchmarks.systems import ACTORJOBS, POSTGRESQL, RABBITMQ, SQLITE, System, find_system
 
-SYSTEMS = (f"{OURS} {SQLITE}", f"{OURS} {RABBITMQ}+{POSTGRESQL}")
+SYSTEMS = (f"{ACTORJOBS} {SQLITE}", f"{ACTORJOBS} {RABBITMQ}+{POSTGRESQL}")
 CONCURRENCY = 10
-"""What a queue has by default."""
+"""The default concurrency of a queue."""
 
 
 def megabytes(system: System, runs: int) -> float:
-    """What the worker takes up once each of its processes has performed so many runs."""
+    """Return the worker's memory use after `runs` runs per process."""
     with Trial(system, concurrency=CONCURRENCY) as trial:
         trial.start_worker()
-        demand = Demand(job="noop", count=runs * system.processes)
-        trial.produce(demand)
-        trial.until(demand.count)
-        time.sleep(CALM_SECONDS)
+        request = ProduceRequest(job="noop", count=runs * system.processes)
+        trial.produce(request)
+        trial.wait_for_runs(request.count)
+        time.sleep(SETTLE_SECONDS)
         return machine.proportional_megabytes(trial.worker_pid)
 
 
-def compare(name: str, asked: argparse.Namespace) -> None:
-    """Print a line for each number of processes, with the builds measured in turn."""
-    for processes in asked.processes:
-        figures: dict[str, list[float]] = {name: [], f"{name}@{asked.against}": []}
-        for build in [*figures] * asked.repeat:
+def compare(name: str, args: argparse.Namespace) -> None:
+    """Print one line per process count, measuring the builds alternately."""
+    for processes in args.processes:
+        results: dict[str, list[float]] = {name: [], f"{name}@{args.against}": []}
+        for build in list(results) * args.repeat:
             if (system := find_system(build)) is not None:
-                figures[build].append(megabytes(replace(system, processes=processes), asked.runs))
-        new, old = (median(found) for found in figures.values())
-        print(f"{name} x{processes}: {new:.0f} MB, {asked.against} {old:.0f} MB ({new / old:.0%})", flush=True)
+                results[build].append(megabytes(replace(system, processes=processes), args.runs))
+        new, old = (median(values) for values in results.values())
+        print(f"{name} x{processes}: {new:.0f} MB, {args.against} {old:.0f} MB ({new / old:.0%})", flush=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--against", default="2ae75b0", help="the commit of the older build")
-    parser.add_argument("--processes", type=at_least_one, nargs="+", default=[1, 8])
-    parser.add_argument("--runs", type=at_least_one, default=5000)
-    parser.add_argument("--repeat", type=at_least_one, default=1)
+    parser.add_argument("--processes", type=positive_int, nargs="+", default=[1, 8])
+    parser.add_argument("--runs", type=positive_int, default=5000)
+    parser.add_argument("--repeat", type=positive_int, default=1)
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
-    asked = parse(parser)
-    for name in asked.systems:
+    args = parse(parser)
+    for name in args.systems:
         try:
-            compare(name, asked)
+            compare(name, args)
         except TrialFailed as error:
-            print(f"{name}: {why_failed(error)}")
+            print(f"{name}: {describe_failure(error)}")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
-"""What metrics cost: processor time of a run from dispatch to end, without an SDK and with one, in alternating rounds.
+"""Measure the CPU time per run with and without a metrics SDK.
 
     python -m benchmarks.overhead.metrics [--runs 5000] [--rounds 5]
 
-On SQLite in a temporary folder, in this process; a reader collects every second, as one that exports would.
+The two cases alternate in this process, on a temporary SQLite file. A reader collects
+the metrics every second, as an exporter would.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from pydantic import BaseModel
 
 import actorjobs as aj
-from benchmarks.harness.command import at_least_one, parse
+from benchmarks.harness.command import parse, positive_int
 
 
 class Nothing(BaseModel):
@@ -32,36 +33,36 @@ async def nothing(payload: Nothing) -> None:
 
 
 async def measure(runs: int, store: str, reader: InMemoryMetricReader | None) -> float:
-    """Microseconds of processor time a run."""
+    """Return the CPU microseconds per run, from dispatch to completion."""
     provider = None if reader is None else MeterProvider(metric_readers=[reader])
     async with aj.Runtime(store=store, jobs=[nothing], queues={"work": 100}, meter_provider=provider) as runtime:
-        began = time.process_time()
+        started_at = time.process_time()
         for start in range(0, runs, 500):
             await asyncio.gather(*(nothing.dispatch(Nothing(n=n)) for n in range(start, min(start + 500, runs))))
         while not runtime.is_idle:
             await asyncio.sleep(0.05)
             if reader is not None and time.monotonic() % 1 < 0.05:
                 reader.get_metrics_data()
-        taken = time.process_time() - began
-        done = (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED]
-        assert done == runs, done
-    return taken / runs * 1e6
+        cpu_seconds = time.process_time() - started_at
+        succeeded = (await runtime.runs.count_by_state())[aj.RunState.SUCCEEDED]
+        assert succeeded == runs, succeeded
+    return cpu_seconds / runs * 1e6
 
 
 async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--runs", type=at_least_one, default=5000)
-    parser.add_argument("--rounds", type=at_least_one, default=5)
-    given = parse(parser)
-    figures: dict[str, list[float]] = {"without an SDK": [], "with an SDK": []}
-    with tempfile.TemporaryDirectory() as folder:
-        for number in range(given.rounds):
-            for kind, found in figures.items():
-                store = f"sqlite:///{Path(folder) / f'{number}-{len(kind)}.db'}"
+    parser.add_argument("--runs", type=positive_int, default=5000)
+    parser.add_argument("--rounds", type=positive_int, default=5)
+    args = parse(parser)
+    results: dict[str, list[float]] = {"without an SDK": [], "with an SDK": []}
+    with tempfile.TemporaryDirectory() as directory:
+        for number in range(args.rounds):
+            for kind, values in results.items():
+                store = f"sqlite:///{Path(directory) / f'{number}-{len(kind)}.db'}"
                 reader = InMemoryMetricReader() if kind == "with an SDK" else None
-                found.append(await measure(given.runs, store, reader))
-    for kind, found in figures.items():
-        print(f"{kind:15} {statistics.median(found):6.0f} us a run ({min(found):.0f} to {max(found):.0f})")
+                values.append(await measure(args.runs, store, reader))
+    for kind, values in results.items():
+        print(f"{kind:15} {statistics.median(values):6.0f} us per run ({min(values):.0f} to {max(values):.0f})")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""An SDK that records every span and hands it on in batches, to nowhere."""
+"""An OpenTelemetry SDK setup that records every span and discards the batches."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 
 
-class Dropping(SpanExporter):
-    """Forgets what it is given."""
+class NullExporter(SpanExporter):
+    """An exporter that discards all spans."""
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         return SpanExportResult.SUCCESS
 
 
 def record() -> None:
-    """Install it in this process."""
+    """Install the tracer provider in this process."""
     provider = TracerProvider(shutdown_on_exit=False)
-    provider.add_span_processor(BatchSpanProcessor(Dropping()))
+    provider.add_span_processor(BatchSpanProcessor(NullExporter()))
     trace.set_tracer_provider(provider)

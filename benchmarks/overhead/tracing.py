@@ -1,12 +1,17 @@
-"""What tracing costs: the same runs without an SDK, with one that records every span in batches and drops them, and
-with one whose batches go to a collector by OTLP: of every trace, and of one in ten.
+"""Measure the overhead of tracing.
 
-    python -m benchmarks.overhead.tracing [--runs 5000] [--repeat 3] [--wait 0.01] [--store URL] [--endpoint http://127.0.0.1:4317]
+    python -m benchmarks.overhead.tracing [--runs 5000] [--repeat 3] [--wait 0.01]
+        [--store URL] [--endpoint http://127.0.0.1:4317]
 
-`--wait` is how many seconds a job waits, as for a database; without it jobs are empty. Alternating runs, each in a
-process of its own, with the event loop and the garbage collector of `actorjobs worker`; the store is a SQLite file
-unless one is named. Without an endpoint the collector `rotel` is started, which shares the machine. `dispatch` is one
-by one, a hundred at a time; `drain` is one worker performing what waits. Medians; the ratio is the one of these.
+Four cases alternate: no SDK, an SDK that records spans and discards them, an OTLP
+export of every trace, and an OTLP export of one trace in ten. Each trial has its own
+process, with the event loop and garbage collector settings of `actorjobs worker`.
+
+Jobs are empty unless `--wait` makes them sleep. The store defaults to a SQLite file.
+Without `--endpoint`, a `rotel` collector is started on the same machine.
+
+`dispatch` is the rate of single dispatches with 100 in flight, and `drain` is the rate
+of one worker. The summary shows medians and their ratios.
 """
 
 from __future__ import annotations
@@ -28,10 +33,10 @@ from pathlib import Path
 import actorjobs as aj
 from actorjobs._cli.worker.process import freeze_gc, run_on_uvloop
 from actorjobs.telemetry.setup import configure
-from benchmarks.harness.command import at_least_one, not_negative, parse
+from benchmarks.harness.command import non_negative_float, parse, positive_int
 from benchmarks.overhead import spans
 
-TOGETHER = 100
+CONCURRENCY = 100
 GRPC_PORT = 14317
 KINDS = ("no SDK", "recording", "exporting", "one in ten")
 
@@ -42,24 +47,24 @@ async def traced(wait: float) -> None:
         await asyncio.sleep(wait)
 
 
-async def measured(store: str, runs: int, wait: float) -> dict[str, float]:
-    """Runs per second, of dispatches and of a worker that performs them."""
-    each = -(-runs // TOGETHER)
+async def measure(store: str, runs: int, wait: float) -> dict[str, float]:
+    """Return the dispatch, drain and end-to-end rates in runs per second."""
+    per_task = -(-runs // CONCURRENCY)
     telemetry = configure(service_name="bench")
     freeze_gc()
     async with aj.Runtime(store=store, jobs=[traced]).client():
-        began = time.perf_counter()
-        await asyncio.gather(*(_dispatch(each, wait) for _ in range(TOGETHER)))
-        dispatch = time.perf_counter() - began
-    began = time.perf_counter()
+        started_at = time.perf_counter()
+        await asyncio.gather(*(_dispatch(per_task, wait) for _ in range(CONCURRENCY)))
+        dispatch = time.perf_counter() - started_at
+    started_at = time.perf_counter()
     async with aj.Runtime(store=store, jobs=[traced], queues={"default": 100}) as runtime:
-        calm = 0
-        while calm < 3:
+        idle_polls = 0
+        while idle_polls < 3:
             await asyncio.sleep(0.02)
-            calm = calm + 1 if runtime.is_idle else 0
-        drain = time.perf_counter() - began
+            idle_polls = idle_polls + 1 if runtime.is_idle else 0
+        drain = time.perf_counter() - started_at
     telemetry.close()
-    count = each * TOGETHER
+    count = per_task * CONCURRENCY
     return {"dispatch": count / dispatch, "drain": count / drain, "end to end": count / (dispatch + drain)}
 
 
@@ -68,7 +73,7 @@ async def _dispatch(count: int, wait: float) -> None:
         await traced.dispatch(wait)
 
 
-def in_child(kind: str, store: str, asked: argparse.Namespace, endpoint: str) -> dict[str, float]:
+def measure_in_child(kind: str, store: str, args: argparse.Namespace, endpoint: str) -> dict[str, float]:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
     if kind == "one in ten":
         environment |= {"OTEL_TRACES_SAMPLER": "parentbased_traceidratio", "OTEL_TRACES_SAMPLER_ARG": "0.1"}
@@ -76,21 +81,21 @@ def in_child(kind: str, store: str, asked: argparse.Namespace, endpoint: str) ->
         environment |= {"OTEL_TRACES_EXPORTER": "otlp", "OTEL_EXPORTER_OTLP_ENDPOINT": endpoint}
         environment |= {"OTEL_METRICS_EXPORTER": "none"}
     command = [sys.executable, "-m", "benchmarks.overhead.tracing", "--child", kind, "--store", store]
-    command += ["--runs", str(asked.runs), "--wait", str(asked.wait)]
-    done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True)
-    figures: dict[str, float] = json.loads(done.stdout)
-    return figures
+    command += ["--runs", str(args.runs), "--wait", str(args.wait)]
+    result = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True)
+    results: dict[str, float] = json.loads(result.stdout)
+    return results
 
 
 @contextmanager
 def collector() -> Generator[str]:
-    """The address of one that takes spans and forgets them."""
-    found = importlib.util.find_spec("rotel")
-    if found is None or found.origin is None:
-        raise SystemExit("name a collector with --endpoint, or pip install rotel")
-    with tempfile.TemporaryDirectory() as folder:
-        command = [str(Path(found.origin).with_name("rotel-agent")), "start", "--exporter", "blackhole"]
-        command += ["--pid-file", f"{folder}/pid", "--otlp-grpc-endpoint", f"127.0.0.1:{GRPC_PORT}"]
+    """Start a collector that discards spans, and yield its URL."""
+    spec = importlib.util.find_spec("rotel")
+    if spec is None or spec.origin is None:
+        raise SystemExit("No collector found. Pass --endpoint, or run `pip install rotel`.")
+    with tempfile.TemporaryDirectory() as directory:
+        command = [str(Path(spec.origin).with_name("rotel-agent")), "start", "--exporter", "blackhole"]
+        command += ["--pid-file", f"{directory}/pid", "--otlp-grpc-endpoint", f"127.0.0.1:{GRPC_PORT}"]
         command += ["--otlp-http-endpoint", f"127.0.0.1:{GRPC_PORT + 1}"]
         with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
             time.sleep(1)
@@ -98,32 +103,37 @@ def collector() -> Generator[str]:
             process.terminate()
 
 
-def main(asked: argparse.Namespace) -> None:
-    if asked.child:
-        if asked.child == "recording":
+def main(args: argparse.Namespace) -> None:
+    if args.child:
+        if args.child == "recording":
             spans.record()
-        print(json.dumps(run_on_uvloop(measured(asked.store, asked.runs, asked.wait))))
+        print(json.dumps(run_on_uvloop(measure(args.store, args.runs, args.wait))))
         return
-    figures: dict[str, list[dict[str, float]]] = {kind: [] for kind in KINDS}
-    with tempfile.TemporaryDirectory() as folder, nullcontext(asked.endpoint) if asked.endpoint else collector() as to:
-        for repeat in range(asked.repeat):
+    results: dict[str, list[dict[str, float]]] = {kind: [] for kind in KINDS}
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        nullcontext(args.endpoint) if args.endpoint else collector() as endpoint,
+    ):
+        for repeat in range(args.repeat):
             for kind in KINDS:
-                store = asked.store or f"sqlite:///{folder}/{repeat}-{kind.replace(' ', '-')}.db"
-                figures[kind].append(in_child(kind, store, asked, to))
-                told = "  ".join(f"{what} {value:7,.0f}/s" for what, value in figures[kind][-1].items())
-                print(f"{repeat + 1} {kind:10}: {told}", flush=True)
-    for what in figures[KINDS[0]][0]:
-        medians = {kind: statistics.median(one[what] for one in figures[kind]) for kind in KINDS}
-        told = "  ".join(f"{kind} {value:7,.0f}/s {value / medians[KINDS[0]]:4.0%}" for kind, value in medians.items())
-        print(f"{what:10}: {told}")
+                store = args.store or f"sqlite:///{directory}/{repeat}-{kind.replace(' ', '-')}.db"
+                results[kind].append(measure_in_child(kind, store, args, endpoint))
+                summary = "  ".join(f"{metric} {value:7,.0f}/s" for metric, value in results[kind][-1].items())
+                print(f"{repeat + 1} {kind:10}: {summary}", flush=True)
+    for metric in results[KINDS[0]][0]:
+        medians = {kind: statistics.median(trial[metric] for trial in results[kind]) for kind in KINDS}
+        summary = "  ".join(
+            f"{kind} {value:7,.0f}/s {value / medians[KINDS[0]]:4.0%}" for kind, value in medians.items()
+        )
+        print(f"{metric:10}: {summary}")
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--runs", type=at_least_one, default=5000)
-    parser.add_argument("--repeat", type=at_least_one, default=3)
-    parser.add_argument("--wait", type=not_negative, default=0.0, help="seconds that a job waits")
-    parser.add_argument("--store", help="the address of a database of its own; its runs are left in it")
-    parser.add_argument("--endpoint", help="of a collector that takes OTLP over gRPC")
+    parser.add_argument("--runs", type=positive_int, default=5000)
+    parser.add_argument("--repeat", type=positive_int, default=3)
+    parser.add_argument("--wait", type=non_negative_float, default=0.0, help="seconds that a job waits")
+    parser.add_argument("--store", help="URL of a dedicated database; the runs are not deleted afterward")
+    parser.add_argument("--endpoint", help="URL of an OTLP/gRPC collector")
     parser.add_argument("--child", choices=KINDS, help=argparse.SUPPRESS)
     main(parse(parser))

@@ -1,7 +1,9 @@
-"""The server that `benchmarks.overhead.web` asks: `python -m benchmarks.overhead.web_server FRAMEWORK PORT`.
+"""The server for `benchmarks.overhead.web`.
 
-Each framework has the same four endpoints: that dispatch or do not, on the event loop or in a thread. All requests go
-through the middleware for tenants and traces.
+    python -m benchmarks.overhead.web_server FRAMEWORK PORT
+
+Each framework has the same four endpoints: with or without a dispatch, on the event
+loop or in a thread. All requests pass through the tenant and trace middleware.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What /proc says of processes, and of the machine that a figure was measured on."""
+"""Read process statistics and machine details from /proc."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 _TICKS = os.sysconf("SC_CLK_TCK")
-_LISTENS = "0A"
+_TCP_LISTEN = "0A"
 """The state of a listening socket in /proc/net/tcp."""
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """CPU times are seconds; `children` is that of children that have ended and were waited for."""
+    """A process and its CPU seconds. `children` covers only reaped child processes."""
 
     command: str
     parent: int
@@ -27,7 +27,7 @@ class Process:
 
 @dataclass(frozen=True, slots=True)
 class Cpu:
-    """CPU seconds spent so far by a worker and by servers, each with all its processes; 0 for what is not there."""
+    """The CPU seconds used by each process tree, or 0 if the process is absent."""
 
     worker: float
     broker: float
@@ -38,50 +38,52 @@ class Cpu:
 
 
 def parse_stat(text: str) -> Process:
-    """A line of /proc/<pid>/stat. The command is in parentheses and may hold blanks and parentheses itself."""
-    opening, closing = text.index("("), text.rindex(")")
+    """Parse /proc/<pid>/stat, whose command field may contain spaces and parentheses."""
+    opening = text.index("(")
+    closing = text.rindex(")")
     fields = text[closing + 2 :].split()
     user, system, dead_user, dead_system = (int(field) / _TICKS for field in fields[11:15])
     return Process(text[opening + 1 : closing], int(fields[1]), user + system, dead_user + dead_system)
 
 
 def processes() -> dict[int, Process]:
-    """All of this machine, by their ids."""
-    found: dict[int, Process] = {}
+    """Return all processes on this machine, keyed by PID."""
+    by_pid: dict[int, Process] = {}
     for path in Path("/proc").iterdir():
         if path.name.isdigit():
-            with suppress(OSError):  # it may have ended meanwhile
-                found[int(path.name)] = parse_stat((path / "stat").read_text(encoding="utf-8", errors="replace"))
-    return found
+            with suppress(OSError):  # The process may have exited.
+                by_pid[int(path.name)] = parse_stat((path / "stat").read_text(encoding="utf-8", errors="replace"))
+    return by_pid
 
 
-def tree(root: int, all_processes: Mapping[int, Process]) -> list[int]:
-    """A process and all below it."""
-    found, left = list[int](), [root]
-    while left:
-        pid = left.pop()
+def process_tree(root: int, all_processes: Mapping[int, Process]) -> list[int]:
+    """Return the PIDs of a process and all of its descendants."""
+    pids: list[int] = []
+    pending = [root]
+    while pending:
+        pid = pending.pop()
         if pid in all_processes:
-            found.append(pid)
-            left += [child for child, process in all_processes.items() if process.parent == pid]
-    return found
+            pids.append(pid)
+            pending += [child for child, process in all_processes.items() if process.parent == pid]
+    return pids
 
 
-def spent(root: int | None, all_processes: Mapping[int, Process]) -> float:
-    """CPU seconds of a process, all below it, and those below it that have ended."""
-    below = [] if root is None else tree(root, all_processes)
-    return sum(all_processes[pid].cpu + all_processes[pid].children for pid in below)
+def cpu_seconds(root: int | None, all_processes: Mapping[int, Process]) -> float:
+    """Return the CPU seconds of a process tree, including exited descendants."""
+    pids = [] if root is None else process_tree(root, all_processes)
+    return sum(all_processes[pid].cpu + all_processes[pid].children for pid in pids)
 
 
 def cpu(*, worker: int | None, broker: int | None, database: int | None) -> Cpu:
-    """What was spent until now by these processes."""
+    """Return the CPU time that these process trees have used so far."""
     now = processes()
-    return Cpu(spent(worker, now), spent(broker, now), spent(database, now))
+    return Cpu(cpu_seconds(worker, now), cpu_seconds(broker, now), cpu_seconds(database, now))
 
 
-def listener(port: int) -> int | None:
-    """The process of this machine that accepts connections there: the oldest, where several have the socket.
+def find_listener(port: int) -> int | None:
+    """Return the lowest PID among the processes that listen on `port`.
 
-    None where it cannot be told: it runs elsewhere, or as another user.
+    The result is `None` if the server runs on another machine or as another user.
     """
     sockets = {f"socket:[{inode}]" for inode in _listening(port)}
     holders = [pid for pid in processes() if sockets & set(_open_files(pid))] if sockets else []
@@ -90,7 +92,7 @@ def listener(port: int) -> int | None:
 
 def _listening(port: int) -> set[str]:
     lines = [line.split() for path in ("tcp", "tcp6") for line in _lines(Path("/proc/net") / path)[1:]]
-    return {line[9] for line in lines if line[3] == _LISTENS and int(line[1].rsplit(":", 1)[1], 16) == port}
+    return {line[9] for line in lines if line[3] == _TCP_LISTEN and int(line[1].rsplit(":", 1)[1], 16) == port}
 
 
 def _lines(path: Path) -> list[str]:
@@ -101,25 +103,25 @@ def _lines(path: Path) -> list[str]:
 
 
 def _open_files(pid: int) -> Iterator[str]:
-    with suppress(OSError):  # it may have ended, or belong to somebody else
+    with suppress(OSError):  # The process may have exited or belong to another user.
         for path in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(OSError):
                 yield str(path.readlink())
 
 
 def peak_megabytes(root: int) -> float:
-    """The most memory that each process of the tree has had, summed."""
-    return sum(_status(pid, "VmHWM") for pid in tree(root, processes()))
+    """Return the sum of the peak resident memory of each process in the tree."""
+    return sum(_status(pid, "VmHWM") for pid in process_tree(root, processes()))
 
 
 def megabytes(root: int) -> float:
-    """What the tree has in memory now."""
-    return sum(_status(pid, "VmRSS") for pid in tree(root, processes()))
+    """Return the current resident memory of the process tree."""
+    return sum(_status(pid, "VmRSS") for pid in process_tree(root, processes()))
 
 
 def proportional_megabytes(root: int) -> float:
-    """The same, with what processes share divided among them: what the tree adds to the use of the machine."""
-    return sum(_megabytes(f"/proc/{pid}/smaps_rollup", "Pss") for pid in tree(root, processes()))
+    """Return the tree's proportional set size, which counts shared memory only once."""
+    return sum(_megabytes(f"/proc/{pid}/smaps_rollup", "Pss") for pid in process_tree(root, processes()))
 
 
 def _status(pid: int, name: str) -> float:
@@ -132,13 +134,13 @@ def _megabytes(file: str, name: str) -> float:
 
 
 def _value(file: str, name: str) -> str:
-    """What such a file has behind a name; empty where it is not there."""
+    """Return a field of a `name: value` file, or an empty string if it is missing."""
     lines = (line.partition(":") for line in _lines(Path(file)))
     return next((value.strip() for key, _, value in lines if key.strip() == name), "")
 
 
-def described() -> dict[str, Any]:
-    """What a reader must know of the machine to make sense of figures."""
+def describe() -> dict[str, Any]:
+    """Return the machine details needed to interpret results."""
     return {
         "cores": os.cpu_count(),
         "processor": _value("/proc/cpuinfo", "model name") or "unknown",

@@ -1,4 +1,4 @@
-"""What was measured, as JSON and as tables: medians of repeats, from least to most, and ratios to actorjobs."""
+"""Store results as JSON, and render them as tables of medians, ranges and ratios."""
 
 from __future__ import annotations
 
@@ -9,36 +9,39 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness.workloads import WORKLOADS, Figures, Metric
+from benchmarks.harness.workloads import WORKLOADS, Metric, Results
 from benchmarks.systems import find_system
 
 EQUAL_FACTOR = 1.25
-NOTE = "Medians of {repeats} alternating runs, least and most behind them. What differs by less than 25 % is equal."
-RATIOS = "The columns with × are a system's figure divided by that of actorjobs on the same servers."  # noqa: RUF001
+NOTE = (
+    "Each value is the median of {repeats} alternating trials, with the range in parentheses. "
+    "Differences under 25% count as equal."
+)
+RATIOS = "The × columns divide a system's result by the result for actorjobs on the same servers."  # noqa: RUF001
 _NONE = "-"
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
-    """One repeat of one workload with one system; with an error in place of figures where it failed."""
+class Measurement:
+    """One repeat of a workload on a system. A failed repeat has an error and no figures."""
 
     system: str
     workload: str
     repeat: int
-    stats: Figures
+    figures: Results
     error: str | None = None
 
 
 @dataclass(slots=True)
 class Report:
-    """Everything that one call of a program measured."""
+    """The results of one benchmark session."""
 
     when: str
     machine: dict[str, Any]
     repeats: int
-    measured: list[Measured] = field(default_factory=list[Measured])
+    measured: list[Measurement] = field(default_factory=list[Measurement])
     skipped: dict[str, str] = field(default_factory=dict[str, str])
-    """Why a system was left out, by its name."""
+    """The reason for each skipped system, keyed by name."""
     versions: dict[str, str] = field(default_factory=dict[str, str])
 
     def to_json(self) -> str:
@@ -47,44 +50,46 @@ class Report:
     @classmethod
     def from_json(cls, text: str) -> Report:
         stored = json.loads(text)
-        measured = [Measured(**one) for one in stored.pop("measured")]
+        measured = [Measurement(**fields) for fields in stored.pop("measured")]
         return cls(**stored, measured=measured)
 
     @classmethod
     def load(cls, *paths: Path) -> Report:
-        """Of several files, what all of them measured: the repeats of each are counted on from those before it."""
+        """Load and merge reports, renumbering the repeats so that they stay distinct."""
         reports = [cls.from_json(path.read_text(encoding="utf-8")) for path in paths]
-        whole = reports[0]
+        merged = reports[0]
         for report in reports[1:]:
-            before = {name: whole.repeats_of(name) for name in whole.workloads()}
-            whole.measured += [replace(one, repeat=one.repeat + before.get(one.workload, 0)) for one in report.measured]
-            whole.skipped = {**report.skipped, **whole.skipped}
-            whole.versions |= report.versions
-            whole.when = f"{whole.when.partition(' to ')[0]} to {report.when}"
-        return whole
+            before = {name: merged.repeat_count(name) for name in merged.workloads()}
+            merged.measured += [
+                replace(trial, repeat=trial.repeat + before.get(trial.workload, 0)) for trial in report.measured
+            ]
+            merged.skipped = {**report.skipped, **merged.skipped}
+            merged.versions |= report.versions
+            merged.when = f"{merged.when.partition(' to ')[0]} to {report.when}"
+        return merged
 
-    def repeats_of(self, workload: str) -> int:
-        return max((one.repeat for one in self.measured if one.workload == workload), default=0)
+    def repeat_count(self, workload: str) -> int:
+        return max((trial.repeat for trial in self.measured if trial.workload == workload), default=0)
 
     def systems(self, workload: str) -> list[str]:
-        """Those that this workload was tried with, in the order of their first repeat."""
-        return list(dict.fromkeys(one.system for one in self.measured if one.workload == workload))
+        """Return the systems that ran this workload, in order of first appearance."""
+        return list(dict.fromkeys(trial.system for trial in self.measured if trial.workload == workload))
 
     @property
-    def runs(self) -> str:
-        """How many repeats there are of each: "3", or "3 to 9" where reports of several sessions were put together."""
-        counts = {self.repeats_of(name) for name in self.workloads()} or {self.repeats}
+    def repeat_range(self) -> str:
+        """The number of repeats, such as "3", or "3 to 9" for a merged report."""
+        counts = {self.repeat_count(name) for name in self.workloads()} or {self.repeats}
         return f"{min(counts)}" if len(counts) == 1 else f"{min(counts)} to {max(counts)}"
 
     def workloads(self) -> list[str]:
-        return list(dict.fromkeys(one.workload for one in self.measured))
+        return list(dict.fromkeys(trial.workload for trial in self.measured))
 
     def values(self, system: str, workload: str, metric: str) -> list[float]:
-        """One of each repeat that succeeded."""
+        """Return the metric's value from each successful repeat."""
         return [
-            one.stats[metric]
-            for one in self.measured
-            if (one.system, one.workload) == (system, workload) and metric in one.stats
+            trial.figures[metric]
+            for trial in self.measured
+            if (trial.system, trial.workload) == (system, workload) and metric in trial.figures
         ]
 
     def median(self, system: str, workload: str, metric: str) -> float | None:
@@ -92,92 +97,102 @@ class Report:
         return statistics.median(values) if values else None
 
     def ratio(self, system: str, workload: str, metric: str) -> float | None:
-        """This system's figure by that of actorjobs on the same servers; None for actorjobs as it is here, and
-        where one of them is not above 0, as lateness may be."""
-        known = find_system(system)
-        if known is None or known.reference == system:
+        """Divide a system's median by the median of actorjobs on the same servers.
+
+        The result is `None` for the reference system itself, or if either median is
+        missing or not positive. Lateness can be negative.
+        """
+        preset = find_system(system)
+        if preset is None or preset.reference == system:
             return None
-        ours = self.median(known.reference, workload, metric)
-        theirs = self.median(system, workload, metric)
-        return theirs / ours if ours and theirs and min(ours, theirs) > 0 else None
+        reference = self.median(preset.reference, workload, metric)
+        value = self.median(system, workload, metric)
+        return value / reference if reference and value and min(reference, value) > 0 else None
 
 
-def shown(values: Sequence[float], digits: int) -> str:
-    """The median, and from least to most where there are several."""
+def format_values(values: Sequence[float], digits: int) -> str:
+    """Format the median, followed by the range if there are several values."""
     if not values:
         return _NONE
     median = f"{statistics.median(values):,.{digits}f}"
     if len(values) == 1:
         return median
-    return f"{median} ({min(values):,.{digits}f}–{max(values):,.{digits}f})"  # noqa: RUF001  # a range
+    # An en dash marks the range.
+    return f"{median} ({min(values):,.{digits}f}–{max(values):,.{digits}f})"  # noqa: RUF001
 
 
-def shown_ratio(ratio: float | None) -> str:
+def format_ratio(ratio: float | None) -> str:
     if ratio is None:
         return _NONE
-    text = f"{ratio:.2g}" if ratio < 0.1 else f"{ratio:.2f}" if ratio < 10 else f"{ratio:,.0f}"
+    if ratio < 0.1:
+        text = f"{ratio:.2g}"
+    elif ratio < 10:
+        text = f"{ratio:.2f}"
+    else:
+        text = f"{ratio:,.0f}"
     return f"{text} (equal)" if 1 / EQUAL_FACTOR < ratio < EQUAL_FACTOR else text
 
 
-def table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """In Markdown, with columns of even width so that it can be read as it is."""
-    lines = [list(heads), *(list(row) for row in rows)]
-    widths = [max(len(line[column]) for line in lines) for column in range(len(heads))]
+def table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Format a Markdown table, with padded columns so that the source is readable."""
+    lines = [list(headers), *(list(row) for row in rows)]
+    widths = [max(len(line[column]) for line in lines) for column in range(len(headers))]
     padded = [[cell.ljust(width) for cell, width in zip(line, widths, strict=True)] for line in lines]
     rule = ["-" * width for width in widths]
     return "\n".join("| " + " | ".join(line) + " |" for line in [padded[0], rule, *padded[1:]])
 
 
 def render(report: Report) -> str:
-    """All workloads, what was skipped and what failed, in Markdown."""
-    note = NOTE.format(repeats=report.runs)
-    is_compared = _has_others(one.system for one in report.measured)
-    parts = [_origin(report), f"{note} {RATIOS}" if is_compared else note]
+    """Render all workloads, skipped systems and failures as Markdown."""
+    note = NOTE.format(repeats=report.repeat_range)
+    is_compared = _has_comparison(trial.system for trial in report.measured)
+    parts = [_describe_session(report), f"{note} {RATIOS}" if is_compared else note]
     for workload in report.workloads():
-        parts += [f"### {workload}: {WORKLOADS[workload].title}", _table_of(report, workload)]
-    parts += [f"- {line}" for line in _troubles(report)]
+        parts += [f"### {workload}: {WORKLOADS[workload].title}", _workload_table(report, workload)]
+    parts += [f"- {line}" for line in _skips_and_failures(report)]
     return "\n\n".join(parts)
 
 
-def _origin(report: Report) -> str:
-    of = report.machine
-    processor = of.get("processor", "unknown")
+def _describe_session(report: Report) -> str:
+    machine = report.machine
+    processor = machine.get("processor", "unknown")
     versions = ", ".join(f"{name} {version}" for name, version in report.versions.items())
-    return (
-        f"{report.when}, {of['cores']} cores ({processor}), Python {of['python']}, {of['system']}, load at the start "
-        f"{of['load'][0]}." + (f" Versions: {versions}." if versions else "")
+    session = (
+        f"Measured: {report.when}. Machine: {machine['cores']} cores ({processor}), Python {machine['python']}, "
+        f"{machine['system']}, initial load {machine['load'][0]}."
     )
+    return f"{session} Versions: {versions}." if versions else session
 
 
-def _table_of(report: Report, workload: str) -> str:
+def _workload_table(report: Report, workload: str) -> str:
     metrics = WORKLOADS[workload].metrics
     systems = report.systems(workload)
-    compared = [metric for metric in metrics if metric.is_compared and _has_others(systems)]
-    heads = ["system", "keeps", *(metric.name for metric in metrics), *(f"× {metric.name}" for metric in compared)]  # noqa: RUF001
-    return table(heads, (_row(report, workload, system, metrics, compared) for system in systems))
+    compared = [metric for metric in metrics if metric.is_compared and _has_comparison(systems)]
+    headers = ["system", "retains", *(metric.name for metric in metrics), *(f"× {metric.name}" for metric in compared)]  # noqa: RUF001
+    return table(headers, (_row(report, workload, system, metrics, compared) for system in systems))
 
 
 def _row(
     report: Report, workload: str, system: str, metrics: Sequence[Metric], compared: Sequence[Metric]
 ) -> list[str]:
-    known = find_system(system)
+    preset = find_system(system)
     return [
         system,
-        _NONE if known is None else known.keeps,
-        *(shown(report.values(system, workload, metric.name), metric.digits) for metric in metrics),
-        *(shown_ratio(report.ratio(system, workload, metric.name)) for metric in compared),
+        _NONE if preset is None else preset.retains,
+        *(format_values(report.values(system, workload, metric.name), metric.digits) for metric in metrics),
+        *(format_ratio(report.ratio(system, workload, metric.name)) for metric in compared),
     ]
 
 
-def _has_others(systems: Iterable[str]) -> bool:
-    return any((known := find_system(name)) is not None and known.reference != name for name in systems)
+def _has_comparison(systems: Iterable[str]) -> bool:
+    return any((preset := find_system(name)) is not None and preset.reference != name for name in systems)
 
 
-def _troubles(report: Report) -> list[str]:
-    skipped = [f"{system}: skipped, {why}" for system, why in report.skipped.items()]
+def _skips_and_failures(report: Report) -> list[str]:
+    skipped = [f"{system}: skipped, {reason}" for system, reason in report.skipped.items()]
     failed = [
-        f"{one.system}, {one.workload}, repeat {one.repeat}: failed, {' '.join(one.error.split())[-400:]}"
-        for one in report.measured
-        if one.error is not None
+        f"{trial.system}, {trial.workload}, repeat {trial.repeat}: failed, {' '.join(trial.error.split())[-400:]}"
+        for trial in report.measured
+        if trial.error is not None
     ]
     return skipped + failed

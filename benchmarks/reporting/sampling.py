@@ -1,8 +1,9 @@
-"""Where a process spends its CPU time: samples of its main thread's stack, by the stage of a run that it was at.
+"""Sample a process's main thread and attribute CPU time to the stages of a run.
 
-A process that was given a file in BENCHMARK_SAMPLES takes a sample each few milliseconds of CPU time (the kernel's tick
-decides how many), and writes at its end how many fell on each stage. The innermost frame that belongs to a stage
-decides; where the driver of a database is at work in the loop, whose batcher has asked it.
+If BENCHMARK_SAMPLES names a file, the process takes a sample every few milliseconds of
+CPU time (depending on the kernel's tick rate) and writes the counts on exit. The
+innermost frame that matches a stage determines the stage. If none matches, as in a
+database driver, the name of the current group commit task determines it.
 """
 
 from __future__ import annotations
@@ -31,18 +32,18 @@ DISPATCH, INSERT, PUBLISH, CONSUME, CLAIM, PERFORM, SETTLE, LOOP = STAGES = (
     "settle",
     "loop",
 )
-"""The last one is the event loop itself, and what belongs to no stage."""
+"""`loop` covers the event loop itself and anything that matches no other stage."""
 
 _FRAMES: tuple[tuple[str, frozenset[str], str], ...] = tuple(
     (path, frozenset(names.split()), stage)
     for path, names, stage in (
-        ("actorjobs/_brokers/rabbitmq/notifications.py", "put work _publish _unblocked", PUBLISH),
+        ("actorjobs/_brokers/rabbitmq/notifications.py", "put work _publish _wait_until_unblocked", PUBLISH),
         ("actorjobs/_brokers/rabbitmq/", "", CONSUME),
         ("actorjobs/_brokers/notifier.py", "notify", PUBLISH),
         ("actorjobs/_brokers/notifier.py", "", CONSUME),
-        ("actorjobs/_store/", "insert insert_all _accept_plain _accept_all admit rows_of add_runs", INSERT),
+        ("actorjobs/_store/", "insert insert_all _accept_plain _accept_all admit envelopes_to_rows add_runs", INSERT),
         ("actorjobs/_store/", "claim_due row_to_claim", CLAIM),
-        ("actorjobs/_store/", "settle _settle_row", SETTLE),
+        ("actorjobs/_store/", "settle settled_row", SETTLE),
         ("actorjobs/_engine/group_commit.py", "_settle _without_content", SETTLE),
         ("actorjobs/_engine/group_commit.py", "_claim", CLAIM),
         ("actorjobs/_engine/group_commit.py", "accept _accept _accept_keyed", INSERT),
@@ -71,7 +72,7 @@ _TASKS = {
 
 @dataclass(frozen=True, slots=True)
 class Samples:
-    """How many samples fell on each stage, and the CPU seconds that all of them stand for."""
+    """Sample counts by stage and by function, and the CPU seconds that they represent."""
 
     stages: dict[str, int]
     functions: dict[str, int]
@@ -82,43 +83,43 @@ class Samples:
         return cls(**json.loads(file.read_text(encoding="utf-8")))
 
     def microseconds(self, runs: int) -> dict[str, float]:
-        """By stage, CPU microseconds a run."""
-        each = self.cpu / max(1, sum(self.stages.values())) / runs * 1e6
-        return {stage: count * each for stage, count in self.stages.items()}
+        """Return the CPU microseconds per run, by stage."""
+        per_sample = self.cpu / max(1, sum(self.stages.values())) / runs * 1e6
+        return {stage: count * per_sample for stage, count in self.stages.items()}
 
 
 class Sampler:
-    """Samples this process from the first `start` on, until it ends or `stop`."""
+    """A profiler that samples from the first `start` until `stop` or process exit."""
 
     def __init__(self) -> None:
         self._file = os.environ.get(VARIABLE)
         self._stages = Counter[str]()
         self._functions = Counter[str]()
-        self._began: float | None = None
+        self._started_at: float | None = None
 
     @property
-    def is_wanted(self) -> bool:
+    def is_enabled(self) -> bool:
         return self._file is not None
 
     def start(self) -> None:
-        if self._file is None or self._began is not None:
+        if self._file is None or self._started_at is not None:
             return
-        self._began = time.process_time()
-        signal.signal(signal.SIGPROF, self._take)
+        self._started_at = time.process_time()
+        signal.signal(signal.SIGPROF, self._take_sample)
         signal.setitimer(signal.ITIMER_PROF, INTERVAL_SECONDS, INTERVAL_SECONDS)
         atexit.register(self.stop)
 
     def stop(self) -> None:
-        """Write what was found."""
-        if self._file is None or self._began is None:
+        """Stop sampling and write the results."""
+        if self._file is None or self._started_at is None:
             return
         signal.setitimer(signal.ITIMER_PROF, 0.0)
         functions = dict(self._functions.most_common(100))
-        found = Samples(dict(self._stages), functions, time.process_time() - self._began)
-        Path(f"{self._file}.{os.getpid()}").write_text(json.dumps(asdict(found)), encoding="utf-8")
-        self._began = None
+        samples = Samples(dict(self._stages), functions, time.process_time() - self._started_at)
+        Path(f"{self._file}.{os.getpid()}").write_text(json.dumps(asdict(samples)), encoding="utf-8")
+        self._started_at = None
 
-    def _take(self, _signal: int, frame: FrameType | None) -> None:
+    def _take_sample(self, _signal: int, frame: FrameType | None) -> None:
         if frame is not None:
             code = frame.f_code
             self._functions[f"{'/'.join(code.co_filename.split('/')[-2:])}:{code.co_name}"] += 1
@@ -127,7 +128,8 @@ class Sampler:
 
 def _stage(frame: FrameType | None) -> str:
     while frame is not None:
-        name, file = frame.f_code.co_name, frame.f_code.co_filename
+        name = frame.f_code.co_name
+        file = frame.f_code.co_filename
         if "actorjobs/" in file:
             for path, names, stage in _FRAMES:
                 if path in file and (not names or name in names):

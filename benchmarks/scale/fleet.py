@@ -1,18 +1,23 @@
-"""What a fleet of workers asks of PostgreSQL.
+"""Measure the load that a fleet of workers puts on PostgreSQL.
 
-    python -m benchmarks.scale.fleet [TRIAL ...] [--beside COMMIT] [--rounds 1] [--workers 10] [--queues 10]
+    python -m benchmarks.scale.fleet [TRIAL ...] [--against COMMIT] [--rounds 1]
+        [--workers 10] [--queues 10]
 
-idle     what each worker costs while no run comes
-lone     what one run costs, if ten come in a second, and how soon it starts
-busy     one worker that performs many runs: its connections, the write-ahead log, HOT updates
-writers  commits with `tx=` by 32 and 64 writers, against those without a notification. Each flush takes 5 ms more:
-         with 1 ms, one Python process is too slow to notice commits that wait for each other
-old      an empty claim each second, after 300,000 runs came and went beside an old transaction
-claims   200 clients that claim from one queue, against 10. It needs pgbench, and 210 connections
-pause    runs a second after a tenant was paused while 125,000 wait, against before
+- idle: the cost of each worker while there are no runs.
+- lone: the cost and latency of a single run, at ten runs per second.
+- busy: the connections, write-ahead log volume and HOT updates of one busy worker.
+- writers: the commit rate of 32 and 64 writers that use `tx=`, with and without
+  notifications. Each flush is delayed by 5 ms. At 1 ms, one Python process is too slow
+  to expose commits that block each other.
+- old: one empty claim per second, after 300,000 runs have finished while an old
+  transaction is open.
+- claims: 200 clients claiming from one queue, compared with 10. This requires pgbench
+  and 210 connections.
+- pause: the rate before and after pausing a tenant, with 125,000 runs waiting.
 
-All workers are in one process, each with a pool of its own. With `--beside` the two builds take turns. It needs a quiet
-machine, and the server at ACTORJOBS_TEST_POSTGRES_URL to be on it, with a superuser.
+All workers share one process, but each has its own connection pool. With `--against`,
+the two builds alternate. Use an idle machine. ACTORJOBS_TEST_POSTGRES_URL must point to
+a local server and a superuser.
 """
 
 from __future__ import annotations
@@ -38,8 +43,8 @@ import actorjobs as aj
 from actorjobs._cli.worker.process import run_on_uvloop
 from actorjobs._model.claims import ClaimRequest
 from actorjobs._store import Store
-from benchmarks.harness.builds import folder_of
-from benchmarks.harness.command import at_least_one, parse, positive
+from benchmarks.harness.builds import build_directory
+from benchmarks.harness.command import parse, positive_float, positive_int
 from benchmarks.harness.servers import drop_database, engine_url, missing, process, server_store
 from benchmarks.reporting import machine
 from benchmarks.systems import POSTGRESQL
@@ -55,7 +60,7 @@ _CONNECTIONS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_da
 _WAL = "SELECT pg_current_wal_insert_lsn() - '0/0'"
 
 delays: list[float] = []
-"""For each run that has started, the seconds since its dispatch."""
+"""The seconds from dispatch to start, for each run that has started."""
 
 
 @aj.job("lone", queue="q0")
@@ -64,15 +69,15 @@ async def lone(sent_at: float, text: str = "") -> None:
 
 
 class Trial(NamedTuple):
-    """The address of an empty store, a connection to it, and the command line."""
+    """The URL of an empty store, a connection to it, and the command-line arguments."""
 
     url: str
     admin: Any
-    asked: argparse.Namespace
+    args: argparse.Namespace
 
 
 class Load(NamedTuple):
-    """What the database does in a second: statements of ours, and milliseconds of processor time."""
+    """Database load per second: statements from this process, and CPU milliseconds."""
 
     statements: float
     cpu: float
@@ -81,7 +86,7 @@ class Load(NamedTuple):
 async def load_during(work: Awaitable[object]) -> Load:
     statements = 0
 
-    def counted(method: Any) -> Any:
+    def count_calls(method: Any) -> Any:
         @wraps(method)
         def call(*arguments: Any, **options: Any) -> Any:
             nonlocal statements
@@ -96,18 +101,19 @@ async def load_during(work: Awaitable[object]) -> Load:
     prepared = asyncpg.prepared_stmt.PreparedStatement
     with ExitStack() as stack:
         for kind, name in ((asyncpg.Connection, "execute"), (asyncpg.Connection, "fetch"), (prepared, "fetch")):
-            stack.enter_context(patch.object(kind, name, counted(getattr(kind, name))))
-        before, began = cpu(), time.monotonic()
+            stack.enter_context(patch.object(kind, name, count_calls(getattr(kind, name))))
+        before = cpu()
+        started_at = time.monotonic()
         await work
-        took = time.monotonic() - began
-        return Load(statements / took, 1000 * (cpu() - before) / took)
+        elapsed = time.monotonic() - started_at
+        return Load(statements / elapsed, 1000 * (cpu() - before) / elapsed)
 
 
 @asynccontextmanager
 async def fleet(trial: Trial) -> AsyncGenerator[None]:
-    queues = {f"q{number}": 1 for number in range(trial.asked.queues)}
+    queues = {f"q{number}": 1 for number in range(trial.args.queues)}
     async with AsyncExitStack() as stack:
-        for _ in range(trial.asked.workers):
+        for _ in range(trial.args.workers):
             worker = aj.Runtime(store=f"{trial.url}?application_name=worker", jobs=[lone], queues=queues)
             await stack.enter_async_context(worker)
         yield
@@ -115,12 +121,13 @@ async def fleet(trial: Trial) -> AsyncGenerator[None]:
 
 async def idle(trial: Trial) -> str:
     async with fleet(trial):
-        await asyncio.sleep(trial.asked.settle)
-        load, workers = await load_during(asyncio.sleep(trial.asked.seconds)), trial.asked.workers
+        await asyncio.sleep(trial.args.settle)
+        load = await load_during(asyncio.sleep(trial.args.seconds))
+        workers = trial.args.workers
         connections = await trial.admin.fetchval(_CONNECTIONS, "worker")
     return (
         f"each of {workers} workers: {load.statements / workers:.2f} statements and {load.cpu / workers:.2f} ms "
-        f"a second, {connections / workers:.2f} connections"
+        f"per second, {connections / workers:.2f} connections"
     )
 
 
@@ -131,13 +138,13 @@ async def lone_runs(trial: Trial) -> str:
             await asyncio.gather(client.dispatch(lone.envelope(time.perf_counter())), asyncio.sleep(0.1))
 
     async with fleet(trial), aj.Runtime(store=trial.url, jobs=[lone]).client() as client:
-        await send(trial.asked.settle)  # PostgreSQL plans a statement anew for its first five uses on a connection
-        busy = await load_during(send(trial.asked.seconds))
-        each = statistics.quantiles(delays, n=100, method="inclusive")
-        quiet = await load_during(asyncio.sleep(trial.asked.seconds))
+        await send(trial.args.settle)  # PostgreSQL replans a statement for its first five uses on a connection.
+        busy = await load_during(send(trial.args.seconds))
+        percentiles = statistics.quantiles(delays, n=100, method="inclusive")
+        quiet = await load_during(asyncio.sleep(trial.args.seconds))
     return (
-        f"{(busy.statements - quiet.statements) / 10:.1f} statements and {(busy.cpu - quiet.cpu) / 10:.1f} ms a run; "
-        f"starts after {1000 * each[49]:.1f} ms, p99 {1000 * each[98]:.1f} ms"
+        f"{(busy.statements - quiet.statements) / 10:.1f} statements and {(busy.cpu - quiet.cpu) / 10:.1f} ms per run; "
+        f"latency p50 {1000 * percentiles[49]:.1f} ms, p99 {1000 * percentiles[98]:.1f} ms"
     )
 
 
@@ -146,36 +153,38 @@ async def busy(trial: Trial, runs: int = 40_000) -> str:
         for _ in range(runs // 100):
             await worker.dispatch(lone.envelope(time.perf_counter(), "Hello and welcome to the shop " * 3))
 
-    before, connections = await trial.admin.fetchval(_WAL), 0
+    before = await trial.admin.fetchval(_WAL)
+    connections = 0
     async with aj.Runtime(store=f"{trial.url}?application_name=worker", jobs=[lone], queues={"q0": 100}) as worker:
-        began, sending = time.monotonic(), asyncio.gather(*(send() for _ in range(100)))
+        started_at = time.monotonic()
+        senders = asyncio.gather(*(send() for _ in range(100)))
         while len(delays) < runs:
             await asyncio.sleep(0.05)
             connections = max(connections, await trial.admin.fetchval(_CONNECTIONS, "worker"))
-        took = time.monotonic() - began
-        await sending
+        elapsed = time.monotonic() - started_at
+        await senders
     wal = await trial.admin.fetchval(_WAL) - before
     hot = await trial.admin.fetchval("SELECT n_tup_hot_upd FROM pg_stat_user_tables WHERE relname = 'actorjobs_runs'")
-    return f"{runs / took:,.0f} runs/s, {connections} connections, {wal / runs:,.0f} bytes of WAL a run, {hot} HOT"
+    return f"{runs / elapsed:,.0f} runs/s, {connections} connections, {wal / runs:,.0f} bytes of WAL per run, {hot} HOT"
 
 
 async def writers(trial: Trial) -> str:
     async def commits(count: int, seconds: float = 1.0) -> float:
         async def write() -> int:
             done = 0
-            while time.monotonic() - began < seconds:
+            while time.monotonic() - started_at < seconds:
                 async with AsyncSession(engine) as session, session.begin():
                     await lone.options(tx=session).dispatch(0)
                 done += 1
             return done
 
-        began = time.monotonic()
-        return sum(await asyncio.gather(*(write() for _ in range(count)))) / (time.monotonic() - began)
+        started_at = time.monotonic()
+        return sum(await asyncio.gather(*(write() for _ in range(count)))) / (time.monotonic() - started_at)
 
     slow = {"server_settings": {"commit_delay": "5000", "commit_siblings": "0"}}
     engine = create_async_engine(engine_url(trial.url, POSTGRESQL), pool_size=64, connect_args=slow)
     dialect: Any = import_module("actorjobs._store.backends.postgres.dialect")
-    told: list[str] = []
+    summaries: list[str] = []
     async with aj.Runtime(store=trial.url, jobs=[lone]).client():
         await commits(64, seconds=3)
         for count in (32, 64):
@@ -187,10 +196,10 @@ async def writers(trial: Trial) -> str:
                     stack.enter_context(patch.object(dialect.PostgresDialect, "notify_on_commit", create=True))
                     without = await commits(count)
                 pairs.append((await commits(count), without))
-            ratio = statistics.median(one / other for one, other in pairs)
-            told.append(f"{count} writers: {ratio:.0%} of {pairs[-1][1]:,.0f} commits/s")
+            ratio = statistics.median(notifying / silent for notifying, silent in pairs)
+            summaries.append(f"{count} writers: {ratio:.0%} of {pairs[-1][1]:,.0f} commits/s")
     await engine.dispose()
-    return ", ".join(told)
+    return ", ".join(summaries)
 
 
 async def old(trial: Trial, runs: int = 300_000) -> str:
@@ -199,39 +208,45 @@ async def old(trial: Trial, runs: int = 300_000) -> str:
     await trial.admin.execute(_FILL, runs)
     await trial.admin.execute("UPDATE actorjobs_runs SET state = 'running', claimed_by = 'gone'")
     await trial.admin.execute("UPDATE actorjobs_runs SET state = 'succeeded', finished_at = now()")
-    took: list[float] = []
-    as_workers_do: dict[str, Any] = (
-        {"include_next_due": False} if "include_next_due" in signature(ClaimRequest).parameters else {}
-    )
-    request = ClaimRequest(queue="q0", jobs={"lone": 1}, limit=5, **as_workers_do)
+    durations: list[float] = []
+    # Workers skip the next-due query. Older builds call the option `asks_next`, or lack it.
+    parameters = signature(ClaimRequest).parameters
+    options: dict[str, Any] = {name: False for name in ("include_next_due", "asks_next") if name in parameters}
+    request = ClaimRequest(queue="q0", jobs={"lone": 1}, limit=5, **options)
     async with aj.Runtime(store=trial.url, jobs=[lone]).client() as client:
         for _ in range(20):
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             await client.store.attempts.claim_due([request], "bench")
-            took.append(1000 * (time.perf_counter() - began))
+            durations.append(1000 * (time.perf_counter() - started_at))
             await asyncio.sleep(1.1)
     async with aj.Runtime(store=trial.url, jobs=[lone]):
-        await asyncio.sleep(trial.asked.settle)
-        load = await load_during(asyncio.sleep(trial.asked.seconds))
+        await asyncio.sleep(trial.args.settle)
+        load = await load_during(asyncio.sleep(trial.args.seconds))
     await holder.close()
     return (
-        f"an empty claim takes {statistics.median(took[7:]):.1f} ms, the first {took[0]:.0f} ms; "
-        f"an idle worker {load.cpu:.1f} ms a second"
+        f"an empty claim takes {statistics.median(durations[7:]):.1f} ms, the first {durations[0]:.0f} ms; "
+        f"an idle worker uses {load.cpu:.1f} ms per second"
     )
 
 
 def claim_script() -> str:
-    """The claim of this build for pgbench, with the pauses of a worker. Python is too slow to crowd the server."""
+    """Return a pgbench script with this build's claim statement and backoff.
+
+    A Python client is too slow to saturate the server.
+    """
     dialect: Any = import_module("actorjobs._store.backends.postgres.dialect")
     sql = " ".join(dialect._CLAIM_DUE.format(now=dialect.REAL_NOW).split())
     values = {"ns": "'default'", "queue": "'q0'", "jobs": "ARRAY['lone']", "versions": "'{}'", "owner": "'bench'"}
     for name, value in (values | {"limit": "5", "since": "array_fill(text '1970-01-01', ARRAY[10])"}).items():
         sql = sql.replace(f":{name}", value)
-    sql = sql.replace("SELECT claimed.*", "SELECT claimed.*, CAST(is_ours AS int) AS throttled")
-    first, longest = (1000 * getattr(dialect, f"{one}_PAUSE_SECONDS", 0) for one in ("FIRST", "LONGEST"))
+    has_slot = "is_owned" if "is_owned" in sql else "is_ours"  # Older builds use the second name.
+    sql = sql.replace("SELECT claimed.*", f"SELECT claimed.*, CAST({has_slot} AS int) AS has_slot")
+    # Older builds use the second name of each pair, or have no backoff.
+    initial = 1000 * getattr(dialect, "INITIAL_BACKOFF", getattr(dialect, "FIRST_PAUSE_SECONDS", 0))
+    maximum = 1000 * getattr(dialect, "MAX_BACKOFF", getattr(dialect, "LONGEST_PAUSE_SECONDS", 0))
     return rf"""{sql} \aset
-\if :throttled = 0
-  \set pause least(greatest(2 * :pause, {first:.0f}), {longest:.0f})
+\if :has_slot = 0
+  \set pause least(greatest(2 * :pause, {initial:.0f}), {maximum:.0f})
   \set this random(:pause / 5, :pause)
   \sleep :this ms
 \else
@@ -242,12 +257,12 @@ def claim_script() -> str:
 
 async def claims(trial: Trial) -> str:
     async def rate(clients: int) -> float:
-        """Runs a second for 4 s near the end: by then all are connected, and have their plans."""
+        """Return the runs per second over 4 s near the end, when all clients are warm."""
         await trial.admin.execute("TRUNCATE actorjobs_runs")
         await trial.admin.execute(_FILL, 200_000)
         await trial.admin.execute("VACUUM ANALYZE actorjobs_runs")
         pgbench = await asyncio.create_subprocess_exec(
-            *f"pgbench -n -M prepared -c {clients} -T 10 -D throttled=1 -D pause=0 -f - {trial.url}".split(),
+            *f"pgbench -n -M prepared -c {clients} -T 10 -D has_slot=1 -D pause=0 -f - {trial.url}".split(),
             env=os.environ | {"PGOPTIONS": "-c enable_seqscan=off -c jit=off"},
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -257,8 +272,9 @@ async def claims(trial: Trial) -> str:
         count = f"SELECT count(*) FROM actorjobs_runs, ({last}) l WHERE claimed_at BETWEEN at - interval '4 s' AND at"
         return float(await trial.admin.fetchval(count) / 4)
 
-    few, many = await rate(10), await rate(200)
-    return f"200 clients claim {many / few:.0%} of the {few:,.0f} runs/s of 10"
+    few = await rate(10)
+    many = await rate(200)
+    return f"200 clients claim {many / few:.0%} of the {few:,.0f} runs/s that 10 clients claim"
 
 
 async def pause(trial: Trial) -> str:
@@ -276,8 +292,8 @@ async def pause(trial: Trial) -> str:
         before = statistics.median(await rates(5))
         await worker.limits.pause("tenant=t7")
         after = await rates(15)
-    shares = " ".join(f"{100 * one / before:.0f}" for one in after)
-    return f"{before:,.0f} runs/s before; in each second after, in percent: {shares}"
+    shares = " ".join(f"{100 * count / before:.0f}" for count in after)
+    return f"{before:,.0f} runs/s before; percent of that in each second after: {shares}"
 
 
 TRIALS: dict[str, Callable[[Trial], Awaitable[str]]] = {
@@ -291,12 +307,12 @@ TRIALS: dict[str, Callable[[Trial], Awaitable[str]]] = {
 }
 
 
-async def measure(name: str, asked: argparse.Namespace) -> None:
+async def measure(name: str, args: argparse.Namespace) -> None:
     url = await server_store(POSTGRESQL)
     assert url is not None
     try:
         admin = await asyncpg.connect(url)
-        print(await TRIALS[name](Trial(url, admin, asked)))
+        print(await TRIALS[name](Trial(url, admin, args)))
         await admin.close()
     finally:
         await drop_database(url)
@@ -306,28 +322,28 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         prog="benchmarks.scale.fleet", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("trials", nargs="*", metavar="TRIAL", help="all by default")
-    parser.add_argument("--beside", metavar="COMMIT")
-    parser.add_argument("--rounds", type=at_least_one, default=1)
-    parser.add_argument("--workers", type=at_least_one, default=10)
-    parser.add_argument("--queues", type=at_least_one, default=10)
-    parser.add_argument("--seconds", type=positive, default=20)
-    parser.add_argument("--settle", type=positive, default=30, help="seconds before the measurement")
-    parser.add_argument("--here", help=argparse.SUPPRESS)
-    asked = parse(parser)
-    if unknown := set(asked.trials) - TRIALS.keys():
-        parser.error(f"there is no trial {min(unknown)!r}")
-    if why := missing([POSTGRESQL]):
-        parser.error(why)
-    if asked.here:
-        run_on_uvloop(measure(asked.here, asked))
+    parser.add_argument("trials", nargs="*", metavar="TRIAL", help="the trials to run (default: all)")
+    parser.add_argument("--against", metavar="COMMIT")
+    parser.add_argument("--rounds", type=positive_int, default=1)
+    parser.add_argument("--workers", type=positive_int, default=10)
+    parser.add_argument("--queues", type=positive_int, default=10)
+    parser.add_argument("--seconds", type=positive_float, default=20)
+    parser.add_argument("--settle", type=positive_float, default=30, help="seconds to wait before measuring")
+    parser.add_argument("--child", help=argparse.SUPPRESS)
+    args = parse(parser)
+    if unknown := set(args.trials) - TRIALS.keys():
+        parser.error(f"Unknown trial {min(unknown)!r}.")
+    if reason := missing([POSTGRESQL]):
+        parser.error(reason)
+    if args.child:
+        run_on_uvloop(measure(args.child, args))
         return
     print(f"load: {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
-    for name in asked.trials or TRIALS:
-        for build in ([None, asked.beside] if asked.beside else [None]) * asked.rounds:
-            print(f"{name:8} {build or 'this':8}", end=" ", flush=True)
-            command = [sys.executable, "-m", "benchmarks.scale.fleet", *sys.argv[1:], "--here", name]
-            subprocess.run(command, cwd=folder_of(build), check=True)
+    for name in args.trials or TRIALS:
+        for build in ([None, args.against] if args.against else [None]) * args.rounds:
+            print(f"{name:8} {build or 'current':8}", end=" ", flush=True)
+            command = [sys.executable, "-m", "benchmarks.scale.fleet", *sys.argv[1:], "--child", name]
+            subprocess.run(command, cwd=build_directory(build), check=True)
 
 
 if __name__ == "__main__":

@@ -1,16 +1,17 @@
-"""What a store with very many runs costs: looking into it, draining it, and deleting old runs.
+"""Measure queries, drains and retention on a store with millions of runs.
 
-    python -m benchmarks.scale.many_runs [--runs 1000000] [--waiting 100000] [--folder /var/tmp]
-        [--only sqlite|postgresql]
+    python -m benchmarks.scale.many_runs [--runs 1000000] [--waiting 100000]
+        [--directory /var/tmp] [--only sqlite|postgresql]
 
-Fills a SQLite file, and a database on the server at ACTORJOBS_TEST_POSTGRES_URL, with runs that are over and some that
-wait, then prints
+Fills a SQLite file, and a database on the server at ACTORJOBS_TEST_POSTGRES_URL, with
+finished and waiting runs. It then prints:
 
-- milliseconds per question. A search that ends at its time limit says how far it came;
-- runs drained a second in an empty store, in the full one, and there while old runs are deleted;
-- on PostgreSQL, how much larger the tables are after half of the runs were replaced.
+- The milliseconds per query. A search that hits its time limit shows its progress.
+- The drain rate of an empty store, of the full store, and of the full store while old
+  runs are being deleted.
+- On PostgreSQL, the growth of the tables after half of the runs have been replaced.
 
-Ten million runs take 8 GB and half an hour. Both stores are removed in the end.
+Ten million runs take 8 GB and half an hour. Both stores are deleted afterward.
 """
 
 from __future__ import annotations
@@ -28,54 +29,60 @@ import httpx
 import actorjobs as aj
 from actorjobs.web import Dashboard
 from actorjobs.web._auth.permissions import local_user
-from benchmarks.harness.command import at_least_one, parse
+from benchmarks.harness.command import parse, positive_int
 from benchmarks.harness.fixtures import fill
-from benchmarks.harness.rounds import say
+from benchmarks.harness.rounds import print_line
 from benchmarks.harness.servers import missing
 from benchmarks.harness.trial import Trial
-from benchmarks.scale.retention import compare_drains, turned_over
-from benchmarks.systems import OURS, POSTGRESQL, SQLITE, SYSTEMS
+from benchmarks.scale.retention import compare_drains, replace_old_runs
+from benchmarks.systems import ACTORJOBS, POSTGRESQL, SQLITE, SYSTEMS
 
 
-async def timed(name: str, ask: Callable[[], Awaitable[Any]]) -> Any:
+async def timed(name: str, query: Callable[[], Awaitable[Any]]) -> Any:
     times: list[float] = []
-    answer: Any = None
+    result: Any = None
     for _ in range(3):
-        began = time.perf_counter()
-        answer = await ask()
-        times.append((time.perf_counter() - began) * 1e3)
-    shown = f"{len(answer)} runs" + ("" if answer.cursor is None else ", goes on") if hasattr(answer, "cursor") else ""
-    print(f"  {name:<34} {sorted(times)[1]:>9,.1f} ms  {shown}", flush=True)
-    return answer
+        started_at = time.perf_counter()
+        result = await query()
+        times.append((time.perf_counter() - started_at) * 1e3)
+    detail = ""
+    if hasattr(result, "cursor"):
+        detail = f"{len(result)} runs" + ("" if result.cursor is None else ", more available")
+    print(f"  {name:<34} {sorted(times)[1]:>9,.1f} ms  {detail}", flush=True)
+    return result
 
 
-async def to_the_end(runtime: aj.Runtime, **criteria: Any) -> int:
-    found, cursor, pages = 0, None, 0
+async def count_all_pages(runtime: aj.Runtime, **criteria: Any) -> int:
+    count = 0
+    cursor = None
+    pages = 0
     while pages == 0 or cursor is not None:
         page = await runtime.runs.list(limit=100, cursor=cursor, **criteria)
-        found, cursor, pages = found + len(page), page.cursor, pages + 1
-    return found
+        count += len(page)
+        cursor = page.cursor
+        pages += 1
+    return count
 
 
-async def hundredth(runtime: aj.Runtime) -> str | None:
+async def hundredth_cursor(runtime: aj.Runtime) -> str | None:
     cursor = None
     for _ in range(99):
         cursor = (await runtime.runs.list(limit=100, cursor=cursor)).cursor
     return cursor
 
 
-async def look(trial: Trial, runs: int, waiting: int) -> None:
-    """Fill the store, and ask it what people ask."""
+async def measure_queries(trial: Trial, runs: int, waiting: int) -> None:
+    """Fill the store and time typical queries."""
     runtime = aj.Runtime(store=trial.plan.store, namespace=trial.plan.name)
     async with runtime.client():
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         await fill(runtime.store.engine, runs + waiting, namespace=trial.plan.name, waiting=waiting)
-        taken = time.perf_counter() - began
-        say(f"{trial.system.store}: {runs:,} runs that are over, {waiting:,} that wait, filled in {taken:.0f} s")
-        listed = runtime.runs.list
-        await timed("first page", lambda: listed(limit=100))
-        cursor = await hundredth(runtime)
-        await timed("100th page", lambda: listed(limit=100, cursor=cursor))
+        elapsed = time.perf_counter() - started_at
+        print_line(f"{trial.system.store}: {runs:,} finished runs, {waiting:,} waiting, filled in {elapsed:.0f} s")
+        list_runs = runtime.runs.list
+        await timed("first page", lambda: list_runs(limit=100))
+        cursor = await hundredth_cursor(runtime)
+        await timed("100th page", lambda: list_runs(limit=100, cursor=cursor))
         searches: tuple[tuple[str, dict[str, Any]], ...] = (
             ("state=dead_lettered", {"state": "dead_lettered"}),
             ("state=succeeded", {"state": "succeeded"}),
@@ -86,17 +93,20 @@ async def look(trial: Trial, runs: int, waiting: int) -> None:
             ("job=bench:noop", {"job": "bench:noop"}),
             ("job=bench:rare", {"job": "bench:rare"}),
             ("tag=rare", {"tag": "rare"}),
-            ("tenant=nobody", {"tenant": "nobody"}),
+            ("tenant=unknown", {"tenant": "unknown"}),
             ("search=someone-77@", {"search": "someone-77@"}),
             ("search=noop someone-77@, 0.15 s", {"search": "noop someone-77@", "search_seconds": 0.15}),
         )
         for label, criteria in searches:
-            await timed(label, partial(listed, limit=100, **criteria))
-        began = time.perf_counter()
-        found = await to_the_end(runtime, search="someone-77@")
-        print(f"  {'search to the end':<34} {(time.perf_counter() - began) * 1e3:>9,.1f} ms  {found} runs", flush=True)
+            await timed(label, partial(list_runs, limit=100, **criteria))
+        started_at = time.perf_counter()
+        count = await count_all_pages(runtime, search="someone-77@")
+        print(
+            f"  {'search, all pages':<34} {(time.perf_counter() - started_at) * 1e3:>9,.1f} ms  {count} runs",
+            flush=True,
+        )
         oldest = (await runtime.store.runs.list(aj.RunFilter(), limit=1, cursor=None, oldest_first=True))[0].id
-        await timed("find the oldest run by its end", lambda: runtime.runs.find(oldest[-12:]))
+        await timed("find the oldest run by ID suffix", lambda: runtime.runs.find(oldest[-12:]))
         await timed("counts", runtime.runs.counts)
         await timed("counts, job=bench:rare", lambda: runtime.runs.counts(job="bench:rare"))
         await timed("count_by_state", runtime.runs.count_by_state)
@@ -106,29 +116,30 @@ async def look(trial: Trial, runs: int, waiting: int) -> None:
 
 
 async def measure_pages(runtime: aj.Runtime) -> None:
-    """The pages of the dashboard, each time of a new one: nothing is known from before."""
+    """Time the dashboard's pages, first with cold caches and then with warm ones."""
 
-    async def ask(page: str) -> None:
-        site = httpx.ASGITransport(Dashboard(runtime, authorize=local_user))
-        async with httpx.AsyncClient(transport=site, base_url="http://localhost", timeout=60) as browser:
+    async def query(page: str) -> None:
+        transport = httpx.ASGITransport(Dashboard(runtime, authorize=local_user))
+        async with httpx.AsyncClient(transport=transport, base_url="http://localhost", timeout=60) as browser:
             (await browser.get(page)).raise_for_status()
 
     for page in PAGES:
-        await timed(f"page {page}", partial(ask, page))
-    site, times = httpx.ASGITransport(Dashboard(runtime, authorize=local_user)), list[tuple[float, str]]()
-    async with httpx.AsyncClient(transport=site, base_url="http://localhost", timeout=60) as browser:
-        for _ in range(VISITS):
+        await timed(f"page {page}", partial(query, page))
+    transport = httpx.ASGITransport(Dashboard(runtime, authorize=local_user))
+    times: list[tuple[float, str]] = []
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost", timeout=60) as browser:
+        for _ in range(PAGE_LOADS):
             for page in PAGES:
-                began = time.perf_counter()
+                started_at = time.perf_counter()
                 (await browser.get(page)).raise_for_status()
-                times.append(((time.perf_counter() - began) * 1e3, page))
+                times.append(((time.perf_counter() - started_at) * 1e3, page))
             await asyncio.sleep(1)
     for share in (0.5, 0.95):
-        at, page = sorted(times)[int(share * len(times))]
-        print(f"  {f'pages of an open dashboard, p{100 * share:.0f}':<34} {at:>9,.1f} ms  {page}", flush=True)
+        milliseconds, page = sorted(times)[int(share * len(times))]
+        print(f"  {f'pages of an open dashboard, p{100 * share:.0f}':<34} {milliseconds:>9,.1f} ms  {page}", flush=True)
 
 
-VISITS = 20
+PAGE_LOADS = 20
 PAGES = (
     *("/", "/runs", "/runs?q=state:dead_lettered", "/runs?q=job:bench:rare", "/runs?q=error:ValueError"),
     *(
@@ -145,32 +156,32 @@ PAGES = (
 
 async def replace_half(trial: Trial, runs: int) -> None:
     async with aj.Runtime(store=trial.plan.store, namespace=trial.plan.name).client() as runtime:
-        before, after = await turned_over(runtime.store, trial.plan.name, runs)
-    say(f"  {'tables after half was replaced':<34} {after / 1e9:>9,.1f} GB  {after / before:.0%}")
+        before, after = await replace_old_runs(runtime.store, trial.plan.name, runs)
+    print_line(f"  {'table size after replacing half':<34} {after / 1e9:>9,.1f} GB  {after / before:.0%}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(
         prog="benchmarks.scale.many_runs", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--runs", type=at_least_one, default=1_000_000, help="that are over")
-    parser.add_argument("--waiting", type=at_least_one, default=100_000)
-    parser.add_argument("--drained", type=at_least_one, default=10_000, help="at a time")
-    parser.add_argument("--repeat", type=at_least_one, default=3)
-    parser.add_argument("--folder", type=Path, default=Path("/var/tmp"))
+    parser.add_argument("--runs", type=positive_int, default=1_000_000, help="number of finished runs")
+    parser.add_argument("--waiting", type=positive_int, default=100_000)
+    parser.add_argument("--drained", type=positive_int, default=10_000, help="number of runs per drain")
+    parser.add_argument("--repeat", type=positive_int, default=3)
+    parser.add_argument("--directory", type=Path, default=Path("/var/tmp"))
     parser.add_argument("--only", choices=(SQLITE, POSTGRESQL))
-    asked = parse(parser)
-    if 2 * asked.repeat * asked.drained > asked.waiting:
-        parser.error("more runs have to wait: each repeat drains twice")
-    for store in (SQLITE, POSTGRESQL) if asked.only is None else (asked.only,):
-        if why := missing([store]):
-            say(f"{store}: skipped, {why}")
+    args = parse(parser)
+    if 2 * args.repeat * args.drained > args.waiting:
+        parser.error("--waiting must be at least 2 * --repeat * --drained, because each repeat drains twice.")
+    for store in (SQLITE, POSTGRESQL) if args.only is None else (args.only,):
+        if reason := missing([store]):
+            print_line(f"{store}: skipped, {reason}")
             continue
-        with Trial(SYSTEMS[f"{OURS} {store}"], folder=asked.folder) as trial:
-            asyncio.run(look(trial, asked.runs, asked.waiting))
-            compare_drains(trial, asked.drained, asked.repeat)
+        with Trial(SYSTEMS[f"{ACTORJOBS} {store}"], directory=args.directory) as trial:
+            asyncio.run(measure_queries(trial, args.runs, args.waiting))
+            compare_drains(trial, args.drained, args.repeat)
             if store == POSTGRESQL:
-                asyncio.run(replace_half(trial, asked.runs + asked.waiting))
+                asyncio.run(replace_half(trial, args.runs + args.waiting))
 
 
 if __name__ == "__main__":

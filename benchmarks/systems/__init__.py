@@ -1,7 +1,7 @@
-"""The systems that are measured, as data: what each needs, how its worker is started, what it keeps.
+"""Describe each measured system: its servers, worker command and retained data.
 
-Each has a module of its own beside this one. Those are imported by the processes that a trial starts, in the system's
-own environment; this list is all that the driver knows of them.
+Each system also has an adapter module in this package. Only the child processes of a
+trial import it, in the system's own environment. The driver uses just these presets.
 """
 
 from __future__ import annotations
@@ -13,68 +13,74 @@ MARIADB = "mariadb"
 RABBITMQ = "rabbitmq"
 SQLITE = "sqlite"
 
-OURS = "actorjobs"
+ACTORJOBS = "actorjobs"
 NOTHING = "nothing"
 
-_OWN_WORKER = ("{python}", "-m", "benchmarks.harness.child", "work", "{module}")
+_ADAPTER_WORKER = ("{python}", "-m", "benchmarks.harness.child", "work", "{module}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class System:
-    """One system with its settings. In `worker`, `queues` and `exchanges`, {name} and the like are filled in."""
+    """A system and its settings.
+
+    `worker`, `queues` and `exchanges` may contain placeholders such as `{name}`.
+    """
 
     name: str
     module: str
     environment: str | None = None
-    """Its virtual environment in .bench/; None for the one that the driver runs in."""
+    """The virtual environment in `.bench/`, or `None` for the driver's environment."""
     build: str | None = None
-    """The commit that is measured, of actorjobs; None for the files that are here."""
+    """The commit of actorjobs to measure, or `None` for the working tree."""
     store: str | None = None
     broker: str | None = None
-    worker: tuple[str, ...] = _OWN_WORKER
+    worker: tuple[str, ...] = _ADAPTER_WORKER
     processes: int = 1
-    keeps: str = NOTHING
-    """What is on record once a run has ended."""
+    retains: str = NOTHING
+    """The data that remains after a run has finished."""
     accepts: str
-    """What a dispatch has waited for when it returns."""
+    """The event that a dispatch waits for before it returns."""
     acknowledges: str
-    """What takes a run off the queue, and when."""
+    """The event that removes a run from the queue."""
     has_bulk: bool = False
     is_traced: bool = False
-    """Whether every span is recorded and handed on in batches."""
+    """Whether every span is recorded and exported in batches."""
     has_session: bool = False
-    """Whether each dispatch is part of a transaction of the application, which commits then."""
-    lacks: frozenset[str] = frozenset()
-    """Workloads that it has no means for."""
+    """Whether each dispatch joins an application transaction, which then commits."""
+    unsupported: frozenset[str] = frozenset()
+    """The workloads that the system cannot run."""
     share: float = 1.0
-    """What part of the runs it is asked for, so that slow systems take no longer than fast ones."""
+    """The fraction of the runs to use, so that slow systems finish in a similar time."""
     queues: tuple[str, ...] = ()
     exchanges: tuple[str, ...] = ()
-    """What it leaves in RabbitMQ."""
+    """The queues and exchanges that the system leaves behind in RabbitMQ."""
 
     @property
-    def is_ours(self) -> bool:
-        return self.module == OURS
+    def is_actorjobs(self) -> bool:
+        return self.module == ACTORJOBS
 
     @property
     def reference(self) -> str:
-        """What ratios are to: actorjobs on the same servers, with its record kept in PostgreSQL. Of another build, this
-        one."""
-        if self.is_ours:
+        """The name of the system that ratios are relative to.
+
+        For a peer, this is actorjobs with the same broker and a PostgreSQL store. For
+        another build of actorjobs, it is the current build.
+        """
+        if self.is_actorjobs:
             return self.name.partition("@")[0]
-        return f"{OURS} {RABBITMQ}+{POSTGRESQL}" if self.broker else f"{OURS} {POSTGRESQL}"
+        return f"{ACTORJOBS} {RABBITMQ}+{POSTGRESQL}" if self.broker else f"{ACTORJOBS} {POSTGRESQL}"
 
 
-def _ours(
+def _actorjobs_system(
     store: str, broker: str | None, processes: int = 1, *, is_traced: bool = False, has_session: bool = False
 ) -> System:
     servers = store if broker is None else f"{broker}+{store}"
     return System(
-        name=f"{OURS} {servers}"
+        name=f"{ACTORJOBS} {servers}"
         + (f" x{processes}" if processes > 1 else "")
         + (" traced" if is_traced else "")
         + (" session" if has_session else ""),
-        module=OURS,
+        module=ACTORJOBS,
         store=store,
         broker=broker,
         worker=(
@@ -84,7 +90,7 @@ def _ours(
         processes=processes,
         is_traced=is_traced,
         has_session=has_session,
-        keeps="every run and attempt",
+        retains="every run and attempt",
         accepts="the commit",
         acknowledges="the commit of the attempt's outcome",
         has_bulk=True,
@@ -103,7 +109,7 @@ def _dramatiq(processes: int) -> System:
         worker=(*_DRAMATIQ, "--skip-logging"),
         processes=processes,
         accepts="the confirm, one at a time",
-        acknowledges="each message, after the body",
+        acknowledges="each message, after the handler",
         share=0.3,
         queues=("{name}", "{name}.DQ", "{name}.XQ"),
     )
@@ -122,7 +128,7 @@ _PEERS = [
             *("--max-async-tasks", "{concurrency}", "--max-prefetch", "{concurrency}", "--log-level", "ERROR"),
         ),
         accepts="the confirm, {in_flight} in flight",
-        acknowledges="each message, after the body",
+        acknowledges="each message, after the handler",
         queues=("{name}", "{name}.dead", "{name}.delay"),
         exchanges=("{name}",),
     ),
@@ -132,8 +138,8 @@ _PEERS = [
         environment="faststream",
         broker=RABBITMQ,
         accepts="the confirm, {in_flight} in flight",
-        acknowledges="each message, after the body",
-        lacks=frozenset({"delayed", "retry"}),
+        acknowledges="each message, after the handler",
+        unsupported=frozenset({"delayed", "retry"}),
         queues=("{name}.noop", "{name}.io", "{name}.latency"),
     ),
     System(
@@ -147,7 +153,7 @@ _PEERS = [
         ),
         processes=2,
         accepts="the confirm, one at a time",
-        acknowledges="each message, after the body (acks_late)",
+        acknowledges="each message, after the handler (acks_late)",
         share=0.25,
         queues=("{name}",),
         exchanges=("{name}", "{name}.events"),
@@ -157,7 +163,7 @@ _PEERS = [
         module="oban",
         environment="oban",
         store=POSTGRESQL,
-        keeps="the job's row, with its errors",
+        retains="job row and errors",
         accepts="the commit",
         acknowledges="the commit of the row's state",
         has_bulk=True,
@@ -168,7 +174,7 @@ _PEERS = [
         module="pgqueuer",
         environment="pgqueuer",
         store=POSTGRESQL,
-        keeps="three log rows a run",
+        retains="three log rows per run",
         accepts="the commit",
         acknowledges="the commit of the log row",
         has_bulk=True,
@@ -179,7 +185,7 @@ _PEERS = [
         module="procrastinate",
         environment="procrastinate",
         store=POSTGRESQL,
-        keeps="the job's row, and its events",
+        retains="job row and events",
         accepts="the commit",
         acknowledges="the commit of the row's state",
         has_bulk=True,
@@ -190,45 +196,45 @@ _PEERS = [
         module="saq",
         environment="saq",
         store=POSTGRESQL,
-        keeps="the job's row, for ten minutes",
+        retains="job row for 10 minutes",
         accepts="the commit",
         acknowledges="the commit of the row's state",
         share=0.15,
     ),
 ]
 
-_OURS = [
-    _ours(store, broker, processes)
+_ACTORJOBS_SYSTEMS = [
+    _actorjobs_system(store, broker, processes)
     for processes in (1, 2)
     for store in (SQLITE, POSTGRESQL, MARIADB)
     for broker in (None, RABBITMQ)
 ]
 
 _VARIANTS = [
-    _ours(POSTGRESQL, broker, **{variant: True})
+    _actorjobs_system(POSTGRESQL, broker, **{variant: True})
     for variant in ("is_traced", "has_session")
     for broker in (None, RABBITMQ)
 ]
 
-SYSTEMS: dict[str, System] = {system.name: system for system in [*_OURS, *_VARIANTS, *_PEERS]}
+SYSTEMS: dict[str, System] = {system.name: system for system in [*_ACTORJOBS_SYSTEMS, *_VARIANTS, *_PEERS]}
 
 
 def find_system(name: str) -> System | None:
-    """The system of this name, at another build if `@COMMIT` follows it; None if there is none."""
+    """Look up a system by name, with an optional `@COMMIT` suffix for actorjobs."""
     preset, _, build = name.partition("@")
     system = SYSTEMS.get(preset)
-    return replace(system, name=name, build=build) if build and system is not None and system.is_ours else system
+    return replace(system, name=name, build=build) if build and system is not None and system.is_actorjobs else system
 
 
-def ours(processes: int) -> list[System]:
-    """actorjobs on every store, alone and with RabbitMQ."""
-    return [system for system in _OURS if system.processes == processes]
+def actorjobs_systems(processes: int) -> list[System]:
+    """Return the actorjobs presets for every store, with and without RabbitMQ."""
+    return [system for system in _ACTORJOBS_SYSTEMS if system.processes == processes]
 
 
 def peers() -> list[System]:
     return list(_PEERS)
 
 
-def beside_peers() -> list[System]:
-    """The presets of actorjobs that peers are compared with: those that a server deployment has."""
-    return [SYSTEMS[f"{OURS} {RABBITMQ}+{POSTGRESQL}"], SYSTEMS[f"{OURS} {POSTGRESQL}"]]
+def reference_systems() -> list[System]:
+    """Return the server-based actorjobs presets that peers are compared with."""
+    return [SYSTEMS[f"{ACTORJOBS} {RABBITMQ}+{POSTGRESQL}"], SYSTEMS[f"{ACTORJOBS} {POSTGRESQL}"]]

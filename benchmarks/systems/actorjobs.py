@@ -1,4 +1,7 @@
-"""actorjobs itself, through its public interface and its own worker command."""
+"""Adapter for actorjobs, using its public API and its worker command.
+
+This module also runs against older builds, so it may use only names that they have.
+"""
 
 from __future__ import annotations
 
@@ -13,16 +16,16 @@ import actorjobs as aj
 from actorjobs._runtime.broker import OpenTopology
 from actorjobs._store import open_store
 from actorjobs._support.clock import SystemClock
-from benchmarks.harness import handlers as bodies
+from benchmarks.harness import handlers
 from benchmarks.harness.plan import Message, Plan
 from benchmarks.reporting.sampling import Sampler
-from benchmarks.systems.names import QUEUE, SERVED, numbered, queues_of
+from benchmarks.systems.names import QUEUE, SERVED, declared_queues, numbered_queue
 
 CONNECT_SECONDS = 30.0
 
 plan = Plan.current()
 sampler = Sampler()
-if plan.is_traced:  # what is measured without spans has no SDK loaded
+if plan.is_traced:  # Untraced trials must not load the SDK.
     from benchmarks.overhead import spans
 
     spans.record()
@@ -34,7 +37,7 @@ class Welcome(BaseModel):
 
 
 class Timed(Welcome):
-    promised: float
+    due_at: float
 
 
 class Numbered(Welcome):
@@ -43,29 +46,29 @@ class Numbered(Welcome):
 
 @aj.job("bench:noop", queue=QUEUE)
 async def noop(payload: Welcome) -> None:
-    if sampler.is_wanted:  # from the first run on: what starting costs is not a run's
+    if sampler.is_enabled:  # Start at the first run, to exclude startup costs.
         sampler.start()
-    await bodies.noop(payload.email, payload.title)
+    await handlers.noop(payload.email, payload.title)
 
 
 @aj.job("bench:io", queue=QUEUE)
 async def io(payload: Welcome) -> None:
-    await bodies.io(payload.email, payload.title)
+    await handlers.io(payload.email, payload.title)
 
 
 @aj.job("bench:latency", queue=QUEUE)
 async def latency(payload: Timed) -> None:
-    await bodies.latency(payload.promised, payload.email, payload.title)
+    await handlers.latency(payload.due_at, payload.email, payload.title)
 
 
-@aj.job("bench:retry", queue=QUEUE, retry=aj.Retry(attempts=3, backoff=aj.Fixed(bodies.RETRY_SECONDS)))
+@aj.job("bench:retry", queue=QUEUE, retry=aj.Retry(attempts=3, backoff=aj.Fixed(handlers.RETRY_SECONDS)))
 async def retry(payload: Numbered) -> None:
-    await bodies.retry(payload.index, payload.email, payload.title)
+    await handlers.retry(payload.index, payload.email, payload.title)
 
 
 @aj.job("bench:hold", queue=QUEUE)
 async def hold(payload: Welcome) -> None:
-    await bodies.hold(payload.email, payload.title)
+    await handlers.hold(payload.email, payload.title)
 
 
 JOBS: dict[str, tuple[Any, type[Welcome]]] = {
@@ -81,7 +84,7 @@ runtime = aj.Runtime(
     broker=plan.broker,
     namespace=plan.name,
     jobs=[job for job, _ in JOBS.values()],
-    queues=dict.fromkeys(queues_of(plan), plan.concurrency),
+    queues=dict.fromkeys(declared_queues(plan), plan.concurrency),
 )
 
 
@@ -95,33 +98,34 @@ async def prepare() -> None:
 
 class _Sender:
     async def send(self, message: Message) -> None:
-        job, payload = JOBS[message.job]
-        made = payload(**message.arguments)
+        job, model = JOBS[message.job]
+        instance = model(**message.arguments)
         if plan.has_session:
-            from sqlalchemy.ext.asyncio import AsyncSession  # a worker would be larger by the ORM
+            from sqlalchemy.ext.asyncio import AsyncSession  # The ORM would inflate worker memory.
 
             async with AsyncSession(runtime.store.engine) as session, session.begin():
-                await job.dispatch(made, tx=session)
+                await job.dispatch(instance, tx=session)
         elif plan.queues:
-            await job.dispatch_to(numbered(message.index % SERVED), made)
+            await job.dispatch_to(numbered_queue(message.index % SERVED), instance)
         elif message.delay is None:
-            await job.dispatch(made)
+            await job.dispatch(instance)
         else:
-            await job.dispatch(made, delay=message.delay)
+            await job.dispatch(instance, delay=message.delay)
 
     async def send_many(self, messages: Sequence[Message]) -> None:
-        job, payload = JOBS[messages[0].job]
-        payloads = [payload(**message.arguments) for message in messages]
+        job, model = JOBS[messages[0].job]
+        payloads = [model(**message.arguments) for message in messages]
         if hasattr(job, "envelopes"):
             await runtime.dispatch_many(job.envelopes(payloads))
-        else:  # a build of before December 2026
-            await runtime.dispatch_many([job.envelope(one) for one in payloads])
+        else:  # Builds from before December 2026 have no `envelopes`.
+            await runtime.dispatch_many([job.envelope(payload) for payload in payloads])
 
 
 @asynccontextmanager
-async def sending() -> AsyncGenerator[_Sender]:
+async def open_sender() -> AsyncGenerator[_Sender]:
     async with runtime.client():
         async with asyncio.timeout(CONNECT_SECONDS):
-            while runtime.health:  # a client waits for no broker, but connecting is counted for none of the others
+            # A client connects to the broker in the background. Wait, as no system is timed while connecting.
+            while runtime.health:
                 await asyncio.sleep(0.005)
         yield _Sender()

@@ -1,7 +1,8 @@
-"""Celery on RabbitMQ: prefork, acknowledged late, without a result backend. Its client blocks: one at a time.
+"""Adapter for Celery on RabbitMQ: prefork, late acks and no result backend.
 
-Confirms are on (its own default is off). Remote control is off and the exchange of events has a name of this
-trial's, so that nothing is left in a broker shared by others.
+The client blocks, so it dispatches one run at a time. Publisher confirms are enabled
+(Celery's default is off). Remote control is disabled and the event exchange is named
+after the trial, so that nothing is left behind on a shared broker.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from contextlib import asynccontextmanager
 from importlib import import_module
 from typing import Any
 
-from benchmarks.harness import handlers as bodies
+from benchmarks.harness import handlers
 from benchmarks.harness.plan import Message, Plan
 
 plan = Plan.current()
@@ -28,13 +29,13 @@ app.conf.update(
 
 def _retry(self: Any, index: int, email: str, title: str) -> None:
     try:
-        bodies.retry_blocking(index, email, title)
-    except bodies.Failing as failure:
-        raise self.retry(exc=failure, countdown=bodies.RETRY_SECONDS) from failure
+        handlers.retry_blocking(index, email, title)
+    except handlers.PlannedFailure as failure:
+        raise self.retry(exc=failure, countdown=handlers.RETRY_SECONDS) from failure
 
 
 TASKS: dict[str, Any] = {
-    name: app.task(body, name=name) for name, body in bodies.BLOCKING.items() if name != "retry"
+    name: app.task(handler, name=name) for name, handler in handlers.BLOCKING.items() if name != "retry"
 } | {"retry": app.task(_retry, name="retry", bind=True, max_retries=3)}
 
 
@@ -51,14 +52,14 @@ class _Sender:
         TASKS[message.job].apply_async(kwargs=message.arguments, countdown=message.delay, producer=self._producer)
 
     async def send_many(self, messages: Sequence[Message]) -> None:
-        raise NotImplementedError("Celery has no bulk call")
+        raise NotImplementedError("Celery has no bulk API.")
 
 
 @asynccontextmanager
-async def sending() -> AsyncGenerator[_Sender]:
+async def open_sender() -> AsyncGenerator[_Sender]:
     with app.connection_for_write() as connection, app.amqp.Producer(connection.channel()) as producer:
         yield _Sender(producer)
 
 
 async def work() -> None:
-    raise NotImplementedError("Celery has a worker command")
+    raise NotImplementedError("Celery has its own worker command.")

@@ -1,4 +1,8 @@
-"""Dramatiq on RabbitMQ, with confirms on (its own default is off). Its client blocks: one dispatch at a time."""
+"""Adapter for Dramatiq on RabbitMQ.
+
+The client blocks, so it dispatches one run at a time. Publisher confirms are enabled
+(Dramatiq's default is off).
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from contextlib import asynccontextmanager
 from importlib import import_module
 from typing import Any
 
-from benchmarks.harness import handlers as bodies
+from benchmarks.harness import handlers
 from benchmarks.harness.plan import Message, Plan
 
 dramatiq: Any = import_module("dramatiq")
@@ -18,15 +22,16 @@ dramatiq.set_broker(broker)
 
 def _retry(index: int, email: str, title: str) -> None:
     try:
-        bodies.retry_blocking(index, email, title)
-    except bodies.Failing as failure:
-        # Its own backoff has jitter; this is the exact delay.
-        raise dramatiq.errors.Retry(str(failure), delay=int(bodies.RETRY_SECONDS * 1000)) from failure
+        handlers.retry_blocking(index, email, title)
+    except handlers.PlannedFailure as failure:
+        # Dramatiq's backoff adds jitter, so request an exact delay.
+        raise dramatiq.errors.Retry(str(failure), delay=int(handlers.RETRY_SECONDS * 1000)) from failure
 
 
-BODIES = bodies.BLOCKING | {"retry": _retry}
+HANDLERS = handlers.BLOCKING | {"retry": _retry}
 ACTORS: dict[str, Any] = {
-    name: dramatiq.actor(body, actor_name=name, queue_name=plan.name, max_retries=3) for name, body in BODIES.items()
+    name: dramatiq.actor(handler, actor_name=name, queue_name=plan.name, max_retries=3)
+    for name, handler in HANDLERS.items()
 }
 
 
@@ -41,15 +46,15 @@ class _Sender:
         ACTORS[message.job].send_with_options(kwargs=message.arguments, delay=delay)
 
     async def send_many(self, messages: Sequence[Message]) -> None:
-        raise NotImplementedError("Dramatiq has no bulk call")
+        raise NotImplementedError("Dramatiq has no bulk API.")
 
 
 @asynccontextmanager
-async def sending() -> AsyncGenerator[_Sender]:
+async def open_sender() -> AsyncGenerator[_Sender]:
     broker.declare_queue(plan.name, ensure=True)
     yield _Sender()
     broker.close()
 
 
 async def work() -> None:
-    raise NotImplementedError("Dramatiq has a worker command")
+    raise NotImplementedError("Dramatiq has its own worker command.")

@@ -1,4 +1,7 @@
-"""FastStream's RabbitMQ broker: a queue for each job; it has neither delays nor retries nor a record of its own."""
+"""Adapter for FastStream on RabbitMQ, with one queue per job.
+
+FastStream has no delays, retries or run history.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from contextlib import asynccontextmanager
 from importlib import import_module
 from typing import Any
 
-from benchmarks.harness import handlers as bodies
+from benchmarks.harness import handlers
 from benchmarks.harness.plan import Message, Plan
 
 rabbit: Any = import_module("faststream.rabbit")
@@ -19,7 +22,7 @@ QUEUES: dict[str, Any] = {
     name: rabbit.RabbitQueue(f"{plan.name}.{name}", durable=True) for name in ("noop", "io", "latency")
 }
 for _name, _queue in QUEUES.items():
-    broker.subscriber(_queue)(bodies.ASYNC[_name])
+    broker.subscriber(_queue)(handlers.ASYNC[_name])
 
 
 async def prepare() -> None:
@@ -34,11 +37,11 @@ class _Sender:
         await broker.publish(message.arguments, queue=QUEUES[message.job], persist=True)
 
     async def send_many(self, messages: Sequence[Message]) -> None:
-        raise NotImplementedError("FastStream's bulk call makes one message of many")
+        raise NotImplementedError("FastStream's bulk API combines its input into a single message.")
 
 
 @asynccontextmanager
-async def sending() -> AsyncGenerator[_Sender]:
+async def open_sender() -> AsyncGenerator[_Sender]:
     await broker.connect()
     yield _Sender()
     await broker.stop()

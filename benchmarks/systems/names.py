@@ -1,4 +1,4 @@
-"""The names of actorjobs' queues in a trial: known to the driver, which does not import the jobs."""
+"""Queue names for actorjobs trials, which the driver needs without importing jobs."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from benchmarks.harness.plan import Plan
 
 QUEUE = "bench"
 SERVED = 10
-"""Of the numbered queues of a plan, so many are dispatched to and served."""
+"""The number of a plan's numbered queues that receive runs and are served."""
 
 
-def numbered(number: int) -> str:
+def numbered_queue(number: int) -> str:
     return f"{QUEUE}-{number}"
 
 
-def queues_of(plan: Plan) -> list[str]:
-    """All that are declared."""
-    return [QUEUE, *(numbered(number) for number in range(plan.queues))]
+def declared_queues(plan: Plan) -> list[str]:
+    """Return the names of all queues that the plan declares."""
+    return [QUEUE, *(numbered_queue(number) for number in range(plan.queues))]
 
 
-def served() -> list[str]:
-    return [numbered(number) for number in range(SERVED)]
+def served_queues() -> list[str]:
+    return [numbered_queue(number) for number in range(SERVED)]

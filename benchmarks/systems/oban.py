@@ -1,4 +1,4 @@
-"""Oban for Python on PostgreSQL."""
+"""Adapter for Oban for Python on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from datetime import timedelta
 from importlib import import_module
 from typing import Any
 
-from benchmarks.harness import handlers as bodies
+from benchmarks.harness import handlers
 from benchmarks.harness.plan import Message, Plan
 
 oban: Any = import_module("oban")
@@ -20,25 +20,25 @@ POOL = 10
 
 class Noop:
     async def process(self, job: Any) -> None:
-        await bodies.noop(**job.args)
+        await handlers.noop(**job.args)
 
 
 class Io:
     async def process(self, job: Any) -> None:
-        await bodies.io(**job.args)
+        await handlers.io(**job.args)
 
 
 class Latency:
     async def process(self, job: Any) -> None:
-        await bodies.latency(**job.args)
+        await handlers.latency(**job.args)
 
 
 class Retry:
     async def process(self, job: Any) -> None:
-        await bodies.retry(**job.args)
+        await handlers.retry(**job.args)
 
     def backoff(self, job: Any) -> int:
-        return int(bodies.RETRY_SECONDS)
+        return int(handlers.RETRY_SECONDS)
 
 
 _register: Any = oban.worker(queue=QUEUE, max_attempts=3)
@@ -69,7 +69,7 @@ class _Sender:
 
 
 @asynccontextmanager
-async def sending() -> AsyncGenerator[_Sender]:
+async def open_sender() -> AsyncGenerator[_Sender]:
     pool = await oban.Oban.create_pool(plan.database, min_size=1, max_size=POOL)
     client = oban.Oban(pool=pool)
     await client.start()

@@ -1,4 +1,7 @@
-"""PgQueuer on PostgreSQL with asyncpg. Its batch is as large as the others' concurrency; what runs is not capped."""
+"""Adapter for PgQueuer on PostgreSQL, with asyncpg.
+
+Its batch size equals the other systems' concurrency, but its concurrency is unlimited.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from datetime import timedelta
 from importlib import import_module
 from typing import Any
 
-from benchmarks.harness import handlers as bodies
+from benchmarks.harness import handlers
 from benchmarks.harness.plan import Message, Plan
 
 pgqueuer: Any = import_module("pgqueuer")
@@ -28,7 +31,7 @@ async def prepare() -> None:
     await connection.close()
 
 
-def _encoded(message: Message) -> bytes:
+def _encode(message: Message) -> bytes:
     return json.dumps(message.arguments).encode()
 
 
@@ -38,37 +41,38 @@ class _Sender:
 
     async def send(self, message: Message) -> None:
         after = None if message.delay is None else timedelta(seconds=message.delay)
-        await self._queries.enqueue(message.job, _encoded(message), execute_after=after)
+        await self._queries.enqueue(message.job, _encode(message), execute_after=after)
 
     async def send_many(self, messages: Sequence[Message]) -> None:
-        jobs, payloads = [message.job for message in messages], [_encoded(message) for message in messages]
+        jobs = [message.job for message in messages]
+        payloads = [_encode(message) for message in messages]
         await self._queries.enqueue(jobs, payloads, [0] * len(messages))
 
 
 @asynccontextmanager
-async def sending() -> AsyncGenerator[_Sender]:
+async def open_sender() -> AsyncGenerator[_Sender]:
     async with asyncpg.create_pool(plan.database) as pool:
         yield _Sender(_queries(database.AsyncpgPoolDriver(pool)))
 
 
-def _entry(body: Callable[..., Awaitable[None]]) -> Callable[[Any], Awaitable[None]]:
+def _entrypoint(handler: Callable[..., Awaitable[None]]) -> Callable[[Any], Awaitable[None]]:
     async def perform(job: Any) -> None:
-        await body(**json.loads(job.payload))
+        await handler(**json.loads(job.payload))
 
     return perform
 
 
 async def _retry(index: int, email: str, title: str) -> None:
     try:
-        await bodies.retry(index, email, title)
-    except bodies.Failing as failure:
-        asked: Any = import_module("pgqueuer.domain.errors").RetryRequested
-        raise asked(delay=timedelta(seconds=bodies.RETRY_SECONDS)) from failure
+        await handlers.retry(index, email, title)
+    except handlers.PlannedFailure as failure:
+        retry_requested: Any = import_module("pgqueuer.domain.errors").RetryRequested
+        raise retry_requested(delay=timedelta(seconds=handlers.RETRY_SECONDS)) from failure
 
 
 async def work() -> None:
     connection = await asyncpg.connect(plan.database)
     queuer = pgqueuer.PgQueuer(database.AsyncpgDriver(connection))
-    for name, body in (bodies.ASYNC | {"retry": _retry}).items():
-        queuer.entrypoint(name)(_entry(body))
+    for name, handler in (handlers.ASYNC | {"retry": _retry}).items():
+        queuer.entrypoint(name)(_entrypoint(handler))
     await queuer.qm.run(batch_size=plan.concurrency)

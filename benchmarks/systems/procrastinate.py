@@ -1,4 +1,4 @@
-"""Procrastinate on PostgreSQL with psycopg."""
+"""Adapter for Procrastinate on PostgreSQL, with psycopg."""
 
 from __future__ import annotations
 
@@ -7,15 +7,16 @@ from contextlib import asynccontextmanager
 from importlib import import_module
 from typing import Any
 
-from benchmarks.harness import handlers as bodies
+from benchmarks.harness import handlers
 from benchmarks.harness.plan import Message, Plan
 
 procrastinate: Any = import_module("procrastinate")
 plan = Plan.current()
 app: Any = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=plan.database))
-RETRIES: Any = procrastinate.RetryStrategy(max_attempts=3, wait=int(bodies.RETRY_SECONDS))
+RETRIES: Any = procrastinate.RetryStrategy(max_attempts=3, wait=int(handlers.RETRY_SECONDS))
 TASKS: dict[str, Any] = {
-    name: app.task(name=name, retry=RETRIES if name == "retry" else False)(body) for name, body in bodies.ASYNC.items()
+    name: app.task(name=name, retry=RETRIES if name == "retry" else False)(handler)
+    for name, handler in handlers.ASYNC.items()
 }
 
 
@@ -36,7 +37,7 @@ class _Sender:
 
 
 @asynccontextmanager
-async def sending() -> AsyncGenerator[_Sender]:
+async def open_sender() -> AsyncGenerator[_Sender]:
     async with app.open_async():
         yield _Sender()
 

@@ -1,4 +1,7 @@
-"""SAQ on PostgreSQL. It schedules in whole seconds: a delay is rounded by the database, so that some runs are early."""
+"""Adapter for SAQ on PostgreSQL.
+
+SAQ schedules in whole seconds. The database rounds delays, so some runs start early.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from contextlib import asynccontextmanager
 from importlib import import_module
 from typing import Any
 
-from benchmarks.harness import handlers as bodies
+from benchmarks.harness import handlers
 from benchmarks.harness.plan import Message, Plan
 
 saq: Any = import_module("saq")
@@ -16,14 +19,14 @@ plan = Plan.current()
 queue: Any = saq.Queue.from_url(plan.database)
 
 
-def _function(body: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
+def _function(handler: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
     async def perform(ctx: Any, **arguments: Any) -> None:
-        await body(**arguments)
+        await handler(**arguments)
 
     return perform
 
 
-FUNCTIONS = [(name, _function(body)) for name, body in bodies.ASYNC.items()]
+FUNCTIONS = [(name, _function(handler)) for name, handler in handlers.ASYNC.items()]
 
 
 async def prepare() -> None:
@@ -35,15 +38,15 @@ class _Sender:
     async def send(self, message: Message) -> None:
         options: dict[str, Any] = {} if message.delay is None else {"scheduled": time.time() + message.delay}
         if message.job == "retry":
-            options |= {"retries": 3, "retry_delay": bodies.RETRY_SECONDS}
+            options |= {"retries": 3, "retry_delay": handlers.RETRY_SECONDS}
         await queue.enqueue(message.job, **options, **message.arguments)
 
     async def send_many(self, messages: Sequence[Message]) -> None:
-        raise NotImplementedError("SAQ has no bulk call")
+        raise NotImplementedError("SAQ has no bulk API.")
 
 
 @asynccontextmanager
-async def sending() -> AsyncGenerator[_Sender]:
+async def open_sender() -> AsyncGenerator[_Sender]:
     await queue.connect()
     yield _Sender()
     await queue.disconnect()

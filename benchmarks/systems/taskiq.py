@@ -1,4 +1,4 @@
-"""taskiq with taskiq-aio-pika, its queues classic and durable, without a result backend."""
+"""Adapter for Taskiq with taskiq-aio-pika: durable classic queues, no result backend."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from importlib import import_module
 from typing import Any
 
-from benchmarks.harness import handlers as bodies
+from benchmarks.harness import handlers
 from benchmarks.harness.plan import Message, Plan
 
 taskiq_aio_pika: Any = import_module("taskiq_aio_pika")
@@ -19,7 +19,7 @@ def _queue(name: str) -> Any:
     return taskiq_aio_pika.Queue(name=name, type=CLASSIC, durable=True)
 
 
-# Prefetch: as many as may run at once, and as many again that wait for a place.
+# Prefetch twice the concurrency, so that each slot has a message waiting.
 broker: Any = taskiq_aio_pika.AioPikaBroker(
     plan.server,
     qos=2 * plan.concurrency,
@@ -30,12 +30,12 @@ broker: Any = taskiq_aio_pika.AioPikaBroker(
 )
 broker.add_middlewares(
     import_module("taskiq.middlewares").SmartRetryMiddleware(
-        default_retry_count=3, default_delay=bodies.RETRY_SECONDS, use_jitter=False, use_delay_exponent=False
+        default_retry_count=3, default_delay=handlers.RETRY_SECONDS, use_jitter=False, use_delay_exponent=False
     )
 )
 TASKS: dict[str, Any] = {
-    name: broker.register_task(body, task_name=name, retry_on_error=name == "retry")
-    for name, body in bodies.ASYNC.items()
+    name: broker.register_task(handler, task_name=name, retry_on_error=name == "retry")
+    for name, handler in handlers.ASYNC.items()
 }
 
 
@@ -53,15 +53,15 @@ class _Sender:
             await task.kicker().with_labels(delay=message.delay).kiq(**message.arguments)
 
     async def send_many(self, messages: Sequence[Message]) -> None:
-        raise NotImplementedError("taskiq has no bulk call")
+        raise NotImplementedError("Taskiq has no bulk API.")
 
 
 @asynccontextmanager
-async def sending() -> AsyncGenerator[_Sender]:
+async def open_sender() -> AsyncGenerator[_Sender]:
     await broker.startup()
     yield _Sender()
     await broker.shutdown()
 
 
 async def work() -> None:
-    raise NotImplementedError("taskiq has a worker command")
+    raise NotImplementedError("Taskiq has its own worker command.")

@@ -1,7 +1,7 @@
-"""Writes Grafana's dashboards, and the table of docs/production/metrics.md, from the list of metrics: `make docs`.
+"""Generate the Grafana dashboards and the table in docs/production/metrics.md.
 
-A panel names metrics and attributes as the list has them: one that the list does not have is an error here, and not an
-empty panel later.
+Run it with `make docs`. Panels refer to the metrics catalog, so an unknown metric or
+attribute fails here instead of producing an empty panel.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from actorjobs.telemetry._conventions import (
     QUEUE_NAME,
     RUN_STATE,
 )
-from actorjobs.telemetry._metrics import catalog as m
+from actorjobs.telemetry._metrics import catalog
 from actorjobs.telemetry._metrics.catalog import (
     NOTIFICATION_OUTCOME,
     QUEUED_STATE,
@@ -35,46 +35,52 @@ from actorjobs.telemetry._metrics.catalog import (
 )
 
 ROOT = Path(__file__).parents[2]
-TABLE_BEGINS, TABLE_ENDS = "<!-- table: written by make docs -->\n", "<!-- end of table -->\n"
+TABLE_START = "<!-- table: written by make docs -->\n"
+TABLE_END = "<!-- end of table -->\n"
 VARIABLES = {QUEUE_NAME: "$queue", MESSAGING_DESTINATION_NAME: "(.*:q[.])?($queue)", JOB_NAME: "$job"}
-"""With RabbitMQ a destination is named as its queue there: `aj.v1:<namespace>:q.<queue>`."""
+"""The pattern for each filterable attribute.
+
+On RabbitMQ, a destination has the form `aj.v1:<namespace>:q.<queue>`.
+"""
 INSTANCE = "instance"
-"""Prometheus's own label: the process that was asked."""
+"""The Prometheus label that identifies the scraped process."""
 
-Where = Mapping[str, str]
-"""What series to look at: attributes with matchers, such as `="ready"`."""
-
-
-# --- expressions -----------------------------------------------------------------------------------------------------
+Matchers = Mapping[str, str]
+"""Label matchers by attribute, such as `="ready"`."""
 
 
-def series(metric: Metric, where: Where | None = None, *, suffix: str = "") -> str:
-    """The metric's series of the queues and jobs that are chosen above the panels."""
-    chosen = {name: f'=~"{VARIABLES[name]}"' for name in metric.attributes if name in VARIABLES}
-    matchers = {**chosen, **(where or {})}
+# ---- Expressions ----
+
+
+def series(metric: Metric, where: Matchers | None = None, *, suffix: str = "") -> str:
+    """Build a selector for the metric, filtered by the dashboard's queue and job."""
+    filters = {name: f'=~"{VARIABLES[name]}"' for name in metric.attributes if name in VARIABLES}
+    matchers = {**filters, **(where or {})}
     _check(metric, *matchers)
-    inside = ",".join(label(name) + how for name, how in matchers.items())
-    return f"{metric.prometheus_name}{suffix}" + (f"{{{inside}}}" if inside else "")
+    labels = ",".join(label(name) + matcher for name, matcher in matchers.items())
+    return f"{metric.prometheus_name}{suffix}" + (f"{{{labels}}}" if labels else "")
 
 
-def now(metric: Metric, *by: str, where: Where | None = None, how: str = "sum") -> str:
-    """The present value. Metrics that one worker reports for all are not added up."""
-    one = series(metric, where)
+def current(metric: Metric, *by: str, where: Matchers | None = None, aggregate: str = "sum") -> str:
+    """Query the current value, without summing duplicate reports of a global metric."""
+    expression = series(metric, where)
     if metric.is_global:
-        one = f"max{_by(metric, *metric.attributes)} ({one})"
-    return one if metric.is_global and by == metric.attributes else f"{how}{_by(metric, *by)} ({one})"
+        expression = f"max{_by(metric, *metric.attributes)} ({expression})"
+        if by == metric.attributes:
+            return expression
+    return f"{aggregate}{_by(metric, *by)} ({expression})"
 
 
-def rate(metric: Metric, *by: str, where: Where | None = None) -> str:
-    """How many a second; of a histogram how many were recorded."""
+def rate(metric: Metric, *by: str, where: Matchers | None = None) -> str:
+    """Query the per-second rate of a counter, or of a histogram's count."""
     suffix = "_count" if metric.kind is InstrumentKind.HISTOGRAM else ""
     return f"sum{_by(metric, *by)} (rate({series(metric, where, suffix=suffix)}[$__rate_interval]))"
 
 
-def quantile(part: float, metric: Metric, *by: str, where: Where | None = None) -> str:
-    """The duration that such a part of all stays below."""
+def quantile(fraction: float, metric: Metric, *by: str, where: Matchers | None = None) -> str:
+    """Query a quantile of a histogram."""
     buckets = f"rate({series(metric, where, suffix='_bucket')}[$__rate_interval])"
-    return f"histogram_quantile({part}, sum{_by(metric, *by, 'le')} ({buckets}))"
+    return f"histogram_quantile({fraction}, sum{_by(metric, *by, 'le')} ({buckets}))"
 
 
 def _by(metric: Metric, *names: str) -> str:
@@ -83,12 +89,12 @@ def _by(metric: Metric, *names: str) -> str:
 
 
 def _check(metric: Metric, *names: str) -> None:
-    unknown = {*names} - {*metric.attributes, INSTANCE, "le"}
+    unknown = set(names) - {*metric.attributes, INSTANCE, "le"}
     if unknown:
-        raise ValueError(f"{metric.name} has no {', '.join(sorted(unknown))}")
+        raise ValueError(f"{metric.name} has no {', '.join(sorted(unknown))} attribute.")
 
 
-# --- panels ----------------------------------------------------------------------------------------------------------
+# ---- Panels ----
 
 Query = tuple[str, str]
 """An expression and its legend."""
@@ -96,193 +102,292 @@ Query = tuple[str, str]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Panel:
-    """One panel; its width is of 24."""
+    """A dashboard panel. Its width is in columns of Grafana's 24-column grid."""
 
     title: str
-    about: str
+    description: str
     queries: Sequence[Query]
     unit: str = "short"
     kind: str = "timeseries"
     width: int = 12
     height: int = 8
-    red_from: float | None = None
+    threshold: float | None = None
     is_stacked: bool = False
 
 
-def graph(title: str, about: str, *queries: Query, **more: Any) -> Panel:
-    return Panel(title=title, about=about, queries=queries, **more)
+def graph(title: str, description: str, *queries: Query, **options: Any) -> Panel:
+    return Panel(title=title, description=description, queries=queries, **options)
 
 
-def stat(title: str, about: str, query: str, **more: Any) -> Panel:
-    return Panel(title=title, about=about, queries=[(query, "")], kind="stat", width=4, height=4, **more)
+def stat(title: str, description: str, query: str, **options: Any) -> Panel:
+    return Panel(title=title, description=description, queries=[(query, "")], kind="stat", width=4, height=4, **options)
 
 
 def legend(*names: str) -> str:
     return " ".join(f"{{{{{label(name)}}}}}" for name in names)
 
 
-def quantiles(metric: Metric, *by: str, where: Where | None = None) -> list[Query]:
-    return [(quantile(part / 100, metric, *by, where=where), f"p{part} {legend(*by)}".strip()) for part in (50, 95, 99)]
+def quantiles(metric: Metric, *by: str, where: Matchers | None = None) -> list[Query]:
+    return [
+        (quantile(percent / 100, metric, *by, where=where), f"p{percent} {legend(*by)}".strip())
+        for percent in (50, 95, 99)
+    ]
 
 
-def rates(metric: Metric, *by: str, where: Where | None = None) -> Query:
+def rates(metric: Metric, *by: str, where: Matchers | None = None) -> Query:
     return rate(metric, *by, where=where), legend(*by)
 
 
-def levels(metric: Metric, *by: str, where: Where | None = None, how: str = "sum") -> Query:
-    return now(metric, *by, where=where, how=how), legend(*by)
+def levels(metric: Metric, *by: str, where: Matchers | None = None, aggregate: str = "sum") -> Query:
+    return current(metric, *by, where=where, aggregate=aggregate), legend(*by)
 
 
-READY, BUSY = {QUEUED_STATE: '="ready"'}, {SLOT_STATE: '="busy"'}
-DEAD, EXPIRED = {RUN_STATE: '="dead_lettered"'}, {RUN_STATE: '="expired"'}
+READY = {QUEUED_STATE: '="ready"'}
+BUSY = {SLOT_STATE: '="busy"'}
+DEAD = {RUN_STATE: '="dead_lettered"'}
+EXPIRED = {RUN_STATE: '="expired"'}
 FAILED = {ERROR_TYPE: '!=""'}
-SENDING, SETTLING = {MESSAGING_OPERATION_NAME: '="send"'}, {MESSAGING_OPERATION_NAME: '="settle"'}
+SENDING = {MESSAGING_OPERATION_NAME: '="send"'}
+SETTLING = {MESSAGING_OPERATION_NAME: '="settle"'}
 
 OVERVIEW = [
-    stat("Ready", "Runs that are due and wait for a place", now(m.QUEUE_DEPTH, where=READY)),
-    stat("Longest wait", "Of all runs that are due", now(m.OLDEST_AGE, how="max"), unit="s", red_from=300),
+    stat("Ready", "Runs that are due and waiting for a slot", current(catalog.QUEUE_DEPTH, where=READY)),
     stat(
-        "Places in use",
-        "Handlers at work, of all that may be",
-        f"{now(m.SLOTS, where=BUSY)} / {now(m.SLOTS_LIMIT)}",
-        unit="percentunit",
-        red_from=0.95,
+        "Longest wait",
+        "How long the oldest ready run has been due",
+        current(catalog.OLDEST_AGE, aggregate="max"),
+        unit="s",
+        threshold=300,
     ),
     stat(
-        "Given up",
-        "Dead letters, of all runs that end",
-        f"{rate(m.RUNS, where=DEAD)} / {rate(m.RUNS)}",
+        "Slot utilization",
+        "The share of slots that are running a handler",
+        f"{current(catalog.SLOTS, where=BUSY)} / {current(catalog.SLOTS_LIMIT)}",
         unit="percentunit",
-        red_from=0.05,
+        threshold=0.95,
     ),
-    stat("Dead letters, last hour", "Runs given up", f"sum (increase({series(m.DEAD_LETTERS)}[1h]))", red_from=1),
-    stat("Processes", "That report pools", f"count(count by (instance) ({series(m.SLOTS_LIMIT)}))"),
-    graph("Runs that end", "By the state that they end in", rates(m.RUNS, RUN_STATE), unit="ops", is_stacked=True),
-    graph("Dispatches", "Runs accepted, by queue", rates(m.SENT, MESSAGING_DESTINATION_NAME), unit="ops"),
-    graph("Wait", "From when a run is due to its claim", *quantiles(m.QUEUE_WAIT), unit="s"),
+    stat(
+        "Dead-letter ratio",
+        "The share of finished runs that were dead-lettered",
+        f"{rate(catalog.RUNS, where=DEAD)} / {rate(catalog.RUNS)}",
+        unit="percentunit",
+        threshold=0.05,
+    ),
+    stat(
+        "Dead letters, last hour",
+        "Runs dead-lettered in the last hour",
+        f"sum (increase({series(catalog.DEAD_LETTERS)}[1h]))",
+        threshold=1,
+    ),
+    stat(
+        "Processes",
+        "Worker processes that report metrics",
+        f"count(count by (instance) ({series(catalog.SLOTS_LIMIT)}))",
+    ),
+    graph(
+        "Finished runs",
+        "Finished runs per second, by final state",
+        rates(catalog.RUNS, RUN_STATE),
+        unit="ops",
+        is_stacked=True,
+    ),
+    graph(
+        "Dispatches",
+        "Dispatched runs per second, by queue",
+        rates(catalog.SENT, MESSAGING_DESTINATION_NAME),
+        unit="ops",
+    ),
+    graph(
+        "Queue wait time", "Time from when a run is due until it is claimed", *quantiles(catalog.QUEUE_WAIT), unit="s"
+    ),
     graph(
         "Longest wait by queue",
-        "Page on this and not on the depth: a deep queue that moves is no trouble",
-        levels(m.OLDEST_AGE, QUEUE_NAME),
+        "Alert on this rather than on depth, because a deep queue is fine as long as it moves",
+        levels(catalog.OLDEST_AGE, QUEUE_NAME),
         unit="s",
-        red_from=300,
+        threshold=300,
     ),
     graph(
         "Overdue schedules",
         "The delay of the most overdue schedule",
-        (now(m.SCHEDULE_OVERDUE, how="max"), "delay"),
+        (current(catalog.SCHEDULE_OVERDUE, aggregate="max"), "delay"),
         unit="s",
-        red_from=60,
+        threshold=60,
     ),
-    graph("Depth by queue", "Runs that are due and wait", levels(m.QUEUE_DEPTH, QUEUE_NAME, where=READY)),
+    graph(
+        "Depth by queue",
+        "Runs that are due and waiting for a slot",
+        levels(catalog.QUEUE_DEPTH, QUEUE_NAME, where=READY),
+    ),
     graph(
         "Errors",
-        "Attempts that fail, by the kind of error",
-        rates(m.ATTEMPT_DURATION, ERROR_TYPE, where=FAILED),
+        "Failed attempts per second, by error type",
+        rates(catalog.ATTEMPT_DURATION, ERROR_TYPE, where=FAILED),
         unit="ops",
     ),
 ]
 
 JOB = [
-    graph("Attempts", "By what they come to", rates(m.ATTEMPT_DURATION, ATTEMPT_OUTCOME), unit="ops", is_stacked=True),
-    graph("Runs that end", "By job and state", rates(m.RUNS, JOB_NAME, RUN_STATE), unit="ops"),
-    graph("Attempts take", "From the claim to the handler's end", *quantiles(m.ATTEMPT_DURATION, JOB_NAME), unit="s"),
+    graph(
+        "Attempts",
+        "Attempts per second, by outcome",
+        rates(catalog.ATTEMPT_DURATION, ATTEMPT_OUTCOME),
+        unit="ops",
+        is_stacked=True,
+    ),
+    graph(
+        "Finished runs",
+        "Finished runs per second, by job and state",
+        rates(catalog.RUNS, JOB_NAME, RUN_STATE),
+        unit="ops",
+    ),
+    graph(
+        "Attempt duration",
+        "Time from the claim until the handler finishes",
+        *quantiles(catalog.ATTEMPT_DURATION, JOB_NAME),
+        unit="s",
+    ),
     graph(
         "Attempts by duration",
-        "How many take how long",
-        (f"sum by (le) (increase({series(m.ATTEMPT_DURATION, suffix='_bucket')}[$__rate_interval]))", "{{le}}"),
+        "The distribution of attempt durations",
+        (f"sum by (le) (increase({series(catalog.ATTEMPT_DURATION, suffix='_bucket')}[$__rate_interval]))", "{{le}}"),
         unit="s",
         kind="heatmap",
     ),
-    graph("Runs take", "Delays and retries included", *quantiles(m.RUN_DURATION, JOB_NAME), unit="s"),
-    graph("Runs wait", "From being due to the claim, for each attempt", *quantiles(m.QUEUE_WAIT, JOB_NAME), unit="s"),
-    graph("Retries", "Failed attempts after which the run is tried again", rates(m.RETRIES, JOB_NAME), unit="ops"),
-    graph("Dead letters", "Runs given up", rates(m.DEAD_LETTERS, JOB_NAME), unit="ops"),
-    graph("Dispatches that find their run", "By key, or as unique runs", rates(m.DEDUPLICATED, JOB_NAME), unit="ops"),
+    graph(
+        "Run duration",
+        "Total time per run, including delays and retries",
+        *quantiles(catalog.RUN_DURATION, JOB_NAME),
+        unit="s",
+    ),
+    graph(
+        "Queue wait time",
+        "Time from when an attempt is due until it is claimed",
+        *quantiles(catalog.QUEUE_WAIT, JOB_NAME),
+        unit="s",
+    ),
+    graph("Retries", "Failed attempts that will be retried, per second", rates(catalog.RETRIES, JOB_NAME), unit="ops"),
+    graph("Dead letters", "Dead-lettered runs per second, by job", rates(catalog.DEAD_LETTERS, JOB_NAME), unit="ops"),
+    graph(
+        "Deduplicated dispatches",
+        "Dispatches that matched an existing run by idempotency key or unique key",
+        rates(catalog.DEDUPLICATED, JOB_NAME),
+        unit="ops",
+    ),
     graph(
         "Errors",
-        "By job and kind",
-        rates(m.ATTEMPT_DURATION, JOB_NAME, ERROR_TYPE, where=FAILED),
+        "Failed attempts per second, by job and error type",
+        rates(catalog.ATTEMPT_DURATION, JOB_NAME, ERROR_TYPE, where=FAILED),
         unit="ops",
     ),
 ]
 
 WORKERS = [
     graph(
-        "Places",
-        "Handlers at work, outcomes on their way to the store, and how many places there are",
-        levels(m.SLOTS, QUEUE_NAME, SLOT_STATE),
-        (now(m.SLOTS_LIMIT, QUEUE_NAME), f"limit {legend(QUEUE_NAME)}"),
+        "Slots",
+        "Slots that are running a handler or settling an attempt, and the slot limit",
+        levels(catalog.SLOTS, QUEUE_NAME, SLOT_STATE),
+        (current(catalog.SLOTS_LIMIT, QUEUE_NAME), f"limit {legend(QUEUE_NAME)}"),
     ),
     graph(
-        "Places in use by process",
-        "One that does less than the others is in trouble",
-        (f"{now(m.SLOTS, INSTANCE, where=BUSY)} / {now(m.SLOTS_LIMIT, INSTANCE)}", legend(INSTANCE)),
+        "Slot utilization by process",
+        "A process that is much less busy than the others may be unhealthy",
+        (
+            f"{current(catalog.SLOTS, INSTANCE, where=BUSY)} / {current(catalog.SLOTS_LIMIT, INSTANCE)}",
+            legend(INSTANCE),
+        ),
         unit="percentunit",
     ),
-    graph("Attempts that begin", "By process", rates(m.CONSUMED, INSTANCE), unit="ops"),
-    graph("Attempts take", "By queue", *quantiles(m.PROCESS_DURATION, MESSAGING_DESTINATION_NAME), unit="s"),
+    graph("Started attempts", "Attempts started per second, by process", rates(catalog.CONSUMED, INSTANCE), unit="ops"),
+    graph(
+        "Attempt duration",
+        "Processing time, by queue",
+        *quantiles(catalog.PROCESS_DURATION, MESSAGING_DESTINATION_NAME),
+        unit="s",
+    ),
     graph(
         "Event loop lag",
-        "How late the loop calls: a handler that computes belongs into a thread or a process",
-        *quantiles(m.LOOP_LAG, INSTANCE),
+        "How late callbacks run. Move CPU-bound handlers to a thread or a process.",
+        *quantiles(catalog.LOOP_LAG, INSTANCE),
         unit="s",
-        red_from=1,
+        threshold=1,
     ),
     graph(
-        "Recording takes",
-        "From a handler's end to the commit of what it came to",
-        *quantiles(m.OPERATION_DURATION, where=SETTLING),
+        "Settle latency",
+        "Time from when a handler finishes until its outcome is committed",
+        *quantiles(catalog.OPERATION_DURATION, where=SETTLING),
         unit="s",
     ),
-    graph("Mailboxes", "Runs claimed that no actor has taken yet", levels(m.MAILBOX_SIZE, QUEUE_NAME)),
+    graph("Mailboxes", "Claimed runs that are waiting for an actor", levels(catalog.MAILBOX_SIZE, QUEUE_NAME)),
     graph(
-        "Lost and late",
-        "Attempts whose worker died, outcomes that came too late, observations that were dropped",
-        (rate(m.LEASES_LOST), "leases lost"),
-        (rate(m.STALE_SETTLES), "outcomes too late"),
-        (rate(m.OBSERVATIONS_DROPPED), "observations dropped"),
+        "Lost leases, stale settles and dropped observations",
+        "Attempts whose worker died, outcomes that arrived too late, and observations dropped by slow observers",
+        (rate(catalog.LEASES_LOST), "leases lost"),
+        (rate(catalog.STALE_SETTLES), "stale settles"),
+        (rate(catalog.OBSERVATIONS_DROPPED), "observations dropped"),
         unit="ops",
     ),
 ]
 
 BROKER = [
-    stat("Connected", "0 when a process has no connection to publish on", now(m.BROKER_CONNECTED, how="min")),
-    stat("Blocked", "1 when the broker takes nothing", now(m.BROKER_BLOCKED, how="max"), red_from=1),
-    graph(
-        "Notifications", "Published, received, dropped", rates(m.BROKER_NOTIFICATIONS, NOTIFICATION_OUTCOME), unit="ops"
+    stat(
+        "Connected",
+        "0 if any process is disconnected from the broker",
+        current(catalog.BROKER_CONNECTED, aggregate="min"),
     ),
-    graph("Dispatches take", "Until they are committed", *quantiles(m.OPERATION_DURATION, where=SENDING), unit="s"),
-    graph(
-        "Dispatches",
-        "Accepted, or failed with an error",
-        rates(m.SENT, MESSAGING_DESTINATION_NAME, ERROR_TYPE),
-        unit="ops",
-    ),
-    graph("Runs in the store", "By state", levels(m.QUEUE_DEPTH, QUEUED_STATE)),
-    graph(
-        "Parts of workers that fail",
-        "The workers' logs and `actorjobs doctor` say why",
-        levels(m.WORKER_ERRORS, WORKER_COMPONENT, how="sum"),
+    stat(
+        "Blocked",
+        "1 if the broker is blocking publishers",
+        current(catalog.BROKER_BLOCKED, aggregate="max"),
+        threshold=1,
     ),
     graph(
-        "Sweeps that fail",
-        "A worker's periodic functions",
-        rates(m.SWEEPS, SWEEP_NAME, where={SWEEP_OUTCOME: '="failed"'}),
+        "Notifications",
+        "Notifications per second, by outcome",
+        rates(catalog.BROKER_NOTIFICATIONS, NOTIFICATION_OUTCOME),
         unit="ops",
     ),
     graph(
-        "Sweeps take",
-        "The last call",
-        levels(m.SWEEP_DURATION, SWEEP_NAME, how="max"),
+        "Dispatch latency",
+        "Time until a dispatch is committed",
+        *quantiles(catalog.OPERATION_DURATION, where=SENDING),
         unit="s",
     ),
-    graph("Expiry", "Runs whose time to start has passed", rates(m.RUNS, QUEUE_NAME, where=EXPIRED), unit="ops"),
-    graph("Rescue", "Runs taken back from workers that died", rates(m.LEASES_LOST, QUEUE_NAME), unit="ops"),
     graph(
-        "Dead letters kept",
-        "Until an operator retries or deletes them, or their time is over",
-        levels(m.QUEUE_DEPTH, QUEUE_NAME, where={QUEUED_STATE: '="dead_lettered"'}),
+        "Dispatches",
+        "Dispatches per second, by queue and error type",
+        rates(catalog.SENT, MESSAGING_DESTINATION_NAME, ERROR_TYPE),
+        unit="ops",
+    ),
+    graph("Runs in the store", "The number of runs, by state", levels(catalog.QUEUE_DEPTH, QUEUED_STATE)),
+    graph(
+        "Failing worker components",
+        "For the cause, check the workers' logs or run `actorjobs doctor`",
+        levels(catalog.WORKER_ERRORS, WORKER_COMPONENT, aggregate="sum"),
+    ),
+    graph(
+        "Failed sweeps",
+        "Failures per second of the workers' periodic functions",
+        rates(catalog.SWEEPS, SWEEP_NAME, where={SWEEP_OUTCOME: '="failed"'}),
+        unit="ops",
+    ),
+    graph(
+        "Sweep duration",
+        "The duration of each sweep's latest call",
+        levels(catalog.SWEEP_DURATION, SWEEP_NAME, aggregate="max"),
+        unit="s",
+    ),
+    graph(
+        "Expired runs",
+        "Runs that expired before they started",
+        rates(catalog.RUNS, QUEUE_NAME, where=EXPIRED),
+        unit="ops",
+    ),
+    graph("Rescued runs", "Runs rescued from dead workers", rates(catalog.LEASES_LOST, QUEUE_NAME), unit="ops"),
+    graph(
+        "Stored dead letters",
+        "Dead letters remain until an operator retries or deletes them, or their retention period ends",
+        levels(catalog.QUEUE_DEPTH, QUEUE_NAME, where={QUEUED_STATE: '="dead_lettered"'}),
     ),
 ]
 
@@ -294,7 +399,7 @@ DASHBOARDS = {
 }
 
 
-# --- Grafana's JSON --------------------------------------------------------------------------------------------------
+# ---- Grafana JSON ----
 
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 OPTIONS: Mapping[str, Any] = {
@@ -320,13 +425,13 @@ def dashboard(name: str) -> dict[str, Any]:
         "links": [{"type": "dashboards", "tags": ["actorjobs"], "title": "", "keepTime": True, "includeVars": True}],
         "templating": {"list": variables()},
         "annotations": {"list": []},
-        "panels": _placed(panels),
+        "panels": _lay_out(panels),
     }
 
 
 def variables() -> list[dict[str, Any]]:
-    source = {"name": "datasource", "label": "Source", "type": "datasource", "query": "prometheus", "current": {}}
-    return [source, _variable("queue", m.SLOTS_LIMIT, QUEUE_NAME), _variable("job", m.RUNS, JOB_NAME)]
+    source = {"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus", "current": {}}
+    return [source, _variable("queue", catalog.SLOTS_LIMIT, QUEUE_NAME), _variable("job", catalog.RUNS, JOB_NAME)]
 
 
 def _variable(name: str, metric: Metric, attribute: str) -> dict[str, Any]:
@@ -348,61 +453,62 @@ def _variable(name: str, metric: Metric, attribute: str) -> dict[str, Any]:
     }
 
 
-def _placed(panels: Sequence[Panel]) -> list[dict[str, Any]]:
-    """From left to right, and on in the next row where there is no more room."""
-    placed: list[dict[str, Any]] = []
+def _lay_out(panels: Sequence[Panel]) -> list[dict[str, Any]]:
+    """Arrange the panels from left to right, wrapping when a row is full."""
+    layout: list[dict[str, Any]] = []
     x = y = 0
     for number, panel in enumerate(panels, start=1):
         if x + panel.width > 24:
-            x, y = 0, y + placed[-1]["gridPos"]["h"]
-        place = {"x": x, "y": y, "w": panel.width, "h": panel.height}
-        placed.append({"id": number, "gridPos": place, **_panel(panel)})
+            x = 0
+            y += layout[-1]["gridPos"]["h"]
+        position = {"x": x, "y": y, "w": panel.width, "h": panel.height}
+        layout.append({"id": number, "gridPos": position, **_panel(panel)})
         x += panel.width
-    return placed
+    return layout
 
 
 def _panel(panel: Panel) -> dict[str, Any]:
     steps: list[dict[str, Any]] = [{"color": "green", "value": None}]
-    if panel.red_from is not None:
-        steps.append({"color": "red", "value": panel.red_from})
+    if panel.threshold is not None:
+        steps.append({"color": "red", "value": panel.threshold})
     custom: dict[str, Any] = {"stacking": {"mode": "normal"}, "fillOpacity": 30} if panel.is_stacked else {}
     target = {"datasource": SOURCE, "format": "heatmap" if panel.kind == "heatmap" else "time_series"}
     defaults = {"unit": panel.unit, "min": 0, "thresholds": {"mode": "absolute", "steps": steps}, "custom": custom}
     return {
         "type": panel.kind,
         "title": panel.title,
-        "description": panel.about,
+        "description": panel.description,
         "datasource": SOURCE,
         "fieldConfig": {"defaults": defaults, "overrides": []},
         "options": OPTIONS[panel.kind],
         "targets": [
-            {"refId": chr(ord("A") + index), "expr": expression, "legendFormat": words, **target}
-            for index, (expression, words) in enumerate(panel.queries)
+            {"refId": chr(ord("A") + index), "expr": expression, "legendFormat": legend_format, **target}
+            for index, (expression, legend_format) in enumerate(panel.queries)
         ],
     }
 
 
-# --- files -----------------------------------------------------------------------------------------------------------
+# ---- Files ----
 
 
 def table() -> str:
-    """The list as a Markdown table."""
-    rows = ["| metric | kind, unit | attributes | what it says |", "|---|---|---|---|"]
-    for one in m.METRICS:
-        attributes = ", ".join(f"`{attribute}`" for attribute in one.attributes) or "-"
-        where = " (reported by one worker)" if one.is_global else ""
-        rows.append(f"| `{one.name}` | {one.kind}, {one.unit} | {attributes} | {one.description}{where} |")
+    """Render the metrics catalog as a Markdown table."""
+    rows = ["| Metric | Type, unit | Attributes | Description |", "|---|---|---|---|"]
+    for metric in catalog.METRICS:
+        attributes = ", ".join(f"`{attribute}`" for attribute in metric.attributes) or "-"
+        note = " (reported by one worker)" if metric.is_global else ""
+        rows.append(f"| `{metric.name}` | {metric.kind}, {metric.unit} | {attributes} | {metric.description}{note} |")
     return "\n".join([*rows, ""])
 
 
 def files() -> dict[Path, str]:
-    """Every file, as it should be."""
-    folder = ROOT / "deploy" / "grafana" / "dashboards"
-    written = {folder / f"{name}.json": json.dumps(dashboard(name), indent=2) + "\n" for name in DASHBOARDS}
-    page = ROOT / "docs" / "metrics.md"
-    head, _, rest = page.read_text(encoding="utf-8").partition(TABLE_BEGINS)
-    _, _, tail = rest.partition(TABLE_ENDS)
-    return {**written, page: f"{head}{TABLE_BEGINS}{table()}{TABLE_ENDS}{tail}"}
+    """Return the expected content of each generated file, by path."""
+    directory = ROOT / "deploy" / "grafana" / "dashboards"
+    dashboards = {directory / f"{name}.json": json.dumps(dashboard(name), indent=2) + "\n" for name in DASHBOARDS}
+    page = ROOT / "docs" / "production" / "metrics.md"
+    head, _, rest = page.read_text(encoding="utf-8").partition(TABLE_START)
+    _, _, tail = rest.partition(TABLE_END)
+    return {**dashboards, page: f"{head}{TABLE_START}{table()}{TABLE_END}{tail}"}
 
 
 if __name__ == "__main__":

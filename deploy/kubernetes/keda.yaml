@@ -1,15 +1,15 @@
-# As many workers as the work needs. KEDA asks the admin API, which the dashboard of your web application serves: say where
-# that is. The secret actorjobs-api has a token of a user who may look.
+# Scale the workers with the load. KEDA polls the admin API, which your web app's dashboard serves, so set both URLs to
+# match. The actorjobs-api secret holds a token with the `view` permission.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
   name: actorjobs-worker
 spec:
   scaleTargetRef: {name: actorjobs-worker}
-  # Not 0: workers also make the runs of schedules, and take back those of workers that have died.
+  # Keep at least one worker, because workers also dispatch scheduled runs and rescue the runs of dead workers.
   minReplicaCount: 1
   maxReplicaCount: 20
-  # The one that wants more workers counts.
+  # The trigger that needs the most workers wins.
   triggers:
     - type: metrics-api
       authenticationRef: {name: actorjobs-api}
@@ -17,7 +17,7 @@ spec:
         url: http://actorjobs-web.default.svc/ops/jobs/api/v1/queues
         authMode: bearer
         valueLocation: '#(name=="default").ready'
-        # Runs that are due and wait, for each worker.
+        # The target number of ready runs per worker.
         targetValue: "50"
     - type: metrics-api
       authenticationRef: {name: actorjobs-api}
@@ -25,7 +25,8 @@ spec:
         url: http://actorjobs-web.default.svc/ops/jobs/api/v1/queues
         authMode: bearer
         valueLocation: '#(name=="default").running'
-        # Of the 10 slots that each worker has. Without this, workers would be stopped while all are busy.
+        # The target number of busy slots, out of 10 per worker. Without it, KEDA would scale down while all workers are
+        # busy.
         targetValue: "8"
 ---
 apiVersion: keda.sh/v1alpha1

@@ -1,4 +1,5 @@
-# kubectl apply -k deploy/kubernetes, or better as a base of your own, with your image and these two values.
+# Use this as the base of an overlay that sets your image, ACTORJOBS_APP and APP. Or edit them here and run `kubectl
+# apply -k deploy/kubernetes`.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [worker.yaml, web.yaml]

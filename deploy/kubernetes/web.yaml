@@ -1,4 +1,4 @@
-# An application that dispatches, served by uvicorn: APP is its module:attribute.
+# A web app that dispatches jobs, served by uvicorn. Set APP to its module:attribute.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -14,7 +14,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: actorjobs, app.kubernetes.io/component: web}
     spec:
-      # 5 s until nobody sends requests any more, 10 s for those under way, 15 s to spare.
+      # 5 s for traffic to stop, 10 s for requests in flight, and a 15 s margin.
       terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
       securityContext:

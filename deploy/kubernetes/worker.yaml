@@ -14,7 +14,7 @@ spec:
       labels: {app.kubernetes.io/name: actorjobs, app.kubernetes.io/component: worker}
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9464"}
     spec:
-      # ACTORJOBS_GRACE, 5 s to clean up, 15 s to spare. No preStop hook: a worker fetches its work, nobody sends it any.
+      # ACTORJOBS_GRACE, plus 5 s for cleanup and a 15 s margin. Workers pull their work, so they need no preStop hook.
       terminationGracePeriodSeconds: 45
       automountServiceAccountToken: false
       securityContext:
@@ -38,8 +38,8 @@ spec:
             httpGet: {path: /live, port: health}
             periodSeconds: 2
             failureThreshold: 60
-          # It does not ask the store: a database that is away is no reason to restart workers. A loop that stands still for
-          # 300 s ends by itself, with a stack in the log; the probe is for what cannot even do that.
+          # /live ignores the store, so that a database outage does not restart workers. If the event loop is blocked
+          # for 300 s, the worker logs a stack trace and exits. The probe covers hangs that prevent even that.
           livenessProbe:
             httpGet: {path: /live, port: health}
             periodSeconds: 10
@@ -68,7 +68,7 @@ metadata:
   name: actorjobs-worker
 spec:
   maxUnavailable: 1
-  # A worker that is not ready holds up no drain of its node.
+  # Don't let an unready worker block a node drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app.kubernetes.io/name: actorjobs, app.kubernetes.io/component: worker}

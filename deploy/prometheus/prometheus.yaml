@@ -1,4 +1,4 @@
-# For compose.yaml: every worker by its name in the network, and what RabbitMQ says of itself.
+# The configuration for compose.yaml. It scrapes RabbitMQ and every worker, which it discovers through DNS.
 global:
   scrape_interval: 15s
 

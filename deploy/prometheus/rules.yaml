@@ -1,6 +1,6 @@
-# Alert rules for actorjobs, on the metrics of docs/production/metrics.md. Tested by rules_test.yaml: promtool test rules rules_test.yaml
+# Alerting rules for the metrics in docs/production/metrics.md. To test them: promtool test rules rules_test.yaml
 #
-# What one worker tells for all (queue_depth, queue_oldest_age) is looked at by max, never by sum.
+# One worker reports queue_depth and queue_oldest_age for the whole fleet, so aggregate them with max, never sum.
 groups:
   - name: actorjobs
     rules:
@@ -36,46 +36,46 @@ groups:
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: Runs of queue {{ $labels.actorjobs_queue_name }} have been due for {{ $value | humanizeDuration }}
+          summary: The oldest run in queue {{ $labels.actorjobs_queue_name }} has been due for {{ $value | humanizeDuration }}
           action: >-
-            Ask why with `actorjobs runs explain` and `actorjobs doctor`: the queue may be paused, no worker may serve it, or
-            there are too few places for what comes in.
-      # The goal: in thirty days 99 of 100 runs begin within 10 s of being due. Two windows each, so that an alert ends soon
-      # after its cause (https://sre.google/workbook/alerting-on-slos/).
+            Run `actorjobs runs explain` and `actorjobs doctor`. The queue may be paused, have no worker, or have too
+            few slots for its load.
+      # The SLO is that 99% of runs start within 10 s of being due, over 30 days. Each alert uses two windows, so that
+      # it resolves soon after the problem does (https://sre.google/workbook/alerting-on-slos/).
       - alert: ActorjobsQueueLatencyFastBurn
         expr: actorjobs:queue_wait:over_10s_5m > 14.4 * 0.01 and actorjobs:queue_wait:over_10s_1h > 14.4 * 0.01
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the runs of queue {{ $labels.actorjobs_queue_name }} wait for more than 10 s"
-          action: Start more workers, or pause what fills the queue. At this rate a month's share of late runs is used up in two days.
+          summary: "{{ $value | humanizePercentage }} of runs in queue {{ $labels.actorjobs_queue_name }} wait longer than 10 s"
+          action: Add workers, or pause the producer. At this rate, the monthly error budget runs out in two days.
       - alert: ActorjobsQueueLatencySlowBurn
         expr: actorjobs:queue_wait:over_10s_30m > 6 * 0.01 and actorjobs:queue_wait:over_10s_6h > 6 * 0.01
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the runs of queue {{ $labels.actorjobs_queue_name }} wait for more than 10 s"
-          action: The queue needs more places than it has. At this rate a month's share of late runs is used up in five days.
+          summary: "{{ $value | humanizePercentage }} of runs in queue {{ $labels.actorjobs_queue_name }} wait longer than 10 s"
+          action: Give the queue more slots. At this rate, the monthly error budget runs out in five days.
       - alert: ActorjobsSlotsExhausted
         expr: actorjobs:slots_busy:ratio > 0.95
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: All places of queue {{ $labels.actorjobs_queue_name }} have been in use for a quarter of an hour
-          action: Scale with `actorjobs queues scale`, or start more workers; see whether the jobs have become slower.
+          summary: Over 95% of the slots of queue {{ $labels.actorjobs_queue_name }} have been busy for 15 minutes
+          action: Run `actorjobs queues scale`, or add workers. Check whether the jobs have become slower.
       - alert: ActorjobsScheduleOverdue
         expr: max (actorjobs_schedule_overdue_seconds) > 60
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: A schedule is overdue by {{ $value | humanizeDuration }}
-          action: Run `actorjobs doctor` to find the schedule. Start a worker of its application, or pause it if it is obsolete.
+          action: Run `actorjobs doctor` to find the schedule. Start a worker for its app, or pause the schedule if it is obsolete.
       - alert: ActorjobsDeadLetters
         expr: sum by (actorjobs_queue_name, actorjobs_job_name) (increase(actorjobs_dead_letters_total[15m])) > 0
         labels: { severity: ticket }
         annotations:
-          summary: Runs of {{ $labels.actorjobs_job_name }} were given up
-          action: See them with `actorjobs runs list --state dead_lettered`; mend the cause, then `actorjobs runs retry`.
+          summary: Runs of {{ $labels.actorjobs_job_name }} were dead-lettered
+          action: List them with `actorjobs runs list --state dead_lettered`. Fix the cause, then run `actorjobs runs retry`.
       - alert: ActorjobsHighDeadLetterRate
         expr: >-
           sum by (actorjobs_job_name) (actorjobs:runs:rate5m{actorjobs_run_state="dead_lettered"})
@@ -84,73 +84,73 @@ groups:
         for: 10m
         labels: { severity: page }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the runs of {{ $labels.actorjobs_job_name }} are given up"
-          action: Something that the job depends on is down. Pause its queue until it is back.
+          summary: "{{ $value | humanizePercentage }} of {{ $labels.actorjobs_job_name }} runs are being dead-lettered"
+          action: A service that the job depends on is probably down. Pause the queue until it recovers.
       - alert: ActorjobsLeasesLost
         expr: sum by (actorjobs_queue_name, actorjobs_job_name) (increase(actorjobs_leases_lost_total[15m])) > 0
         labels: { severity: ticket }
         annotations:
-          summary: Workers died over runs of {{ $labels.actorjobs_job_name }}
-          action: Look for workers that were killed for want of memory, or whose host is gone.
+          summary: Workers died while running {{ $labels.actorjobs_job_name }}
+          action: Check for workers that ran out of memory, and for hosts that went down.
       - alert: ActorjobsStaleSettles
         expr: sum (increase(actorjobs_settles_stale_total[15m])) > 0
         labels: { severity: ticket }
         annotations:
-          summary: Outcomes came after somebody else had taken the run over
-          action: The work was done twice. Look for workers that stood still, and for a store that did not answer.
+          summary: Attempts finished after another worker had taken over their runs
+          action: The work was done twice. Check for stalled workers and for an unresponsive store.
       - alert: ActorjobsLoopBlocked
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(actorjobs_worker_loop_lag_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: The event loop of {{ $labels.instance }} calls half a second late
-          action: Its log names the run that blocks it. Make the job a plain function, or isolation="process".
+          summary: The event loop of {{ $labels.instance }} lags by more than 0.5 s
+          action: The worker's log identifies the blocking run. Make the handler a `def` function, or set isolation="process".
       - alert: ActorjobsBrokerBlocked
         expr: max by (instance) (actorjobs_broker_blocked) > 0
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: RabbitMQ takes nothing from {{ $labels.instance }}, for want of memory or disk
-          action: Free memory or disk there. Runs go on; workers find new ones by polling.
+          summary: RabbitMQ is low on memory or disk space and is blocking {{ $labels.instance }}
+          action: Free memory or disk space on the broker. Until then, workers find new runs by polling.
       - alert: ActorjobsBrokerDisconnected
         expr: min by (instance) (actorjobs_broker_connected) < 1
         for: 2m
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} has no connection to RabbitMQ"
-          action: See whether the broker is up, and what `actorjobs doctor` says. Runs go on; workers poll.
+          action: Check that the broker is up, and run `actorjobs doctor`. Until it recovers, workers find new runs by polling.
       - alert: ActorjobsUnexpectedMessages
         expr: sum (increase(actorjobs_broker_notifications_total{actorjobs_notification_outcome="foreign"}[15m])) > 0
         labels: { severity: ticket }
         annotations:
-          summary: Messages that are not ours were ignored
-          action: Another program publishes into the queues of actorjobs. Give actorjobs a virtual host of its own.
+          summary: Workers ignored messages that did not come from actorjobs
+          action: Another program is publishing to the actorjobs queues. Give actorjobs its own virtual host.
       - alert: ActorjobsComponentFailing
         expr: max by (instance, actorjobs_worker_component) (actorjobs_worker_errors) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.actorjobs_worker_component }} keeps failing in {{ $labels.instance }}"
-          action: The worker's log and `actorjobs doctor` say why. It continues by itself when the cause is gone.
+          action: Check the worker's log and run `actorjobs doctor`. The component recovers once the cause is fixed.
       - alert: ActorjobsMetricsAbsent
         expr: count (actorjobs_worker_slots_limit) > 0 unless count (actorjobs_queue_depth) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: Workers run, but none tells what waits in the store
-          action: Counting fails or takes too long. The workers' logs say why.
+          summary: Workers are running, but none reports the queue depth
+          action: The query that counts runs is failing or timing out. Check the workers' logs.
       - alert: ActorjobsNoWorkers
         expr: absent(actorjobs_worker_slots_limit)
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: No worker can be asked
+          summary: No worker is reporting metrics
           action: >-
-            See whether the workers run and Prometheus reaches them. Without them nothing tells what waits either, so that no other
-            alert will.
+            Check that the workers are running and that Prometheus can reach them. Workers also report the queue
+            metrics, so no other alert will fire.
       - alert: ActorjobsMetricsOverflow
         expr: count ({__name__=~"(actorjobs|messaging)_.+", otel_metric_overflow!=""}) > 0
         labels: { severity: ticket }
         annotations:
-          summary: There are more jobs, queues or tenants than metrics have room for
-          action: What comes on top is counted together. Name fewer in metric_tenants, and dispatch no jobs under made-up names.
+          summary: The number of jobs, queues or tenants exceeds the cardinality limit
+          action: The excess is merged into one series. List fewer tenants in metric_tenants, and avoid dynamic job names.

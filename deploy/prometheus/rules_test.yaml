@@ -3,7 +3,7 @@ rule_files: [rules.yaml]
 evaluation_interval: 1m
 
 tests:
-  - name: a queue that does not move is paged after it has been due for 5 minutes, and 5 more
+  - name: a stuck queue pages once its oldest run has exceeded the 5-minute threshold for 5 minutes
     interval: 1m
     input_series:
       - series: actorjobs_queue_oldest_age_seconds{actorjobs_queue_name="emails", instance="a"}
@@ -17,10 +17,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, actorjobs_queue_name: emails }
             exp_annotations:
-              summary: Runs of queue emails have been due for 11m 0s
+              summary: The oldest run in queue emails has been due for 11m 0s
               action: >-
-                Ask why with `actorjobs runs explain` and `actorjobs doctor`: the queue may be paused, no worker may serve it, or
-                there are too few places for what comes in.
+                Run `actorjobs runs explain` and `actorjobs doctor`. The queue may be paused, have no worker, or have too
+                few slots for its load.
 
   - name: a schedule that stays overdue for 5 minutes raises an alert
     interval: 1m
@@ -35,9 +35,9 @@ tests:
           - exp_labels: { severity: ticket }
             exp_annotations:
               summary: A schedule is overdue by 7m 0s
-              action: Run `actorjobs doctor` to find the schedule. Start a worker of its application, or pause it if it is obsolete.
+              action: Run `actorjobs doctor` to find the schedule. Start a worker for its app, or pause the schedule if it is obsolete.
 
-  - name: two workers that tell for a moment are not added up
+  - name: overlapping reports from two workers are not summed
     interval: 1m
     input_series:
       - series: actorjobs_queue_oldest_age_seconds{actorjobs_queue_name="emails", instance="a"}
@@ -47,7 +47,7 @@ tests:
     alert_rule_test:
       - { eval_time: 20m, alertname: ActorjobsQueueStuck, exp_alerts: [] }
 
-  - name: places that are used up for a quarter of an hour
+  - name: slots that stay busy for 15 minutes raise an alert
     interval: 1m
     input_series:
       - series: actorjobs_worker_slots{actorjobs_queue_name="emails", actorjobs_slot_state="busy", instance="a"}
@@ -71,11 +71,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, actorjobs_queue_name: emails }
             exp_annotations:
-              summary: All places of queue emails have been in use for a quarter of an hour
-              action: Scale with `actorjobs queues scale`, or start more workers; see whether the jobs have become slower.
+              summary: Over 95% of the slots of queue emails have been busy for 15 minutes
+              action: Run `actorjobs queues scale`, or add workers. Check whether the jobs have become slower.
       - { eval_time: 25m, alertname: ActorjobsSlotsExhausted, exp_alerts: [] }
 
-  - name: the first dead letter is seen, since its counter begins at 0; and forgotten after a while
+  - name: the first dead letter raises an alert because the counter starts at 0, and the alert later resolves
     interval: 1m
     input_series:
       - series: actorjobs_dead_letters_total{actorjobs_queue_name="emails", actorjobs_job_name="mail:welcome", instance="a"}
@@ -87,11 +87,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, actorjobs_queue_name: emails, actorjobs_job_name: "mail:welcome" }
             exp_annotations:
-              summary: Runs of mail:welcome were given up
-              action: See them with `actorjobs runs list --state dead_lettered`; mend the cause, then `actorjobs runs retry`.
+              summary: Runs of mail:welcome were dead-lettered
+              action: List them with `actorjobs runs list --state dead_lettered`. Fix the cause, then run `actorjobs runs retry`.
       - { eval_time: 40m, alertname: ActorjobsDeadLetters, exp_alerts: [] }
 
-  - name: a job of which every fifth run is given up
+  - name: a job that dead-letters 20% of its runs pages
     interval: 1m
     input_series:
       - series: actorjobs_runs_total{actorjobs_queue_name="emails", actorjobs_job_name="mail:welcome", actorjobs_run_state="succeeded"}
@@ -115,10 +115,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, actorjobs_job_name: "mail:welcome" }
             exp_annotations:
-              summary: 20% of the runs of mail:welcome are given up
-              action: Something that the job depends on is down. Pause its queue until it is back.
+              summary: 20% of mail:welcome runs are being dead-lettered
+              action: A service that the job depends on is probably down. Pause the queue until it recovers.
 
-  - name: the wait's 95th percentile lies between the bounds of its bucket
+  - name: the p95 wait time is within the bounds of its bucket
     interval: 1m
     input_series:
       - series: actorjobs_queue_wait_duration_seconds_bucket{actorjobs_queue_name="emails", le="1.0"}
@@ -132,7 +132,7 @@ tests:
         eval_time: 10m
         exp_samples: [{ labels: '{actorjobs_queue_name="emails"}', value: 1.75 }]
 
-  - name: workers that died, and outcomes that came too late
+  - name: lost leases and stale settles raise alerts
     interval: 1m
     input_series:
       - series: actorjobs_leases_lost_total{actorjobs_queue_name="emails", actorjobs_job_name="mail:welcome", instance="a"}
@@ -147,17 +147,17 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, actorjobs_queue_name: emails, actorjobs_job_name: "mail:welcome" }
             exp_annotations:
-              summary: Workers died over runs of mail:welcome
-              action: Look for workers that were killed for want of memory, or whose host is gone.
+              summary: Workers died while running mail:welcome
+              action: Check for workers that ran out of memory, and for hosts that went down.
       - eval_time: 7m
         alertname: ActorjobsStaleSettles
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: Outcomes came after somebody else had taken the run over
-              action: The work was done twice. Look for workers that stood still, and for a store that did not answer.
+              summary: Attempts finished after another worker had taken over their runs
+              action: The work was done twice. Check for stalled workers and for an unresponsive store.
 
-  - name: an event loop that stands still, and one that does not
+  - name: only the blocked event loop raises an alert
     interval: 1m
     input_series:
       - { series: 'actorjobs_worker_loop_lag_seconds_bucket{instance="a", le="0.5"}', values: 0+50x30 }
@@ -172,10 +172,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, instance: a }
             exp_annotations:
-              summary: The event loop of a calls half a second late
-              action: Its log names the run that blocks it. Make the job a plain function, or isolation="process".
+              summary: The event loop of a lags by more than 0.5 s
+              action: The worker's log identifies the blocking run. Make the handler a `def` function, or set isolation="process".
 
-  - name: a broker that is gone or takes nothing, and messages that are not ours
+  - name: a disconnected broker, a blocked broker and foreign messages raise alerts
     interval: 1m
     input_series:
       - { series: 'actorjobs_broker_connected{instance="a"}', values: 1x5 0x20 }
@@ -194,23 +194,23 @@ tests:
           - exp_labels: { severity: page, instance: a }
             exp_annotations:
               summary: a has no connection to RabbitMQ
-              action: See whether the broker is up, and what `actorjobs doctor` says. Runs go on; workers poll.
+              action: Check that the broker is up, and run `actorjobs doctor`. Until it recovers, workers find new runs by polling.
       - eval_time: 10m
         alertname: ActorjobsBrokerBlocked
         exp_alerts:
           - exp_labels: { severity: page, instance: b }
             exp_annotations:
-              summary: RabbitMQ takes nothing from b, for want of memory or disk
-              action: Free memory or disk there. Runs go on; workers find new ones by polling.
+              summary: RabbitMQ is low on memory or disk space and is blocking b
+              action: Free memory or disk space on the broker. Until then, workers find new runs by polling.
       - eval_time: 10m
         alertname: ActorjobsUnexpectedMessages
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: Messages that are not ours were ignored
-              action: Another program publishes into the queues of actorjobs. Give actorjobs a virtual host of its own.
+              summary: Workers ignored messages that did not come from actorjobs
+              action: Another program is publishing to the actorjobs queues. Give actorjobs its own virtual host.
 
-  - name: a part of a worker that keeps failing; a moment does not matter
+  - name: a component that keeps failing raises an alert, but a brief failure does not
     interval: 1m
     input_series:
       - { series: 'actorjobs_worker_errors{actorjobs_worker_component="rescue", instance="a"}', values: _x5 1x30 }
@@ -223,9 +223,9 @@ tests:
           - exp_labels: { severity: ticket, instance: a, actorjobs_worker_component: rescue }
             exp_annotations:
               summary: rescue keeps failing in a
-              action: The worker's log and `actorjobs doctor` say why. It continues by itself when the cause is gone.
+              action: Check the worker's log and run `actorjobs doctor`. The component recovers once the cause is fixed.
 
-  - name: workers of which none tells what waits
+  - name: a missing queue depth raises an alert
     interval: 1m
     input_series:
       - { series: 'actorjobs_worker_slots_limit{actorjobs_queue_name="emails", instance="a"}', values: 10x30 }
@@ -237,10 +237,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: Workers run, but none tells what waits in the store
-              action: Counting fails or takes too long. The workers' logs say why.
+              summary: Workers are running, but none reports the queue depth
+              action: The query that counts runs is failing or timing out. Check the workers' logs.
 
-  - name: runs that wait, so many that it is felt at once
+  - name: many late runs trigger the fast burn alert
     interval: 1m
     input_series:
       - { series: 'actorjobs_queue_wait_duration_seconds_bucket{actorjobs_queue_name="emails", le="10.0"}', values: 0+80x90 }
@@ -254,10 +254,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, actorjobs_queue_name: emails }
             exp_annotations:
-              summary: 20% of the runs of queue emails wait for more than 10 s
-              action: Start more workers, or pause what fills the queue. At this rate a month's share of late runs is used up in two days.
+              summary: 20% of runs in queue emails wait longer than 10 s
+              action: Add workers, or pause the producer. At this rate, the monthly error budget runs out in two days.
 
-  - name: runs that wait, a few all the time, until they wait no more
+  - name: a steady share of late runs triggers the slow burn alert, which later resolves
     interval: 5m
     input_series:
       - { series: 'actorjobs_queue_wait_duration_seconds_bucket{actorjobs_queue_name="emails", le="10.0"}', values: 0+90x96 9040+100x24 }
@@ -268,12 +268,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, actorjobs_queue_name: emails }
             exp_annotations:
-              summary: 10% of the runs of queue emails wait for more than 10 s
-              action: The queue needs more places than it has. At this rate a month's share of late runs is used up in five days.
+              summary: 10% of runs in queue emails wait longer than 10 s
+              action: Give the queue more slots. At this rate, the monthly error budget runs out in five days.
       - { eval_time: 7h, alertname: ActorjobsQueueLatencyFastBurn, exp_alerts: [] }
       - { eval_time: 9h, alertname: ActorjobsQueueLatencySlowBurn, exp_alerts: [] }
 
-  - name: all workers are gone
+  - name: losing all workers pages
     interval: 1m
     input_series:
       - { series: 'actorjobs_worker_slots_limit{actorjobs_queue_name="emails", instance="a"}', values: 10x5 _x25 }
@@ -284,12 +284,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page }
             exp_annotations:
-              summary: No worker can be asked
+              summary: No worker is reporting metrics
               action: >-
-                See whether the workers run and Prometheus reaches them. Without them nothing tells what waits either, so that no other
-                alert will.
+                Check that the workers are running and that Prometheus can reach them. Workers also report the queue
+                metrics, so no other alert will fire.
 
-  - name: more tenants than there is room for
+  - name: too many tenants raise an overflow alert
     interval: 1m
     input_series:
       - { series: 'actorjobs_runs_total{instance="a", otel_metric_overflow="true"}', values: _x5 1x10 }
@@ -300,5 +300,5 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: There are more jobs, queues or tenants than metrics have room for
-              action: What comes on top is counted together. Name fewer in metric_tenants, and dispatch no jobs under made-up names.
+              summary: The number of jobs, queues or tenants exceeds the cardinality limit
+              action: The excess is merged into one series. List fewer tenants in metric_tenants, and avoid dynamic job names.

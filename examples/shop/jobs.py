@@ -19,7 +19,7 @@ def new_session() -> AsyncSession:
 
 @asynccontextmanager
 async def services() -> AsyncIterator[Sessions]:
-    yield new_session  # handlers find it in ctx.app
+    yield new_session  # available to handlers as ctx.app
 
 
 runtime = aj.Runtime(

@@ -18,11 +18,11 @@ class Mailer(aj.Actor):
 
 @aj.job("mail:send", queue="mail", retry=aj.Retry(attempts=10))
 async def send_mail(ctx: aj.JobContext, to: str, subject: str, text: str) -> None:
-    mail = EmailMessage()
-    mail["From"], mail["To"], mail["Subject"] = "shop@example.org", to, subject
-    mail["Message-ID"] = f"<{ctx.idempotency_key}@example.org>"  # the same in every attempt
-    mail.set_content(text)
+    message = EmailMessage()
+    message["From"], message["To"], message["Subject"] = "shop@example.org", to, subject
+    message["Message-ID"] = f"<{ctx.idempotency_key}@example.org>"  # stable across attempts
+    message.set_content(text)
     try:
-        await ctx.actor(Mailer).smtp.send_message(mail)
+        await ctx.actor(Mailer).smtp.send_message(message)
     except OSError as error:
-        raise aj.RestartActor("this needs a new connection") from error
+        raise aj.RestartActor("SMTP connection lost") from error

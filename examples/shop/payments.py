@@ -29,15 +29,15 @@ async def charge(ctx: aj.JobContext[Sessions], order_id: int) -> Paid:
         paid = Paid(number=order.id, email=order.email, item=order.item, cents=order.cents)
 
     async with httpx.AsyncClient(base_url=BANK) as bank:
-        key = {"Idempotency-Key": ctx.idempotency_key}
-        answer = await bank.post("/charges", params={"cents": paid.cents}, headers=key)
-    if answer.status_code == 402:
-        raise aj.Fail("the card was declined")  # trying again would not help
-    answer.raise_for_status()
+        headers = {"Idempotency-Key": ctx.idempotency_key}
+        response = await bank.post("/charges", params={"cents": paid.cents}, headers=headers)
+    if response.status_code == 402:
+        raise aj.Fail("Card declined")  # fail without retrying
+    response.raise_for_status()
 
     async with ctx.app() as session:
         order = await session.get_one(Order, order_id)
         order.state = "paid"
         await ctx.complete_in(session, result=paid)
-        await session.commit()  # the order is paid and the run succeeded: both, or neither
+        await session.commit()  # commits the order and the run's success atomically
     return paid

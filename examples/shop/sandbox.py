@@ -15,7 +15,7 @@ charges: dict[str, int] = {}  # cents, by idempotency key
 @asynccontextmanager
 async def mail_server(app: FastAPI) -> AsyncIterator[None]:
     server = Controller(Debugging(sys.stderr), hostname=os.environ.get("MAIL_HOST", "127.0.0.1"), port=8025)
-    server.start()  # prints every mail
+    server.start()  # prints each email
     yield
     server.stop()
 
@@ -25,10 +25,10 @@ app = FastAPI(lifespan=mail_server)
 
 @app.post("/charges")
 async def charge(cents: int, idempotency_key: Annotated[str, Header()]) -> dict[str, int]:
-    """Takes the money of a new key, but then the answer gets lost. A known key is not charged again."""
+    """Charge each key once, and simulate a lost response on its first request."""
     if idempotency_key not in charges:
         charges[idempotency_key] = cents
         print(f"BANK: charged {cents} cents", flush=True)
-        raise HTTPException(503, "the answer was lost")
-    print("BANK: this key has paid", flush=True)
+        raise HTTPException(503, "Simulated lost response")
+    print("BANK: already charged", flush=True)
     return {"charged": charges[idempotency_key]}

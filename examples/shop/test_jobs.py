@@ -23,12 +23,12 @@ async def shop(job_harness):
         yield jobs
 
 
-def test_the_invoice_has_the_price():
+def test_invoice_shows_price():
     assert "42.00 EUR" in write_invoice(1, "A blue teapot", 4200, "ada@example.org")["text"]
 
 
-async def test_a_bank_that_is_down_for_long(shop, monkeypatch):
-    monkeypatch.setattr("shop.payments.BANK", "http://127.0.0.1:1")  # nobody answers there
+async def test_charge_fails_after_long_outage(shop, monkeypatch):
+    monkeypatch.setattr("shop.payments.BANK", "http://127.0.0.1:1")  # a closed port
     async with AsyncSession(shop.runtime.store.engine) as session:
         session.add(Order(id=7, email="ada@example.org", item="A blue teapot", cents=4200))
         run = await charge.options(tx=session).dispatch(7)
@@ -40,15 +40,15 @@ async def test_a_bank_that_is_down_for_long(shop, monkeypatch):
     assert (await run.run()).state == "dead_lettered"
 
 
-async def test_a_refund_waits_for_a_person(shop):
+async def test_refund_waits_for_approval(shop):
     run = await refund.dispatch(7)
     await shop.advance(days=3)
     assert (await run.run()).state == "scheduled"
     await shop.runtime.runs.send(run.id, "approval", False)
     await shop.advance(seconds=1)
-    assert (await run.run()).result == "nothing was paid back"
+    assert (await run.run()).result == "not refunded"
 
 
-async def test_a_report_each_night(shop):
+async def test_report_runs_nightly(shop):
     await shop.advance(days=7)
     assert len(await shop.runtime.runs.list(job="reports:sales", state="succeeded")) == 7

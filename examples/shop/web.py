@@ -21,12 +21,12 @@ app = FastAPI(lifespan=lifespan(runtime))
 
 
 @app.post("/orders", status_code=202)
-async def take(new: NewOrder) -> dict[str, int]:
+async def create_order(body: NewOrder) -> dict[str, int]:
     async with new_session() as session:
-        order = Order(**new.model_dump())
+        order = Order(**body.model_dump())
         session.add(order)
-        await session.flush()  # now it has a number
-        steps = aj.chain(charge.step(order.id), write_invoice.step(), send_mail.step())
-        await steps.dispatch(tx=session)
-        await session.commit()  # the order and its jobs: both, or neither
+        await session.flush()  # assigns order.id
+        chain = aj.chain(charge.step(order.id), write_invoice.step(), send_mail.step())
+        await chain.dispatch(tx=session)
+        await session.commit()  # commits the order and its runs atomically
     return {"order": order.id}

@@ -16,9 +16,9 @@ COUNT = "BENCHMARK_SCHEDULES"
 
 plan = Plan.current()
 count = int(os.environ[COUNT])
-_file = os.open(Path(plan.folder) / TICKS, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+_file = os.open(Path(plan.directory) / TICKS, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
 
-def note() -> None:
-    """Write down that a job has started: processes share the file."""
+def record_tick() -> None:
+    """Append the current time to the file that all worker processes share."""
     os.write(_file, b"%.3f\n" % time.time())

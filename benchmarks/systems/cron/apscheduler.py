@@ -1,4 +1,4 @@
-"""APScheduler in one process, its schedules in memory: nothing is sent or stored."""
+"""APScheduler in a single process, with in-memory schedules and no broker or store."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import asyncio
 from importlib import import_module
 from typing import Any
 
-from benchmarks.systems.cron import count, note
+from benchmarks.systems.cron import count, record_tick
 
 
 async def tick() -> None:
-    note()
+    record_tick()
 
 
 async def main() -> None:

@@ -1,11 +1,11 @@
-"""Celery's beat with a prefork worker, on RabbitMQ."""
+"""Celery beat with a prefork worker, on RabbitMQ."""
 
 from __future__ import annotations
 
 from importlib import import_module
 from typing import Any
 
-from benchmarks.systems.cron import count, note, plan
+from benchmarks.systems.cron import count, plan, record_tick
 
 app: Any = import_module("celery").Celery("bench", broker=plan.server)
 every_minute: Any = import_module("celery.schedules").crontab()
@@ -20,7 +20,7 @@ app.conf.update(
 
 
 def tick() -> None:
-    note()
+    record_tick()
 
 
 app.task(tick, name="tick")

@@ -1,11 +1,11 @@
-"""taskiq's scheduler with a worker, on RabbitMQ."""
+"""The Taskiq scheduler with a worker, on RabbitMQ."""
 
 from __future__ import annotations
 
 from importlib import import_module
 from typing import Any
 
-from benchmarks.systems.cron import count, note, plan
+from benchmarks.systems.cron import count, plan, record_tick
 
 taskiq: Any = import_module("taskiq")
 taskiq_aio_pika: Any = import_module("taskiq_aio_pika")
@@ -24,7 +24,7 @@ scheduler: Any = taskiq.TaskiqScheduler(
 
 
 async def tick() -> None:
-    note()
+    record_tick()
 
 
 broker.register_task(tick, task_name="tick", schedule=[{"cron": "* * * * *"} for _ in range(count)])
