@@ -33,7 +33,7 @@ _RANK_SQL = f"""(SELECT count(*) FROM (
     AND w.started_at <= me.started_at AND (w.started_at < me.started_at OR w.id < me.id)
     AND {SAME_SCHEDULES_SQL}
   WHERE me.id = :owner AND {RESPONSIVE_SQL} AND w.last_heartbeat_at BETWEEN {{now}} - {{fresh}} AND {{now}} + {{fresh}}
-  LIMIT {MAX_LEADERS}) rank)"""
+  LIMIT {MAX_LEADERS}) older_workers)"""
 
 
 @cache
