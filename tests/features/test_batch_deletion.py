@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import pytest
+from sqlalchemy import Connection
+from sqlalchemy.util import await_only
 
 import actorjobs as aj
+from actorjobs._store.workflows import batches
 from tests.conftest import MakeRuntime
 
 calls: list[str] = []
@@ -46,3 +51,21 @@ async def test_a_batch_keeps_counting_the_purged_runs_of_a_tenant(
     failed = 0 if deleted == "succeeded" else 9
     assert (progress.done, progress.failed, progress.total) == (10 - failed, failed, 10)
     assert progress.state == ("failed" if failed else "succeeded")
+
+
+async def test_progress_is_exact_during_a_concurrent_purge(
+    make_runtime: MakeRuntime, postgres_url: str, clock: aj.VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    count_members = batches._count_members
+
+    def purge_then_count(connection: Connection, ids: Sequence[str]) -> object:
+        await_only(runtime.store.batches.delete_for_tenant("acme"))
+        return count_members(connection, ids)
+
+    async with make_runtime(row, store=postgres_url, clock=clock) as runtime:
+        async with runtime.batch("import") as batch:
+            await batch.dispatch(row.options(delay=60))
+            await batch.dispatch(row.options(tenant="acme", delay=60))
+        monkeypatch.setattr(batches, "_count_members", purge_then_count)
+        progress = await batch.progress()
+    assert (progress.failed, progress.total) == (1, 2)

@@ -23,6 +23,7 @@ import orjson
 from sqlalchemy import (
     ColumnElement,
     Connection,
+    Integer,
     String,
     and_,
     bindparam,
@@ -342,19 +343,29 @@ def callback_jobs(calls: str | None) -> Sequence[str]:
 
 
 def _count_members(connection: Connection, ids: Sequence[str]) -> dict[str, dict[str, int]]:
-    """Count the runs and child batches of each batch, by state."""
-    counts: dict[str, dict[str, int]] = {batch_id: {} for batch_id in ids}
-    adopted = select(dependencies.c.dependent_id, runs.c.state, func.count()).join(
-        runs, runs.c.id == dependencies.c.depends_on_id
+    """Count the runs and child batches of each batch by state, including deleted runs."""
+
+    def count_by_state(query: Any, batch: ColumnElement[Any], state: ColumnElement[Any]) -> Any:
+        return query.add_columns(batch, state, func.count()).where(batch.in_(ids)).group_by(batch, state)
+
+    def read_counter(state: RunState, counter: ColumnElement[Any]) -> Any:
+        return select(batches.c.id, literal(state.value), counter.cast(Integer)).where(batches.c.id.in_(ids))
+
+    # A deletion moves runs into the batch's counters, so one statement must read both.
+    members: Any = union_all(
+        count_by_state(select(), runs.c.batch, runs.c.state),
+        read_counter(RunState.SUCCEEDED, batches.c.deleted_done),
+        read_counter(RunState.CANCELED, batches.c.deleted_failed),
     )
-    for query, batch, state in (
-        (select(runs.c.batch, runs.c.state, func.count()), runs.c.batch, runs.c.state),
-        (select(batches.c.parent, batches.c.state, func.count()), batches.c.parent, batches.c.state),
-        (adopted, dependencies.c.dependent_id, runs.c.state),
-    ):
-        counted = query.where(batch.in_(ids)).group_by(batch, state)
-        for batch_id, member_state, count in connection.execute(counted) if ids else ():
-            counts[batch_id][member_state] = counts[batch_id].get(member_state, 0) + count
+    children = count_by_state(select(), batches.c.parent, batches.c.state)
+    adopted_runs = select().select_from(dependencies.join(runs, runs.c.id == dependencies.c.depends_on_id))
+    adopted = count_by_state(adopted_runs, dependencies.c.dependent_id, runs.c.state)
+
+    counts: dict[str, dict[str, int]] = {batch_id: {} for batch_id in ids}
+    for query in (members, children, adopted) if ids else ():
+        rows: Any = connection.execute(query)
+        for batch_id, state, count in rows:
+            counts[batch_id][state] = counts[batch_id].get(state, 0) + (count or 0)
     return counts
 
 
@@ -368,9 +379,9 @@ def _row_to_info(row: Row, counts: Mapping[str, int]) -> BatchInfo:
         **{name: row[name] for name in copied},
         tenant=row["tenant"] or None,
         state=BatchState(row["state"]),
-        done=counts.get(RunState.SUCCEEDED, 0) + row["deleted_done"],
-        failed=sum(counts.get(state, 0) for state in (*FAILED, BatchState.FAILED)) + row["deleted_failed"],
-        total=sum(counts.values()) + row["deleted_done"] + row["deleted_failed"],
+        done=counts.get(RunState.SUCCEEDED, 0),
+        failed=sum(counts.get(state, 0) for state in (*FAILED, BatchState.FAILED)),
+        total=sum(counts.values()),
         corruption="; ".join(corruption) or None,
     )
 
