@@ -138,7 +138,7 @@ class QueueCounts:
         retrying: The number of retrying runs that are not due yet.
         running: The number of running runs.
         dead_lettered: The number of dead-lettered runs.
-        again: The number of ready runs that have failed before.
+        ready_retries: The number of ready runs that are retries.
     """
 
     ready: int = 0
@@ -147,7 +147,7 @@ class QueueCounts:
     retrying: int = 0
     running: int = 0
     dead_lettered: int = 0
-    again: int = 0
+    ready_retries: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

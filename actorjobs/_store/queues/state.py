@@ -164,7 +164,7 @@ class QueueStore(Repository):
                 retrying=retrying.get(name, 0),
                 running=running[name][0],
                 dead_lettered=dead.get(name, 0),
-                again=min(due_retries.get(name, 0), ready),
+                ready_retries=min(due_retries.get(name, 0), ready),
             )
 
         names = sorted({*map(str, declared), *waiting, *running, *dead})

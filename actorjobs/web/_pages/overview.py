@@ -230,11 +230,11 @@ async def _count_states(ctx: RequestContext, rows: Sequence[QueueRow]) -> list[t
     return [
         (
             RunState.QUEUED,
-            total("ready") - total("again"),
+            total("ready") - total("ready_retries"),
             f"oldest {format_duration(oldest)}" if total("ready") else "",
         ),
         (RunState.RUNNING, total("running"), f"of {plural(sum(row.slots for row in rows), 'slot')}"),
-        (RunState.RETRYING, total("retrying") + total("again"), ""),
+        (RunState.RETRYING, total("retrying") + total("ready_retries"), ""),
         (RunState.SCHEDULED, total("scheduled"), ""),
         (RunState.DEAD_LETTERED, total("dead_lettered"), f"({plural(causes, 'cause')})" if causes else ""),
         (RunState.SUCCEEDED, sum(bucket.succeeded for bucket in day_stats), "in 24 hours"),

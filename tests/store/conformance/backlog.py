@@ -57,6 +57,6 @@ class Counting(StoreFixtures):
         await travel(70.0)
         queues = (await store.queues.backlog()).queues
         assert queues[QUEUE] == QueueCounts(ready=1, oldest_age=40.0)
-        assert queues[retrying.queue] == QueueCounts(ready=1, oldest_age=10.0, again=1)
+        assert queues[retrying.queue] == QueueCounts(ready=1, oldest_age=10.0, ready_retries=1)
         ages = {queue.name: (queue.ready, queue.oldest_age) for queue in await store.queues.list()}
         assert ages == {QUEUE: (1, 40.0), retrying.queue: (1, 10.0)}
