@@ -33,7 +33,7 @@ def test_every_scan_is_full_while_scans_are_fast() -> None:
 
 def test_scan_after_slow_scan_resumes_from_last_position() -> None:
     time = FakeMonotonic()
-    cursor = ScanCursor(bands=2, monotonic=time)
+    cursor = ScanCursor(priority_levels=2, monotonic=time)
     assert scan(cursor, time, seconds=SLOW_SECONDS * 2, due=[(1, NOON), (1, NOON - timedelta(hours=1))])
     search = cursor.begin()
     assert not search.is_complete
@@ -63,7 +63,7 @@ def test_slow_full_scans_use_at_most_a_tenth_of_the_time() -> None:
 
 def test_exhaustive_scan_advances_cursor_to_its_start_time() -> None:
     time = FakeMonotonic()
-    cursor = ScanCursor(bands=2, monotonic=time)
+    cursor = ScanCursor(priority_levels=2, monotonic=time)
     search = cursor.begin()
     time.now += 2.0
     cursor.end(search, [], NOON)

@@ -65,9 +65,9 @@ def build_poll_query(syntax: SqlSyntax, *, binds_time: bool, with_partitions: bo
     in_order = "/*!80000 queue, state, partition_key, */ priority, available_at"  # See `_IN_ORDER`.
     due = " UNION ALL ".join(
         f"""
-  SELECT q.name, (SELECT available_at {runs} AND {waiting} AND partition_key = '' AND priority = band.priority
+  SELECT q.name, (SELECT available_at {runs} AND {waiting} AND partition_key = '' AND priority = levels.priority
     AND available_at >= :since ORDER BY {in_order} LIMIT 1) AS at
-  FROM actorjobs_queues q CROSS JOIN ({priorities}) band WHERE {is_polled}"""
+  FROM actorjobs_queues q CROSS JOIN ({priorities}) levels WHERE {is_polled}"""
         for waiting in syntax.is_waiting
     )
     sources = {f"partitions{index}": f"{runs} AND {waiting}" for index, waiting in enumerate(syntax.is_waiting)}

@@ -32,7 +32,7 @@ SLACK = timedelta(seconds=0.25)
 class Search(NamedTuple):
     """A scan in progress.
 
-    `since` has one time per band (priority level). The scan skips the runs that were
+    `since` has one time per priority level. The scan skips the runs that were
     due before that time.
     """
 
@@ -42,12 +42,12 @@ class Search(NamedTuple):
 
 
 class ScanCursor:
-    """The position from which scans of an index start, per band (priority level)."""
+    """The position from which scans of an index start, per priority level."""
 
     def __init__(
         self,
         *,
-        bands: int = 1,
+        priority_levels: int = 1,
         slow_seconds: float = SLOW_SECONDS,
         full_scan_share: float = FULL_SCAN_SHARE,
         monotonic: Callable[[], float] = time.monotonic,
@@ -55,8 +55,8 @@ class ScanCursor:
         self._full_scan_share = full_scan_share
         self._slow_seconds = slow_seconds
         self._monotonic = monotonic
-        self._full_scan_start = [EPOCH] * bands
-        self._positions = [EPOCH + SLACK] * bands
+        self._full_scan_start = [EPOCH] * priority_levels
+        self._positions = [EPOCH + SLACK] * priority_levels
         self._is_slow = False
         self._next_full_scan = 0.0
 
@@ -76,16 +76,16 @@ class ScanCursor:
 
         Args:
             search: The result of `begin`.
-            found: The band and due time of each run that the scan found.
+            found: The priority and due time of each run that the scan found.
             now: The store's time, if the scan found all due runs. The next scan can
                 then skip everything that was due when this scan began.
         """
         elapsed = self._monotonic() - search.started_at
         latest = dict(sorted(found))
-        for band, position in latest.items():
+        for priority, position in latest.items():
             # A full scan may find runs before the cursor, such as runs inserted by a
             # long transaction. More may follow, so move the cursor back.
-            self._positions[band] = position if search.is_complete else max(self._positions[band], position)
+            self._positions[priority] = position if search.is_complete else max(self._positions[priority], position)
         if now is not None:
             self._positions = [max(position, now - timedelta(seconds=elapsed)) for position in self._positions]
         if search.is_complete:
@@ -94,12 +94,12 @@ class ScanCursor:
         return elapsed > self._slow_seconds
 
 
-def scan_cursor(clock: Clock, *, bands: int = 1, full_scan_share: float = FULL_SCAN_SHARE) -> ScanCursor:
+def scan_cursor(clock: Clock, *, priority_levels: int = 1, full_scan_share: float = FULL_SCAN_SHARE) -> ScanCursor:
     """Create a cursor, which ignores scan durations if the clock is virtual."""
     slow_seconds = math.inf if clock.is_virtual else SLOW_SECONDS
-    return ScanCursor(bands=bands, slow_seconds=slow_seconds, full_scan_share=full_scan_share)
+    return ScanCursor(priority_levels=priority_levels, slow_seconds=slow_seconds, full_scan_share=full_scan_share)
 
 
 def scan_cursors(clock: Clock) -> defaultdict[tuple[str, str, bool], ScanCursor]:
     """Create cursors on demand, keyed by namespace, queue, and `poison_candidates`."""
-    return defaultdict(lambda: scan_cursor(clock, bands=PRIORITIES))
+    return defaultdict(lambda: scan_cursor(clock, priority_levels=PRIORITIES))

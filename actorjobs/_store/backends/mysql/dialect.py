@@ -113,10 +113,10 @@ class MysqlDialect(Dialect):
 
     def claim_due(self, connection: Connection, namespace: str, request: ClaimRequest, owner: str) -> ClaimResult:
         where = (namespace, request.queue)
-        bands = [_sanitize_band(band) for band in connection.exec_driver_sql(sql.EARLIEST, where * 4)]
-        if not bands or not request.jobs:
+        levels = [_sanitize_level(level) for level in connection.exec_driver_sql(sql.EARLIEST, where * 4)]
+        if not levels or not request.jobs:
             return ClaimResult(claims=())
-        now = to_naive(self._clock.now()) if self._clock.is_virtual else bands[0][0]
+        now = to_naive(self._clock.now()) if self._clock.is_virtual else levels[0][0]
         if request.poison_candidates:
             query = sql.DUE_POISON_CANDIDATES.format(jobs=_placeholders(request.jobs))
             versions = orjson.dumps(dict(request.jobs)).decode()
@@ -124,7 +124,7 @@ class MysqlDialect(Dialect):
         else:
             cursor = self._cursors[namespace, request.queue, request.poison_candidates]
             search = cursor.begin()
-            rows = _lock_due_runs(connection, where, request, bands, now, search.since)
+            rows = _lock_due_runs(connection, where, request, levels, now, search.since)
             scanned_until = from_naive(now) if len(rows) < request.limit else None
             cursor.end(search, ((row.priority, from_naive(row.available_at)) for row in rows), scanned_until)
         if rows:
@@ -133,9 +133,9 @@ class MysqlDialect(Dialect):
         claims = [waiting_row_to_claim(row, owner, from_naive(now), from_naive) for row in rows]
         if claims or request.poison_candidates:
             return ClaimResult(claims=claims, next_due=0.0 if claims else None)
-        if any(at is not None and at <= now for band in bands for at in band[2:]):
+        if any(at is not None and at <= now for level in levels for at in level[2:]):
             return _read_next_due(connection, where, now)
-        return ClaimResult(claims=claims, next_due=_seconds_until_due(bands, now))
+        return ClaimResult(claims=claims, next_due=_seconds_until_due(levels, now))
 
     def next_due(self, connection: Connection, namespace: str, queue: str) -> ClaimResult:
         return _read_next_due(connection, (namespace, queue), to_naive(self.now(connection)))
@@ -328,19 +328,19 @@ def _read_next_due(connection: Connection, where: tuple[str, str], now: datetime
 
     `now` must be a naive timestamp.
     """
-    bands = [_sanitize_band(band) for band in connection.exec_driver_sql(sql.LATER, (*(*where, now) * 3, *where))]
+    levels = [_sanitize_level(level) for level in connection.exec_driver_sql(sql.LATER, (*(*where, now) * 3, *where))]
     has_poison_candidates = connection.exec_driver_sql(sql.POISON_CANDIDATE_DUE, (*where, now)).first() is not None
-    return ClaimResult(claims=(), next_due=_seconds_until_due(bands, now), has_poison_candidates=has_poison_candidates)
+    return ClaimResult(claims=(), next_due=_seconds_until_due(levels, now), has_poison_candidates=has_poison_candidates)
 
 
-def _sanitize_band(band: Sequence[Any]) -> Sequence[Any]:
+def _sanitize_level(level: Sequence[Any]) -> Sequence[Any]:
     """Replace zero dates in corrupt rows with timestamps that Python can compare."""
-    now, priority, *earliest = band
+    now, priority, *earliest = level
     return (now, priority, *(None if at is None else to_naive(from_naive(at)) for at in earliest))
 
 
-def _seconds_until_due(bands: Sequence[Any], now: datetime) -> float | None:
-    due_times = [at for band in bands for at in band[2:] if at is not None]
+def _seconds_until_due(levels: Sequence[Any], now: datetime) -> float | None:
+    due_times = [at for level in levels for at in level[2:] if at is not None]
     return (min(due_times) - now).total_seconds() if due_times else None
 
 
@@ -348,27 +348,27 @@ def _lock_due_runs(
     connection: Connection,
     where: tuple[str, str],
     request: ClaimRequest,
-    bands: Sequence[Any],
+    levels: Sequence[Any],
     now: datetime,
     since: Sequence[datetime],
 ) -> list[Any]:
     """Lock and return due runs, ordered by priority and then by due time.
 
-    Only the bands (priority levels) that have due runs are queried.
+    Only the priority levels that have due runs are queried.
     """
     due: list[Any] = []
     query = sql.DUE.format(jobs=_placeholders(request.jobs))
     versions = orjson.dumps(dict(request.jobs)).decode()
-    for _, priority, *earliest in bands:
+    for _, priority, *earliest in levels:
         remaining = request.limit - len(due)
         if remaining <= 0:
             break
-        band_rows: list[Any] = []
+        level_rows: list[Any] = []
         for state, at in zip(sql.WAITING_STATES, earliest, strict=True):
             if at is not None and at <= now:
                 values = (*where, state, priority, to_naive(since[int(priority)]), now, now, *request.jobs, versions)
-                band_rows += _lock_candidates(connection, query, values, (state, now, now, versions), remaining)
-        due += sorted(band_rows, key=lambda row: (from_naive(row.available_at), row.id))[:remaining]
+                level_rows += _lock_candidates(connection, query, values, (state, now, now, versions), remaining)
+        due += sorted(level_rows, key=lambda row: (from_naive(row.available_at), row.id))[:remaining]
     return due
 
 

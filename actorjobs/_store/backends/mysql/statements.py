@@ -34,12 +34,12 @@ SELECT unique_digest FROM actorjobs_runs FORCE INDEX (actorjobs_runs_unique)
 WHERE namespace = %s AND tenant = %s AND job = %s AND unique_digest IN ({keys}) FOR UPDATE
 """
 
-BAND = "FROM actorjobs_runs FORCE INDEX (actorjobs_runs_due) WHERE namespace = %s AND queue = %s AND state"
+FROM_DUE_INDEX = "FROM actorjobs_runs FORCE INDEX (actorjobs_runs_due) WHERE namespace = %s AND queue = %s AND state"
 
 IS_PAUSED = "EXISTS (SELECT 1 FROM actorjobs_queues WHERE namespace = %s AND name = %s AND is_paused)"
 
 
-def _build_bands_query(condition: str) -> str:
+def _build_earliest_query(condition: str) -> str:
     """Build a query for the earliest due time per priority and waiting state.
 
     Each value takes one index seek, and a paused queue returns no rows. Ordering by the
@@ -47,18 +47,18 @@ def _build_bands_query(condition: str) -> str:
     that priority.
     """
     earliest = ", ".join(
-        f"(SELECT available_at {BAND} = '{state}' AND partition_key = '' AND priority = band.priority {condition} "
+        f"(SELECT available_at {FROM_DUE_INDEX} = '{state}' AND partition_key = '' AND priority = levels.priority {condition} "
         "ORDER BY priority, available_at LIMIT 1)"
         for state in WAITING_STATES
     )
     priorities = " UNION ALL ".join(f"SELECT {priority} AS priority" for priority in PRIORITIES)
     return f"""
-SELECT UTC_TIMESTAMP(6), band.priority, {earliest}
-FROM ({priorities}) band WHERE NOT {IS_PAUSED} ORDER BY band.priority DESC"""
+SELECT UTC_TIMESTAMP(6), levels.priority, {earliest}
+FROM ({priorities}) levels WHERE NOT {IS_PAUSED} ORDER BY levels.priority DESC"""
 
 
-EARLIEST = _build_bands_query("")
-LATER = _build_bands_query("AND available_at > %s")
+EARLIEST = _build_earliest_query("")
+LATER = _build_earliest_query("AND available_at > %s")
 
 CLAIMABLE = """(expires_at IS NULL OR expires_at > %s) AND cancel_requested_at IS NULL"""
 
@@ -66,7 +66,7 @@ IS_KNOWN = """(version = 1
   OR version <= CAST(JSON_UNQUOTE(JSON_EXTRACT(%s, CONCAT('$."', job, '"'))) AS SIGNED))"""
 
 DUE = f"""
-SELECT id {BAND} = %s AND partition_key = '' AND priority = %s AND available_at >= %s AND available_at <= %s
+SELECT id {FROM_DUE_INDEX} = %s AND partition_key = '' AND priority = %s AND available_at >= %s AND available_at <= %s
   AND {CLAIMABLE} AND lost_attempts < 2 AND job IN ({{jobs}}) AND {IS_KNOWN}
 ORDER BY available_at LIMIT %s
 """

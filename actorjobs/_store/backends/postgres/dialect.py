@@ -165,11 +165,11 @@ WITH turn AS MATERIALIZED (
   SELECT EXISTS (SELECT 1 FROM generate_series(1, {MAX_CONCURRENT_CLAIMS}) AS number WHERE pg_try_advisory_xact_lock(
     hashtext('actorjobs ' || CAST(:ns AS varchar) || '/' || CAST(:queue AS varchar)), number)) AS is_owned),
 due AS MATERIALIZED (
-  SELECT one.id FROM generate_series(9, 0, -1) AS band (priority) CROSS JOIN LATERAL (
+  SELECT one.id FROM generate_series(9, 0, -1) AS levels (priority) CROSS JOIN LATERAL (
     SELECT id FROM actorjobs_runs
-    WHERE namespace = :ns AND queue = :queue AND partition_key = '' AND priority = band.priority AND {WAITING_SQL}
+    WHERE namespace = :ns AND queue = :queue AND partition_key = '' AND priority = levels.priority AND {WAITING_SQL}
       AND available_at <= {{now}}
-      AND available_at >= CAST((CAST(:since AS text[]))[band.priority + 1] AS timestamptz)
+      AND available_at >= CAST((CAST(:since AS text[]))[levels.priority + 1] AS timestamptz)
       AND (expires_at IS NULL OR expires_at > {{now}})
       AND cancel_requested_at IS NULL AND lost_attempts {lost_attempts} 2 AND job = ANY(:jobs)
       AND (version = 1 OR version <= CAST(CAST(:versions AS jsonb) ->> job AS int))
@@ -191,9 +191,9 @@ _NEXT = f"""
 SELECT CAST(extract(epoch FROM min(one.due) - {{now}}) AS float8) AS next_due,
   EXISTS (SELECT 1 FROM actorjobs_runs WHERE namespace = :ns AND queue = :queue AND lost_attempts >= 2 AND {WAITING_SQL}
     AND available_at <= {{now}} AND NOT {_IS_PAUSED}) AS has_poison_candidates, {{now}} AS now
-FROM generate_series(0, 9) AS band (priority) CROSS JOIN LATERAL (
+FROM generate_series(0, 9) AS levels (priority) CROSS JOIN LATERAL (
   SELECT available_at AS due FROM actorjobs_runs
-  WHERE namespace = :ns AND queue = :queue AND partition_key = '' AND priority = band.priority AND {WAITING_SQL}
+  WHERE namespace = :ns AND queue = :queue AND partition_key = '' AND priority = levels.priority AND {WAITING_SQL}
     AND available_at > {{now}} AND available_at < 'infinity'
   ORDER BY available_at LIMIT 1) one
 WHERE NOT {_IS_PAUSED}
