@@ -18,18 +18,18 @@ logger = logging.getLogger("actorjobs.worker")
 NO_LEASE_RETRY_DELAY = 0.25
 CLAIM_RETRY_DELAY = 1.0
 
-QUICK_SECONDS = 0.05
+PREFETCH_THRESHOLD_SECONDS = 0.05
 """The average run duration below which a pool prefetches one run per actor.
 
 Without prefetching, each actor would wait for a commit after every run.
 """
-VERY_QUICK_SECONDS = 0.005
+DEEP_PREFETCH_THRESHOLD_SECONDS = 0.005
 """The average run duration below which a pool prefetches six runs per actor.
 
 This applies only if the pool's claims are expensive.
 """
 
-SLOW_SECONDS = 1.0
+INITIAL_AVERAGE_SECONDS = 1.0
 """The average run duration to assume until the first run has finished."""
 
 ClaimDue = Callable[[tuple[ClaimRequest, str]], Awaitable[ClaimResult]]
@@ -55,7 +55,7 @@ class Load:
         self.settled = 0
         self.failed = 0
         """The number of attempts that finished with an error."""
-        self.average_seconds = SLOW_SECONDS
+        self.average_seconds = INITIAL_AVERAGE_SECONDS
         """The moving average of a run's duration."""
         self.changed = asyncio.Event()
 
@@ -71,8 +71,8 @@ class Load:
         """
         while True:
             actors = min(self.concurrency + self.lent, self.ready)
-            prefetch = actors if self.average_seconds < QUICK_SECONDS else 0
-            if self.has_expensive_claims and self.average_seconds < VERY_QUICK_SECONDS:
+            prefetch = actors if self.average_seconds < PREFETCH_THRESHOLD_SECONDS else 0
+            if self.has_expensive_claims and self.average_seconds < DEEP_PREFETCH_THRESHOLD_SECONDS:
                 prefetch = 6 * actors
             free = actors + prefetch - self.busy - max(self.settling - self.concurrency, 0)
             if free > 0 and not self.is_paused:

@@ -20,7 +20,7 @@ from actorjobs._engine.actor_start import ActorStarter
 from actorjobs._engine.attempt import Slot, SlotLoan
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.extensions import ClaimStrategy
-from actorjobs._engine.fetcher import SLOW_SECONDS, ClaimDue, Fetcher, Load, PoisonCandidates
+from actorjobs._engine.fetcher import INITIAL_AVERAGE_SECONDS, ClaimDue, Fetcher, Load, PoisonCandidates
 from actorjobs._engine.framework_hooks import call_with_hooks
 from actorjobs._engine.services import Services
 from actorjobs._jobs.options.queue import Actor, Queue
@@ -422,7 +422,7 @@ class Pool:
         if self._runs_taken > runs_taken:
             self._schedule_mailbox_check()
             return
-        self.load.average_seconds = SLOW_SECONDS
+        self.load.average_seconds = INITIAL_AVERAGE_SECONDS
         self.release_unstarted()
 
     def release_unstarted(self) -> None:

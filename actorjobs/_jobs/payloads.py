@@ -144,7 +144,7 @@ class ModelPayload:
         return self.partial.encode(values) if self.fields is not None or values else (None, ())
 
     @property
-    def marks(self) -> Mapping[str, Sequence[Any]]:
+    def field_metadata(self) -> Mapping[str, Sequence[Any]]:
         """An empty mapping, because a model keeps `Annotated` metadata in its fields."""
         return {}
 
@@ -236,11 +236,13 @@ class ParametersPayload:
     def traced(self) -> Sequence[str]:
         """The parameters that are marked with `Traced`."""
         return tuple(
-            name for name, markers in self.marks.items() if any(isinstance(marker, Traced) for marker in markers)
+            name
+            for name, markers in self.field_metadata.items()
+            if any(isinstance(marker, Traced) for marker in markers)
         )
 
     @property
-    def marks(self) -> Mapping[str, Sequence[Any]]:
+    def field_metadata(self) -> Mapping[str, Sequence[Any]]:
         """The `Annotated` metadata of each parameter, by name."""
         return {
             name: getattr(param.annotation, "__metadata__", ()) for name, param in self._signature.parameters.items()

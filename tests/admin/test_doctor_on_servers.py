@@ -27,7 +27,7 @@ async def nothing() -> None: ...
 @pytest.fixture(autouse=True)
 def zero_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "OLD_TRANSACTION_SECONDS", 0.0)
-    monkeypatch.setattr(server_info, "MANY_TRANSACTIONS", 0)
+    monkeypatch.setattr(server_info, "TRANSACTION_XID_AGE_THRESHOLD", 0)
 
 
 @pytest.fixture

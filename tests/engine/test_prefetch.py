@@ -49,9 +49,9 @@ def _reset_latch() -> None:
 @pytest.fixture(autouse=True)
 def _scale_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make empty runs count as quick, and keep prefetched runs, on any machine."""
-    monkeypatch.setattr(fetcher, "QUICK_SECONDS", TIMEOUT_SECONDS)
-    monkeypatch.setattr(fetcher, "SLOW_SECONDS", 20 * TIMEOUT_SECONDS)
-    monkeypatch.setattr(pools, "SLOW_SECONDS", 20 * TIMEOUT_SECONDS)
+    monkeypatch.setattr(fetcher, "PREFETCH_THRESHOLD_SECONDS", TIMEOUT_SECONDS)
+    monkeypatch.setattr(fetcher, "INITIAL_AVERAGE_SECONDS", 20 * TIMEOUT_SECONDS)
+    monkeypatch.setattr(pools, "INITIAL_AVERAGE_SECONDS", 20 * TIMEOUT_SECONDS)
     monkeypatch.setattr(pools, "PREFETCH_SECONDS", TIMEOUT_SECONDS)
 
 

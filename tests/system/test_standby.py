@@ -22,8 +22,8 @@ async def test_doctor_reports_prepared_transactions_and_replication_slots(
     postgres_programs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "OLD_TRANSACTION_SECONDS", 0.0)
-    monkeypatch.setattr(server_info, "MANY_TRANSACTIONS", 0)
-    monkeypatch.setattr(server_info, "VERY_MANY_TRANSACTIONS", 0)
+    monkeypatch.setattr(server_info, "TRANSACTION_XID_AGE_THRESHOLD", 0)
+    monkeypatch.setattr(server_info, "SLOT_XID_AGE_THRESHOLD", 0)
     extra_settings = "-c max_prepared_transactions=2 -c hot_standby_feedback=on -c wal_receiver_status_interval=1"
     monkeypatch.setattr(postgres, "SETTINGS", f"{postgres.SETTINGS} {extra_settings}")
     async with AsyncExitStack() as stack:

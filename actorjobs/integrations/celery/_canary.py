@@ -45,9 +45,11 @@ PREFETCH: Final = 100
 RabbitMQ requeues other tasks' messages at the head of the queue, where they block the
 messages behind them.
 """
-_WORKERS_ONLY: Final = re.compile("handles the signal|remote control")
+_WORKER_ONLY_NOTE: Final = re.compile("handles the signal|remote control")
 """The pattern for migration notes about features that need a Celery worker."""
-_STARTS: Final = re.compile("handles the signal (worker_init|worker_ready|celeryd_init|celeryd_after_setup),")
+_STARTUP_HANDLER_NOTE: Final = re.compile(
+    "handles the signal (worker_init|worker_ready|celeryd_init|celeryd_after_setup),"
+)
 _RETURNED: Final = "The message was returned to Celery's workers."
 
 
@@ -86,7 +88,7 @@ class CanaryBridge:
             )
         migration = migrate(app, app_path, is_django=False, with_types=False)
         job = _import_job(migration, task, directory)
-        if not force and (starts := [note for note in migration.notes if _STARTS.search(note)]):
+        if not force and (starts := [note for note in migration.notes if _STARTUP_HANDLER_NOTE.search(note)]):
             locations = ", ".join(note.split(": ")[1] for note in starts)
             raise InvalidOption(
                 f"The canary does not call the worker startup handlers at {locations}, so the task might fail. "
@@ -97,7 +99,7 @@ class CanaryBridge:
         self.notes = [
             f"The canary is an extra consumer of queue {get_celery_queue(self._task)}, "
             "so any task in that queue may start out of order.",
-            *(note for note in migration.notes if _WORKERS_ONLY.search(note)),
+            *(note for note in migration.notes if _WORKER_ONLY_NOTE.search(note)),
         ]
         if self._task.acks_late:
             (directory / ACKS_LATE).touch()

@@ -36,7 +36,12 @@ def merge_extras(
     payload: ParametersPayload, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[Sequence[Any], Mapping[str, Any]]:
     """Move undeclared arguments into the `ExtraArgs` and `ExtraKwargs` parameters."""
-    marked = {mark: name for name, marks in payload.marks.items() for mark in marks if isinstance(mark, Extras)}
+    marked = {
+        marker: name
+        for name, markers in payload.field_metadata.items()
+        for marker in markers
+        if isinstance(marker, Extras)
+    }
     if named := marked.get(Extras.NAMED):
         declared = set(payload.fields) - set(marked.values())  # A keyword may be named "args" or "kwargs".
         unknown = {name: value for name, value in kwargs.items() if name not in declared}

@@ -14,19 +14,19 @@ from actorjobs._store.sql.diagnostics import Blockers, OldTransaction, ServerInf
 from actorjobs._store.sql.pooled import baseline_connections
 from actorjobs.errors import StorePermissionDenied
 
-MANY_TRANSACTIONS: Final = 10_000
-"""The age at which an open transaction is reported, counted in later transactions.
+TRANSACTION_XID_AGE_THRESHOLD: Final = 10_000
+"""The transaction ID (XID) age at which an open transaction is reported.
 
 A younger transaction retains few dead rows.
 """
-VERY_MANY_TRANSACTIONS: Final = 1_000_000
-"""The age at which a replication slot is reported, counted in later transactions.
+SLOT_XID_AGE_THRESHOLD: Final = 1_000_000
+"""The transaction ID (XID) age at which a replication slot is reported.
 
 PostgreSQL does not report how long a slot has retained rows. At 1,000 transactions per
 second, this threshold is about 15 minutes.
 """
 
-# An unprivileged user sees neither the type nor the times of other users' sessions.
+# An unprivileged user cannot see the type or timestamps of other users' sessions.
 _CONNECTIONS = text("""
 SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
     - coalesce(current_setting('reserved_connections', true), '0')::int,
@@ -38,29 +38,29 @@ SELECT current_setting('max_connections')::int - current_setting('superuser_rese
 # own database, but a replication slot affects all databases.
 _TRANSACTIONS = text("""
 SELECT what, seconds::float8, remedy FROM (
-  SELECT format('process %s (%s, %s)', pid, coalesce(nullif(application_name, ''), 'without a name'), state) AS what,
+  SELECT format('process %s (%s, %s)', pid, coalesce(nullif(application_name, ''), 'unnamed'), state) AS what,
     extract(epoch FROM clock_timestamp() - xact_start) AS seconds,
     format('SELECT pg_terminate_backend(%s)', pid) AS remedy,
-    greatest(age(backend_xid), age(backend_xmin)) AS transactions, CAST(:many AS int) AS many
+    greatest(age(backend_xid), age(backend_xmin)) AS xid_age, CAST(:transaction_age AS int) AS threshold
   FROM pg_stat_activity
   WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()
     AND xact_start IS NOT NULL AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
   UNION ALL
   SELECT format('prepared transaction %s', gid), extract(epoch FROM clock_timestamp() - prepared),
-    format('ROLLBACK PREPARED %L', gid), age(transaction), CAST(:many AS int)
+    format('ROLLBACK PREPARED %L', gid), age(transaction), CAST(:transaction_age AS int)
   FROM pg_prepared_xacts WHERE database = current_database()
   UNION ALL
   SELECT format('replication slot %s (%s)', slot_name, CASE WHEN active THEN 'in use' ELSE 'not in use' END), NULL,
-    format('SELECT pg_drop_replication_slot(%L)', slot_name), age(xmin), CAST(:very_many AS int)
+    format('SELECT pg_drop_replication_slot(%L)', slot_name), age(xmin), CAST(:slot_age AS int)
   FROM pg_replication_slots
 ) AS found
-WHERE transactions >= many ORDER BY transactions DESC, seconds DESC
+WHERE xid_age >= threshold ORDER BY xid_age DESC, seconds DESC
 """)
 
 # Workers skip locked keys and schedules, so those locks may have no visible waiter.
 # A transaction that is itself waiting is not the cause.
 _HOLDERS = text("""
-SELECT format('process %s (%s, %s)', pid, coalesce(nullif(application_name, ''), 'without a name'), state),
+SELECT format('process %s (%s, %s)', pid, coalesce(nullif(application_name, ''), 'unnamed'), state),
   extract(epoch FROM clock_timestamp() - xact_start)::float8, format('SELECT pg_terminate_backend(%s)', pid)
 FROM pg_stat_activity
 WHERE datname = current_database() AND backend_type = 'client backend' AND wait_event_type IS DISTINCT FROM 'Lock'
@@ -94,7 +94,11 @@ def _read_connections(connection: Connection) -> tuple[str, int, int]:
 
 
 def _read_blockers(connection: Connection, locked_seconds: int) -> Blockers:
-    limits = {"many": MANY_TRANSACTIONS, "very_many": VERY_MANY_TRANSACTIONS, "seconds": locked_seconds}
+    limits = {
+        "transaction_age": TRANSACTION_XID_AGE_THRESHOLD,
+        "slot_age": SLOT_XID_AGE_THRESHOLD,
+        "seconds": locked_seconds,
+    }
     old_transactions, lock_holders = (
         [
             OldTransaction(description=description, seconds=seconds, remedy=remedy)
