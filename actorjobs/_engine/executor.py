@@ -150,7 +150,7 @@ class Executor:
         def redact() -> ErrorInfo:
             names: frozenset[str] = frozenset()
             contents: list[Any] = []
-            with suppress(UnknownJob, PayloadInvalid):  # The attempt's own error already covers both cases.
+            with suppress(UnknownJob, PayloadInvalid):  # The attempt itself reports these errors.
                 names = self._services.registry.jobs[claim.job].hidden_fields
                 contents = [codec.decode(text) for text in (claim.payload, claim.constructor_args) if text]
             return Redactor(names, *contents).recorded_error(error)

@@ -66,8 +66,8 @@ class Load:
     async def free_slots(self) -> int:
         """Wait until the pool may claim more runs, and return how many.
 
-        As backpressure, the number shrinks while there are more pending settlements
-        than actors.
+        To apply backpressure, fewer runs are claimed while pending settlements
+        outnumber the actors.
         """
         while True:
             actors = min(self.concurrency + self.lent, self.ready)
@@ -85,8 +85,8 @@ class PoisonCandidates:
     """A guard that lets a process claim only one poison candidate at a time.
 
     A poison candidate is a run that has lost its worker twice, and it may crash this
-    process too. All pools of a process share the guard, so that such a crash is not
-    also counted against another candidate.
+    process too. All pools of a process share the guard, so that one candidate's crash
+    is never blamed on another.
     """
 
     def __init__(self, *, claim_due: ClaimDue, wake: Callable[[], None]) -> None:

@@ -14,7 +14,7 @@ from actorjobs.errors import InvalidOption
 
 _SEPARATELY_CHECKED = {"retry", "unique", "tags", "meta", "after"}
 _OPTIONS = EnvelopeOptions.__annotations__.keys() & Envelope.model_fields.keys() - _SEPARATELY_CHECKED
-"""The options that an envelope stores in the same form in which callers pass them."""
+"""The options that an envelope stores without conversion."""
 _TRACEPARENT = re.compile(r"[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
 
 

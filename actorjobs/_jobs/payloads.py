@@ -63,11 +63,12 @@ class PartialPayloads:
     def encode(self, values: Mapping[str, Any]) -> tuple[Any, tuple[str, ...]]:
         """Return the given fields as a JSON value, and the missing fields' names.
 
-        Required fields are listed first, and the list can contain two markers:
+        The names of required fields come first. The names can include two markers:
 
         - A leading `""` means that some fields were given and only optional fields are
           missing.
-        - A `*` prefix marks the only missing required field, if it can hold an object.
+        - A `*` prefix means that this is the only required field that is missing, and
+          that it accepts a JSON object.
 
         Raises:
             PayloadInvalid: A field is unknown or has an invalid value.

@@ -113,7 +113,7 @@ class QueueInfo:
         reason: The reason given for the pause, if any.
         waiting: The number of waiting runs, whether or not they are due.
         ready: The number of waiting runs that are due.
-        oldest_age: The time for which the oldest ready run has been due, in seconds.
+        oldest_age: The time since the oldest ready run became due, in seconds.
         running: The number of running runs.
     """
 
@@ -133,7 +133,7 @@ class QueueCounts:
 
     Attributes:
         ready: The number of waiting runs that are due.
-        oldest_age: The time for which the oldest ready run has been due, in seconds.
+        oldest_age: The time since the oldest ready run became due, in seconds.
         scheduled: The number of scheduled runs that are not due yet.
         retrying: The number of retrying runs that are not due yet.
         running: The number of running runs.

@@ -125,7 +125,9 @@ class RunSearch:
         """
         fields = parse_search_terms(criteria["search"])
         if any(not field.is_field for field in fields):
-            raise InvalidOption("A bulk action cannot use a free-text search. Name a field, such as order_id:1042.")
+            raise InvalidOption(
+                "A bulk action cannot use a free-text search. Filter by a field, such as order_id:1042."
+            )
         runs = await self._redactor.redact(await self._runtime.runs.list(**criteria), matched_by=criteria)
         payload = dict(criteria.get("payload", {}))
         for field in fields:

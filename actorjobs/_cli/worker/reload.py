@@ -28,7 +28,7 @@ logger = logging.getLogger("actorjobs.worker")
 WATCHED_SUFFIXES = (".py", ".toml")
 IGNORED_DIRECTORIES = (*DefaultFilter.ignore_dirs, ".nox", ".ruff_cache", "site-packages")
 DEBOUNCE_MILLISECONDS = 400
-"""The maximum time for which rapid changes are grouped into a single restart."""
+"""The maximum debounce interval, which groups rapid changes into a single restart."""
 
 
 def run_reloading(command: Sequence[str]) -> int:

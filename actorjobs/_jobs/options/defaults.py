@@ -27,7 +27,7 @@ class JobDefaults:
         retry: The retry policy.
         timeout: The time limit per attempt.
         expires_in: The time after which a run expires if it has not started.
-        retention: The time for which a finished run is kept.
+        retention: The retention period for finished runs.
         tags: The tags of each run.
         trace: The relation between the spans of a dispatch and its attempts.
 

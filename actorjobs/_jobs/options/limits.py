@@ -204,7 +204,7 @@ class Breaker(Limit):
     Attributes:
         after: The number of failures that opens the breaker.
         of: The number of recent attempts to consider.
-        pause: The time for which the breaker stays open, in seconds.
+        pause: The time that the breaker stays open, in seconds.
 
     Example:
         ```python
@@ -227,7 +227,7 @@ class Breaker(Limit):
             by: A selector that gives each value its own breaker.
             after: The number of failures that opens the breaker, from 1 to `of`.
             of: The number of recent attempts to consider, from 1 to 1,000.
-            pause: The time for which the breaker stays open, in seconds or as a
+            pause: The time that the breaker stays open, in seconds or as a
                 `timedelta`, from 0.01 seconds to 31 days.
 
         Raises:

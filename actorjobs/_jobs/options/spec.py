@@ -249,7 +249,7 @@ class _SharedOptions(TypedDict, total=False):
     A run that has not started in time finishes as `expired`. The maximum is 365 days.
     """
     retention: Annotated[Duration | None, partial(seconds, positive=True, high=_TEN_YEARS)]
-    """The time for which the run is kept after it finishes, up to 10 years."""
+    """The time to keep the run after it finishes, up to 10 years."""
     tags: Annotated[Iterable[str] | None, _check_tags]
     """Labels for filtering runs, up to 20 tags of 1 to 64 characters each."""
     unique: Annotated[Unique | Literal[False] | None, check_unique]

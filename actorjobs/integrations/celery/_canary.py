@@ -156,7 +156,7 @@ class CanaryBridge:
                 await accept_message(self.runtime, message, accept=accepted_content(self._task.app))
             )
         except PayloadInvalid as error:
-            logger.warning("Message left to Celery's workers: %s", error)
+            logger.warning("Leaving the message for Celery's workers: %s", error)
             raise SkipMessage from error
         finally:
             del self._in_flight[message.delivery_info["id"]]
@@ -197,7 +197,7 @@ class CanaryBridge:
             if ctx.run_id in self._started:
                 raise
             if not self._closing.is_set():
-                logger.warning("Message left to Celery's workers: %s", error)
+                logger.warning("Leaving the message for Celery's workers: %s", error)
             raise Cancel(_RETURNED) from None
 
     async def _begin(self, ctx: JobContext[Any]) -> None:
@@ -240,7 +240,9 @@ def _import_job(migration: Migration, task: str, directory: Path) -> Definition:
         reasons = [note for note in migration.notes if task in note]
         raise InvalidOption(" ".join([f"Cannot generate a job for {task}.", *reasons]))
     if not calls_task(job):
-        raise InvalidOption(f"{task} is an errback, which Celery calls when another task fails. Try that task instead.")
+        raise InvalidOption(
+            f"{task} is an errback, which Celery calls when another task fails. Try the task that links to it instead."
+        )
     return job
 
 

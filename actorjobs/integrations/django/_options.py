@@ -70,7 +70,7 @@ def _check(function: Callable[..., Any], options: JobOptions) -> None:
     for limit in checked.get("limits", ()):
         if "tenant" in limit.fields and len(limit.fields) > 1:
             raise InvalidOption(
-                "limits on a task can use 'tenant' or parameters as the key, but not both. Use a job instead."
+                "A task's limits can be keyed by 'tenant' or by parameters, but not both. Use a job instead."
             )
         if limit.by is not None and "tenant" not in limit.fields:
             check_names(function, "limits", limit.fields)

@@ -186,7 +186,7 @@ QUEUE_DEPTH = _gauge(
     is_global=True,
 )
 OLDEST_AGE = _gauge(
-    "actorjobs.queue.oldest_age", "s", "Time for which the oldest ready run has been due", *_QUEUE, is_global=True
+    "actorjobs.queue.oldest_age", "s", "Time since the oldest ready run became due", *_QUEUE, is_global=True
 )
 SCHEDULE_OVERDUE = _gauge(
     "actorjobs.schedule.overdue", "s", "Delay of the most overdue schedule, or 0 if all are on time", is_global=True

@@ -51,7 +51,7 @@ def render_standalone(parts: ModuleContents) -> str:
     options = _list("jobs", [job.name for job in parts.jobs])
     options += _list("schedules", [schedule.source for schedule in parts.schedules])
     options += wrap_items("queues={", _items(parts.queues), "},")
-    options += f"grace={_GRACE},  # As in Celery, a stopping worker waits for its running tasks.\n"
+    options += f"grace={_GRACE},  # As in Celery, a worker waits for running tasks at shutdown.\n"
     options += f"observers={_OBSERVERS},\n"
     runtime = f"\n\nruntime = aj.Runtime(\n{indent(options, INDENT)})\n"
     return f"{_head(parts, has_runtime=True)}celery_app.loader.import_default_modules()\n{_jobs(parts)}{runtime}"
@@ -73,7 +73,7 @@ def notes_for_django(module: str, queues: Mapping[str, str], *, has_schedules: b
     """Yield the steps for adding the generated module to a Django project."""
     yield (
         'Django: Add "actorjobs.integrations.django" to INSTALLED_APPS. Workers look for jobs in the `jobs` module '
-        f"of each installed app, so {module} must be such a module."
+        f"of each installed app, so {module} must be the `jobs` module of an app."
     )
     names = ("observers", "schedules") if has_schedules else ("observers",)
     paths = "".join(f'"{name}": "{module}.{name.upper()}", ' for name in names)
