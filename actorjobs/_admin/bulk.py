@@ -223,8 +223,8 @@ class Bulk:
         newest = await self._store.runs.list(RunFilter(), limit=1, cursor=None)
         if not newest.runs:
             return BulkResult(matched=0)
-        # The operation may create runs itself, so exclude newer runs by the store's
-        # time, and also by ID in case the clock is frozen.
+        # The operation may create runs itself, so exclude runs created after it
+        # started. Compare IDs as well as timestamps, in case the clock is frozen.
         last_id = newest[0].id
         now = await self._store.now()
         until = min(where.until or now + _MICROSECOND, now + _MICROSECOND)

@@ -28,8 +28,8 @@ async def dispatch_with_audit(runtime: Runtime, envelopes: Sequence[Envelope]) -
     is_single = len(envelopes) == 1
     job = envelopes[0].job
     tenant = envelopes[0].tenant
-    # A conflict or a duplicate reveals whether a payload equals that of an existing run, which could confirm a guessed
-    # secret. `record_start` raises if the audit entry cannot be written, so the result is never revealed unaudited.
+    # A conflict or a duplicate reveals whether the payload matches an existing run, so it could confirm a guessed
+    # secret. Audit it first. If that fails, `record_start` raises and the caller learns nothing.
     try:
         handles = [await runtime.dispatch(envelopes[0])] if is_single else await runtime.dispatch_many(envelopes)
     except (IdempotencyConflict, DuplicateRun) as error:

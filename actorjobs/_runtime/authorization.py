@@ -29,5 +29,5 @@ async def _authorize(services: Services, envelope: Envelope) -> None:
     if ids:
         for tenant in (await store.batches.tenants(ids)).values():
             await guard.runs(tenant=tenant)
-    if envelope.replay_of is not None:  # Even a hand-built replay marks the original run as replayed.
+    if envelope.replay_of is not None:  # Setting `replay_of` by hand also modifies the original run.
         await guard.run("replay", await store.runs.get(envelope.replay_of), envelope)

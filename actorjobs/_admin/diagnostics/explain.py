@@ -97,8 +97,8 @@ class RunSnapshot:
     failed_dependencies: Mapping[str, str] = field(default_factory=dict[str, str])
     """The ID of the failed run or batch that blocks a run, by the blocked run's ID.
 
-    This covers the run itself, unless the failure is already listed in `dependencies`,
-    and the runs that its handler is waiting for.
+    There are entries for the explained run and for the runs that its handler awaits.
+    The explained run is omitted if `dependencies` already lists the failure.
     """
     resumptions: Collection[int] = ()
     """The numbers of the run's attempts that resumed a suspended handler."""
@@ -480,7 +480,7 @@ def _explain_position(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str, st
     if run.lost_attempts >= POISON_CANDIDATE_THRESHOLD:
         sentence = (
             f"Its worker was lost {run.lost_attempts} times in a row while running it. "
-            "Each process executes only one such run at a time, and each loss increases the delay."
+            "Each process executes only one such run at a time, and the retry delay grows after every crash."
         )
         yield "poison candidate", sentence
     status = "busy" if running >= slots else "queued"

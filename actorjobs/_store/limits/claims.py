@@ -36,9 +36,9 @@ The interval grows so that assignment takes at most a tenth of the time. This ma
 when a queue gets its first limit and all its runs must be assigned.
 """
 READ_AHEAD_PARTITIONS = 4
-"""The number of partitions from which a claim takes several runs.
+"""The number of partitions from which a claim may take several runs.
 
-It takes one run from each of the other partitions.
+Every other partition contributes at most one run.
 """
 WARM_UP_SECONDS = 0.5
 COLD_START_DELAY = 100_000
@@ -197,7 +197,7 @@ class PartitionClaimer:
         return bool(rows)
 
     def _lock_movable(self, scan: _Scan, jobs: Mapping[str, int], partition_key: str) -> Sequence[Any]:
-        """Lock a partition's due runs, except those a newer worker would move back."""
+        """Lock a partition's due runs, skipping runs that a newer worker would reassign."""
         if not jobs:
             return ()
         queue = scan.request.queue

@@ -18,12 +18,12 @@ SECOND = 1_000_000
 BUCKETS_PER_PERIOD = 200
 """The number of buckets per rate period, which caps the size of `Limiter.starts`.
 
-All runs in a bucket count as if they had started together with its latest run.
+Every run in a bucket is assigned the start time of the bucket's latest run.
 """
 
 
 MARGIN = 0.02
-"""The extra time that a start counts against the rate, as a fraction of the period.
+"""The safety margin added to the rate window, as a fraction of the period.
 
 The margin covers the variable delay between a claim and the start of its handler.
 """
@@ -128,7 +128,7 @@ class Limiter:
         return max(moments, default=None)
 
     def _recent_starts(self) -> list[tuple[int, int]]:
-        """Return the starts that count against the rate.
+        """Return the starts within the current rate window.
 
         Starts in the future are ignored, because they were recorded before the clock
         was set back.
@@ -137,7 +137,7 @@ class Limiter:
 
     @property
     def _period(self) -> int:
-        """The time for which a start counts against the rate, including the margin."""
+        """The length of the sliding rate window, including the margin."""
         per = 0.0 if self.rule.rate is None else self.rule.rate[1]
         return round((per + min(MARGIN * per, MAX_MARGIN)) * SECOND)
 

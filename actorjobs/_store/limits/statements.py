@@ -128,7 +128,7 @@ LIMIT :most {skipping}""")
         )
         keys = f"name, state FROM actorjobs_limit_keys WHERE namespace = :ns AND {self._in_list('name', 'keys')}"
         self._keys = {
-            "wait": self._text(syntax.locks_briefly.format(rows=keys, order=in_order)),
+            "wait": self._text(syntax.lock_with_timeout.format(rows=keys, order=in_order)),
             "skip": self._text(f"SELECT {keys} {skipping}"),
             None: self._text(f"SELECT {keys}"),
         }

@@ -21,7 +21,7 @@ class ErrorCodes:
     """The transaction was rolled back, as in a deadlock, and a retry may succeed."""
     lock_timeout: Collection[Code] = ()
     brief_lock_timeout: Collection[Code] = ()
-    """A `SqlSyntax.locks_briefly` query timed out."""
+    """A `SqlSyntax.lock_with_timeout` query timed out."""
     permission_denied: Collection[Code] = ()
     login_rejected: Collection[Code] = ()
     client_rejected: Collection[Code] = ()

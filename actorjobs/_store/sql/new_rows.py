@@ -170,8 +170,8 @@ def digest_at(digest: str | None, unique: Mapping[str, Any] | None, at: datetime
     """Return the stored form of a unique digest.
 
     If the run is unique per period, the number of the period is appended. The period is
-    derived from `at`, unless a schedule has put the time of its tick in `unique["at"]`,
-    in seconds since the epoch.
+    derived from `at`. For scheduled runs, it is derived from `unique["at"]` instead,
+    which holds the tick as a Unix timestamp.
     """
     period = None if unique is None else unique.get("period")
     if digest is None or unique is None or period is None or "." in digest:

@@ -41,12 +41,12 @@ transactions can then open another connection.
 """
 IDLE_CONNECTION_SECONDS = 8.0
 """The time after which `close_idle` closes connections that were not needed."""
-FEW_OVERLAPS = 10
+LOW_CONTENTION_OVERLAPS = 10
 """The overlap count up to which `close_idle` keeps only one connection.
 
 An overlap is a transaction that starts while another is using a connection.
 """
-MANY_OVERLAPS = 40
+HIGH_CONTENTION_OVERLAPS = 40
 """The overlap count above which transactions stop waiting for an open connection."""
 REUSE_WAIT_SECONDS = 0.05
 """The maximum time to wait for an open connection before opening another."""
@@ -58,14 +58,14 @@ Workers call it with every heartbeat.
 IDLE_TRANSACTION_SECONDS = 60
 """The time after which the server ends one of the store's idle transactions.
 
-This keeps a frozen process from holding its locks. The timeout must not be shorter,
-because an open connection proves that a worker is alive for up to one minute after its
-last heartbeat.
+This keeps a frozen process from holding its locks. Do not shorten the timeout. For up
+to a minute after its last heartbeat, a worker counts as alive as long as its
+connection stays open.
 """
 LISTENER_KEY = "listens"
 """The `info` key that marks a connection as listening for notifications."""
 INVALIDATION_INTERVAL = 1.0
-"""The minimum time between replacements of all connections while errors persist."""
+"""The minimum interval between pool invalidations while errors persist."""
 
 _TCP_TIMEOUT_SECONDS = 6
 _SOCKET_OPTIONS = {
@@ -154,7 +154,7 @@ class PooledDatabase:
                     timers.append(loop.call_later(SLOW_SECONDS, self._release_slow_slot, slot, timers))
                 if self._engine.pool.checkedout():
                     self._overlaps += 1
-                    if self._overlaps <= MANY_OVERLAPS:
+                    if self._overlaps <= HIGH_CONTENTION_OVERLAPS:
                         await self._wait_briefly()
                     self._peak_connections = max(self._peak_connections, self._engine.pool.checkedout() + 1)
                 async with asyncio.timeout(self._timeout_seconds):
@@ -201,7 +201,7 @@ class PooledDatabase:
 
     async def close_idle(self) -> None:
         if time.monotonic() - self._counted_since >= IDLE_CONNECTION_SECONDS:
-            needed = self._peak_connections if self._overlaps > FEW_OVERLAPS else 1
+            needed = self._peak_connections if self._overlaps > LOW_CONTENTION_OVERLAPS else 1
             self._peak_connections = 1
             self._overlaps = 0
             self._counted_since = time.monotonic()
@@ -285,7 +285,7 @@ class PooledDatabase:
 
 
 def baseline_connections(url: URL) -> int:
-    """Return the number of connections that a process normally shares.
+    """Return the number of pooled connections that a process normally uses.
 
     This is a third of `pool_size`, but at least three if the pool is large enough.
     """

@@ -34,11 +34,11 @@ class SqlSyntax:
     seconds: str = "INTERVAL '{}' SECOND"
     """A template for an interval of `{}` seconds."""
     as_text: str = "{}"
-    """A template for a short text `{}` in a `UNION` column that also has long texts."""
+    """A template that makes the short string `{}` compatible with long text in a `UNION`."""
     index_hint: str = ""
     """A template for a hint to use the index `{}`."""
     locks: str = "FOR UPDATE"
-    locks_briefly: str = "SELECT {rows} {order}"
+    lock_with_timeout: str = "SELECT {rows} {order}"
     """A template for a query that locks rows in `order`, waiting one second at most.
 
     `rows` must end with a `WHERE` condition.
@@ -46,7 +46,7 @@ class SqlSyntax:
     expands_lists: bool = False
     """Whether a list is expanded to one parameter per value."""
     seeks: Literal["by value", "by row", "never"] = "by value"
-    """The way a recursive query seeks from one partition to the next."""
+    """The strategy for the loose index scan (skip scan) over partitions."""
     has_returning: bool = False
     """Whether `UPDATE` supports `RETURNING`."""
 

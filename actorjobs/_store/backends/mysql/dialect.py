@@ -50,7 +50,7 @@ SELECT new.name, :ns, :at FROM JSON_TABLE(:new, '$[*]' COLUMNS (name varchar(128
 ON DUPLICATE KEY UPDATE actorjobs_limit_keys.used_at = actorjobs_limit_keys.used_at""",
     pack=list,
     # The first SQL comment applies to MySQL, and the second to MariaDB.
-    locks_briefly="SELECT /*+ MAX_EXECUTION_TIME(1000) */ {rows} {order} FOR UPDATE /*M! WAIT 1 */",
+    lock_with_timeout="SELECT /*+ MAX_EXECUTION_TIME(1000) */ {rows} {order} FOR UPDATE /*M! WAIT 1 */",
     to_datetime=from_naive,
     is_waiting=tuple(f"state = '{state}'" for state in sql.WAITING_STATES),
     index_hint="FORCE INDEX ({})",
