@@ -47,8 +47,8 @@ def _build_earliest_query(condition: str) -> str:
     that priority.
     """
     earliest = ", ".join(
-        f"(SELECT available_at {FROM_DUE_INDEX} = '{state}' AND partition_key = '' AND priority = levels.priority {condition} "
-        "ORDER BY priority, available_at LIMIT 1)"
+        f"(SELECT available_at {FROM_DUE_INDEX} = '{state}' AND partition_key = '' "
+        f"AND priority = levels.priority {condition} ORDER BY priority, available_at LIMIT 1)"
         for state in WAITING_STATES
     )
     priorities = " UNION ALL ".join(f"SELECT {priority} AS priority" for priority in PRIORITIES)

@@ -305,7 +305,9 @@ SYNTAX = SqlSyntax(
 INSERT INTO actorjobs_limit_keys (name, namespace, used_at)
 SELECT name, :ns, :at FROM json_array_elements_text(CAST(:new AS json)) AS new (name) ON CONFLICT DO NOTHING""",
     pack=list,
-    lock_with_timeout="SELECT {rows} AND (SELECT set_config('lock_timeout', '1s', true)) IS NOT NULL {order} FOR UPDATE",
+    lock_with_timeout=(
+        "SELECT {rows} AND (SELECT set_config('lock_timeout', '1s', true)) IS NOT NULL {order} FOR UPDATE"
+    ),
     to_datetime=lambda moment: moment,
     seeks="by row",
     has_returning=True,
