@@ -43,6 +43,7 @@ __all__ = [
     "Snooze",
     "StepFailed",
     "StorePermissionDenied",
+    "StoreRequired",
     "StoreUnavailable",
     "TopologyMismatch",
     "TransactionRolledBack",
@@ -181,6 +182,13 @@ class TransactionRolledBack(ActorJobsError):
 
     The cause is a deadlock or a conflict with a concurrent transaction. None of the
     transaction's changes were saved, so retry it from the beginning.
+    """
+
+
+class StoreRequired(InvalidOption):
+    """The operation needs the database, which a `Producer` does not connect to.
+
+    Use `Runtime.client()` instead.
     """
 
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from actorjobs._admin.audit import Audit
 from actorjobs._admin.filters import check_strings
+from actorjobs._brokers.backlog import list_queues
 from actorjobs._engine.services import Services
 from actorjobs._jobs import check_concurrency, check_queue_name
 from actorjobs._store.records import QueueInfo
@@ -55,13 +56,14 @@ class Queues:
 
         Returns:
             The queues with their settings and their numbers of waiting and running
-            runs.
+            runs. Jobs that were published to RabbitMQ count as waiting even before a
+            worker has recorded them.
 
         Raises:
             PolicyDenied: The policy does not allow listing all runs.
         """
         await self._services.guard.runs()
-        return await self._store.queues.list()
+        return await list_queues(self._store, self._services.notifier, self._services.registry.queue_names)
 
     async def pause(self, name: str, *, reason: str | None = None) -> QueueInfo:
         """Stop starting runs from a queue.
@@ -133,4 +135,4 @@ class Queues:
 
     async def _fetch_info(self, name: str) -> QueueInfo:
         """Fetch the queue with its run counts."""
-        return next(queue for queue in await self._store.queues.list() if queue.name == name)
+        return next(queue for queue in await list_queues(self._store, self._services.notifier) if queue.name == name)

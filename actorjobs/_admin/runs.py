@@ -45,6 +45,7 @@ from actorjobs._jobs.options.spec import check_text
 from actorjobs._jobs.policy import Action
 from actorjobs._jobs.steps.names import MAX_NAME_LENGTH, check_step_name, step_error_note
 from actorjobs._jobs.steps.values import encode_message
+from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import REOPENABLE, TERMINAL, WAITING
 from actorjobs._model.run import (
     Accepted,
@@ -127,7 +128,7 @@ class Runs:
         audit: Audit,
         *,
         accept: Callable[[Envelope], Awaitable[Accepted]],
-        send: Callable[[Message], Awaitable[str | None]],
+        send: Callable[[Message], Awaitable[NextAttempt | None]],
         results: Results,
         resolver: DependencyResolver,
     ) -> None:
@@ -836,11 +837,11 @@ class Runs:
             message = await self._build_message(
                 run_id, name, value, key, await self._store.steps.get_run_in(run_id, tx)
             )
-        queue = await (self._send(message) if tx is None else self._store.steps.send_in(message, tx))
-        if queue is not None and tx is None:
-            self._services.notifier.notify(queue)
-        elif queue is not None:
-            self._events.due_in(tx, queue)
+        due = await (self._send(message) if tx is None else self._store.steps.send_in(message, tx))
+        if due is not None and tx is None:
+            self._events.due([due])
+        elif due is not None:
+            self._events.due_in(tx, [due])
         await self._audit.record_message(message.run_id, name, tx)
 
     def send_sync(
@@ -866,9 +867,9 @@ class Runs:
             message = run_on_loop(self._loop, build)
         except RunNotFound:
             message = run_on_loop(self._loop, partial(build, self._store.steps.get_run_sync(run_id, tx)))
-        queue = self._store.steps.send_sync(message, tx)
-        if queue is not None:
-            self._events.due_in(tx, queue)
+        due = self._store.steps.send_sync(message, tx)
+        if due is not None:
+            self._events.due_in(tx, [due])
         self._audit.record_message_sync(message.run_id, name, tx)
 
     async def _build_message(

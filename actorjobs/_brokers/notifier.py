@@ -12,13 +12,15 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, Protocol
 
+from actorjobs._brokers.job_message import JobMessage
+from actorjobs._model.claims import Claim, NextAttempt
 from actorjobs._store import Store
 from actorjobs._store.records import SOON_SECONDS, Notification, PollResult
 from actorjobs._store.sql.database import OnError
@@ -50,10 +52,43 @@ DUE_MARGIN_SECONDS = 0.001
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerInfo:
-    """The broker's version and the differences from the expected topology."""
+    """The result of inspecting the broker.
+
+    Attributes:
+        version: The broker's version.
+        differences: The deviations from the expected topology.
+        is_blocked: Whether the broker is blocking publishers because it is low on
+            memory or disk space.
+        rejected_queue: The name of the queue for messages that could not become runs.
+        rejected: The number of messages in that queue.
+    """
 
     version: str
     differences: Sequence[str]
+    is_blocked: bool
+    rejected_queue: str
+    rejected: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BrokerDepth:
+    """The numbers of ready messages and of consumers in one of the broker's queues."""
+
+    messages: int
+    consumers: int
+
+    def count_unrecorded(self, *, ready: int, running: int) -> int:
+        """Estimate how many of the messages are published jobs without a run.
+
+        Args:
+            ready: The number of due runs in the store.
+            running: The number of running runs in the store.
+
+        Returns:
+            The number of messages that those runs do not account for.
+        """
+        # Without consumers, the messages of the running runs have been requeued.
+        return max(self.messages - ready - (0 if self.consumers else running), 0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,23 +99,47 @@ class BrokerStats:
         is_connected: Whether the publishing connection is open.
         is_blocked: Whether the broker is blocking publishers because it is low on
             memory or disk space.
-        notifications: The message counts since startup. The keys are `published`,
-            `received`, `dropped` (too many were pending), and `foreign` (sent by
-            another application).
+        notifications: The numbers of notifications since startup. The keys are
+            `published`, `received`, and `dropped` (too many were pending).
+        external_jobs: The numbers of job messages that this process has consumed since
+            startup. The keys are `recorded` and `rejected`.
     """
 
     is_connected: bool
     is_blocked: bool
     notifications: Mapping[str, int]
+    external_jobs: Mapping[str, int]
+
+
+class PoolLoad(Protocol):
+    """The live counters of a pool. See `Load` in the engine."""
+
+    concurrency: int
+    is_paused: bool
+    is_stopping: bool
+
+    @property
+    def in_flight(self) -> int: ...
+
+    @property
+    def has_short_runs(self) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Listener:
-    """Callbacks to get a worker's ID, check it for a free slot, and make it poll."""
+    """The notifier's view of the worker in this process."""
 
     owner: Callable[[], str | None] = lambda: None
+    is_leader: Callable[[], bool] = lambda: False
+    loads: Mapping[str, PoolLoad] = field(default_factory=dict[str, PoolLoad])
     has_free_slot: Callable[[str], bool] = lambda _queue: True
+    is_running: Callable[[str], bool] = lambda _run_id: False
+    running: Callable[[], Iterable[Claim]] = tuple
     poll_now: Callable[[], None] = lambda: None
+
+
+RecordJob = Callable[[str, JobMessage], Awaitable[None]]
+"""A function that commits the run for a job message that was published to a queue."""
 
 
 class Notifier:
@@ -142,6 +201,11 @@ class Notifier:
         return None
 
     @property
+    def is_idle(self) -> bool:
+        """Whether no published job is being recorded."""
+        return True
+
+    @property
     def stats(self) -> BrokerStats | None:
         """The connection state and message counts, or `None` without a broker."""
         return None
@@ -152,7 +216,7 @@ class Notifier:
     async def close(self) -> None:
         """Stop publishing notifications."""
 
-    async def listen(self, queues: Sequence[str]) -> None:
+    async def listen(self, queues: Sequence[str], record: RecordJob | None = None) -> None:
         """Start listening for notifications.
 
         A broker that is down is not an error. The notifier reconnects in the
@@ -160,6 +224,7 @@ class Notifier:
 
         Args:
             queues: The names of the queues that this process consumes.
+            record: The function that records published jobs. Required with a broker.
 
         Raises:
             BrokerUnavailable: The broker rejected the connection.
@@ -194,14 +259,14 @@ class Notifier:
             if queue in (None, name):
                 woken.set()
 
-    def notify(self, queue: str, count: int = 1, delay: float = 0.0) -> None:
+    def notify(self, queue: str, attempts: Sequence[NextAttempt], delay: float = 0.0) -> None:
         """Notify workers of new runs, without blocking or raising.
 
         Call this after the runs have been committed.
 
         Args:
             queue: The queue name.
-            count: The number of runs.
+            attempts: The upcoming attempt of each run.
             delay: Seconds until the runs are due.
         """
         woken = self._woken.get(queue)
@@ -211,7 +276,14 @@ class Notifier:
             else:
                 self._clock.call_later(delay + DUE_MARGIN_SECONDS, woken.set)
         if delay <= 0 and self._notify_via_store and self._store.has_notifications:
-            self._store.notify(queue, count)
+            self._store.notify(queue, len(attempts))
+
+    def attempt_ended(self, queue: str) -> None:
+        """Report that a pool in this process has settled an attempt.
+
+        Args:
+            queue: The pool's queue.
+        """
 
     def can_skip_poll(self) -> bool:
         """Check whether an idle follower can skip this poll.
@@ -316,22 +388,18 @@ class Notifier:
         is_recent = self._clock.monotonic() - max(self._polled_at, self._skipped_poll_at) < RECENT_POLL_SECONDS
         return is_recent and self._last_poll is not None and self._last_poll.due.get(queue, math.inf) >= SOON_SECONDS
 
-    async def wait(self, queue: str, slots: int, timeout: float | None) -> int:
+    async def wait(self, queue: str, timeout: float | None, *, is_drained: bool) -> None:
         """Wait for a notification, the timeout, or the next poll.
 
         A pool calls this when it has free slots.
 
         Args:
             queue: The queue name.
-            slots: The total number of slots in the pool.
             timeout: The maximum wait in seconds, or `None` to wait until the next poll.
-
-        Returns:
-            The number of runs that broker notifications announced, or 0 without a
-            broker.
+            is_drained: Whether the pool's last claim left no run that can start.
         """
         if timeout == 0 and self._clock.is_virtual:
-            return 0  # Waiting would require the virtual clock to advance again.
+            return  # Waiting would require the virtual clock to advance again.
         interval = IDLE_POLL_INTERVAL if self.has_recent_poll(queue) else self._poll_seconds
         poll = interval * self._random.uniform(0.8, 1.2)
         woken = self._woken[queue]
@@ -342,7 +410,6 @@ class Notifier:
         finally:
             timer.cancel()
         woken.clear()
-        return 0
 
     def wake(self, queue: str | None = None) -> None:
         """Wake waiting pools in this process.
@@ -354,14 +421,26 @@ class Notifier:
             if queue in (None, name):
                 woken.set()
 
+    async def depths(self, queues: Iterable[str]) -> Mapping[str, BrokerDepth]:
+        """Fetch the depth of queues in the broker.
+
+        Args:
+            queues: The queue names.
+
+        Returns:
+            The depth of each queue that exists in the broker. Empty without a broker or
+            while it is unavailable.
+        """
+        return {}
+
     async def info(self, queues: Sequence[str]) -> BrokerInfo | None:
-        """Fetch the broker's version and verify its topology.
+        """Inspect the broker and verify its topology.
 
         Args:
             queues: The names of the queues to verify.
 
         Returns:
-            The version and any differences, or `None` without a broker.
+            The result, or `None` without a broker.
 
         Raises:
             BrokerUnavailable: The broker is unreachable.

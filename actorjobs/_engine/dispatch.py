@@ -62,7 +62,7 @@ class DispatchPipeline:
                 validated = outgoing if outgoing is envelope else check_envelope(outgoing, services.registry)
                 return await self.accept(validated, tx, is_replay=is_replay, skip_middleware=True)
 
-            return await _wrap_in_middleware(accept, self._middleware)(envelope)
+            return await wrap_in_middleware(accept, self._middleware)(envelope)
         envelope = complete_envelope(envelope, services.registry)
         with services.tracer.trace_dispatch([envelope]) if self._is_tracing else nullcontext([envelope]) as traced:
             if self._authorize and not is_replay:
@@ -203,7 +203,7 @@ def annotate_uncertain_dispatch(error: StoreUnavailable) -> StoreUnavailable:
     return annotated
 
 
-def _wrap_in_middleware(accept: DispatchNext, middleware: Sequence[DispatchMiddleware]) -> DispatchNext:
+def wrap_in_middleware(accept: DispatchNext, middleware: Sequence[DispatchMiddleware]) -> DispatchNext:
     """Wrap `accept` in the middleware, with the first middleware outermost."""
     for layer in reversed(middleware):
         accept = _bind_middleware(layer, accept)
@@ -261,7 +261,7 @@ class _MiddlewareBarrier:
             return self._parked[index][1]
 
         try:
-            return await _wrap_in_middleware(park, self._middleware)(envelope)
+            return await wrap_in_middleware(park, self._middleware)(envelope)
         finally:
             self._arrive(index)
 

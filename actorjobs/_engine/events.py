@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from actorjobs._brokers.notifier import Notifier
-from actorjobs._model.claims import Claim, Settlement
+from actorjobs._model.claims import Claim, NextAttempt, Settlement
 from actorjobs._model.lifecycle import WAITING
 from actorjobs._model.run import (
     Accepted,
@@ -97,16 +97,16 @@ class Events:
                     self._calls[name].append(getattr(subscriber, name))
 
     def accepted(self, dispatches: Sequence[Dispatched], *, in_tx: bool = False) -> None:
-        """Report committed dispatches, with one notification per queue and delay."""
-        counts = defaultdict[tuple[str, float], int](int)
+        """Report committed dispatches, and notify the workers of the new runs."""
+        groups = defaultdict[tuple[str, float], list[NextAttempt]](list)
         for envelope, result in dispatches:
             if not envelope.after and (result.replaced or not result.existing):
                 delay = envelope.delay or 0.0
                 if envelope.run_at is not None:  # This uses the local clock, so the notification may be early or late.
                     delay = max(delay, (envelope.run_at - self._clock.now()).total_seconds())
-                counts[envelope.queue, delay] += 1
-        for (queue, delay), count in counts.items():
-            self._notifier.notify(queue, count, delay)
+                groups[envelope.queue, delay].append(NextAttempt(envelope.queue, envelope.job, result.run_id, 1))
+        for (queue, delay), attempts in groups.items():
+            self._notifier.notify(queue, attempts, delay)
         for call in self._calls["accepted"]:
             call(dispatches, in_tx=in_tx)
 
@@ -114,9 +114,14 @@ class Events:
         """Report dispatches once the caller's transaction has committed."""
         self._after_commit(tx, partial(self.accepted, dispatches, in_tx=True))
 
-    def due_in(self, tx: Any, queue: str) -> None:
-        """Notify the queue of a due run once the caller's transaction has committed."""
-        self._after_commit(tx, partial(self._notifier.notify, queue))
+    def due(self, attempts: Sequence[NextAttempt]) -> None:
+        """Notify the workers of waiting runs that have become due."""
+        for queue in {attempt.queue for attempt in attempts}:
+            self._notifier.notify(queue, [attempt for attempt in attempts if attempt.queue == queue])
+
+    def due_in(self, tx: Any, attempts: Sequence[NextAttempt]) -> None:
+        """Notify the workers of due runs once the caller's transaction has committed."""
+        self._after_commit(tx, partial(self.due, attempts))
 
     def _after_commit(self, tx: Any, call: Callable[[], object]) -> None:
         """Schedule `call` on the event loop once `tx` commits, from whichever thread.
@@ -151,7 +156,9 @@ class Events:
         if state in WAITING:
             # The store may have queued the run immediately, even though the decision included a delay.
             delay = 0.0 if state is RunState.QUEUED else settlement.decision.delay
-            self._notifier.notify(claim.queue, delay=delay)
+            self._notifier.notify(
+                claim.queue, [NextAttempt(claim.queue, claim.job, claim.run_id, claim.attempt + 1)], delay
+            )
         for call in self._calls["settled"]:
             call(settlement, state)
 
@@ -166,7 +173,8 @@ class Events:
         `event` is one of the values of `Observation.event`.
         """
         if isinstance(run, Run) and event in ("reopened", "rescheduled") and not run.is_blocked:
-            self._notifier.notify(run.queue, delay=max((run.available_at - self._clock.now()).total_seconds(), 0.0))
+            delay = max((run.available_at - self._clock.now()).total_seconds(), 0.0)
+            self._notifier.notify(run.queue, [NextAttempt(run.queue, run.job, run.id, run.attempt + 1)], delay)
         self.changed(to_observation(run, event, self._clock.now(), _drop_none(detail)))
 
     def setting_changed(self, event: str, queue: str | None = None, **detail: Any) -> None:

@@ -44,6 +44,8 @@ class Load:
         self.lent = 0
         """The number of slots freed by handlers that are waiting for other runs."""
         self.is_paused = False
+        self.is_stopping = False
+        """Whether the pool has stopped claiming runs in order to shut down."""
         self.has_expensive_claims = False
         """See `ClaimStrategy.is_expensive`."""
         self.ready = 0
@@ -63,6 +65,16 @@ class Load:
     def is_full(self) -> bool:
         return self.busy >= self.concurrency + self.lent
 
+    @property
+    def in_flight(self) -> int:
+        """The number of claimed runs that are not settled yet."""
+        return self.busy + self.settling
+
+    @property
+    def has_short_runs(self) -> bool:
+        """Whether runs finish so quickly that the pool prefetches."""
+        return self.average_seconds < PREFETCH_THRESHOLD_SECONDS
+
     async def free_slots(self) -> int:
         """Wait until the pool may claim more runs, and return how many.
 
@@ -71,7 +83,7 @@ class Load:
         """
         while True:
             actors = min(self.concurrency + self.lent, self.ready)
-            prefetch = actors if self.average_seconds < PREFETCH_THRESHOLD_SECONDS else 0
+            prefetch = actors if self.has_short_runs else 0
             if self.has_expensive_claims and self.average_seconds < DEEP_PREFETCH_THRESHOLD_SECONDS:
                 prefetch = 6 * actors
             free = actors + prefetch - self.busy - max(self.settling - self.concurrency, 0)
@@ -173,36 +185,35 @@ class Fetcher:
 
     async def stop(self) -> None:
         """Stop claiming. Runs from a claim that is in flight still go to the pool."""
+        self._load.is_stopping = True
         self._background.retire()
         await self._background.wait_stopped()
 
     async def _fetch(self) -> None:
         notifier = self._services.notifier
-        notified = 0
         while True:
             slots = await self._background.idle(self._load.free_slots)
-            result = await self._claim(slots)
+            owner = self._owner()
+            result = None if owner is None else await self._claim(owner, slots)
+            if result is None:
+                delay = NO_LEASE_RETRY_DELAY if owner is None else CLAIM_RETRY_DELAY
+                await self._background.idle(partial(notifier.wait, self._queue, delay, is_drained=False))
+                continue
             self._start_runs(result.claims)
-            surplus = notified - slots
-            notified = 0
             if len(result.claims) < slots:
-                wait = partial(notifier.wait, self._queue, self._load.concurrency, result.next_due)
-                notified = await self._background.idle(wait)
-            elif surplus > 0:
-                notifier.notify(self._queue, surplus)  # Pass the surplus on, because other workers may have free slots.
+                is_drained = result.next_due is None or result.next_due > 0
+                wait = partial(notifier.wait, self._queue, result.next_due, is_drained=is_drained)
+                await self._background.idle(wait)
 
-    async def _claim(self, slots: int) -> ClaimResult:
-        """Claim up to `slots` runs. On failure, return no claims and a retry delay."""
-        owner = self._owner()
-        if owner is None:
-            return ClaimResult(claims=(), next_due=NO_LEASE_RETRY_DELAY)
+    async def _claim(self, owner: str, slots: int) -> ClaimResult | None:
+        """Claim up to `slots` runs, or return `None` if the claim fails."""
         include_next_due = not self._services.notifier.has_recent_poll(self._queue)
         request = ClaimRequest(queue=self._queue, jobs=self._jobs, limit=slots, include_next_due=include_next_due)
         try:
             result = await self._strategy.claim(request, partial(self._send, owner))
         except Exception as error:  # The pool must keep trying after any error.
             self._log.record(error)
-            return ClaimResult(claims=(), next_due=CLAIM_RETRY_DELAY)
+            return None
         self._load.has_expensive_claims = self._strategy.is_expensive
         if self._log.last_error is not None:
             self._log.clear()

@@ -238,6 +238,7 @@ class Pool:
         self._default_concurrency = options.concurrency
         self._executor = executor
         self._clock = services.clock
+        self._notifier = services.notifier
         self._actor = options.actor
         self._candidates = candidates
         self.fetcher = Fetcher(
@@ -299,7 +300,7 @@ class Pool:
 
     @property
     def is_idle(self) -> bool:
-        return self.load.busy + self.load.settling == 0
+        return self.load.in_flight == 0
 
     def statistics(self) -> PoolStatistics:
         return PoolStatistics(
@@ -409,6 +410,7 @@ class Pool:
         self.load.settling -= 1
         self.load.settled += 1
         self.load.changed.set()
+        self._notifier.attempt_ended(self.queue)
 
     def _schedule_mailbox_check(self) -> None:
         check = partial(self._check_mailbox, self._runs_taken)

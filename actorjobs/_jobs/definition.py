@@ -26,6 +26,7 @@ from actorjobs._jobs.options.spec import (
 )
 from actorjobs._jobs.payloads import ModelPayload, ParametersPayload
 from actorjobs._model.retry import Fixed, Retry
+from actorjobs._model.run import RAW_VERSION
 from actorjobs.errors import InvalidOption, PayloadInvalid
 
 DEFAULT_RETRY: Final = Retry()
@@ -115,6 +116,8 @@ class Definition(JobSignature):
         """
         if constructor_args_json is not None:
             self.constructor_args(constructor_args_json)
+        if version == RAW_VERSION:
+            return self.payload.codec.decode(json_text, by_alias=None, by_name=None)
         if version is not None and version != self.version:
             json_text = self._upcast(json_text, version)
         return self.payload.codec.decode(json_text)

@@ -6,10 +6,11 @@ import re
 
 from actorjobs import _codec as codec
 from actorjobs._jobs.definition import Definition
+from actorjobs._jobs.dispatch.routing import external_publisher
 from actorjobs._jobs.options.spec import EnvelopeOptions, check_options, check_version
 from actorjobs._jobs.options.unique import unique_digest
 from actorjobs._model.retry import MAX_ATTEMPTS, Retry
-from actorjobs._model.run import Envelope
+from actorjobs._model.run import RAW_VERSION, Envelope
 from actorjobs.errors import InvalidOption
 
 _SEPARATELY_CHECKED = {"retry", "unique", "tags", "meta", "after"}
@@ -41,6 +42,8 @@ def validate_envelope(envelope: object, definition: Definition | None) -> Envelo
         Retry.from_json(envelope.retry)
     if envelope.traceparent is not None and _TRACEPARENT.fullmatch(envelope.traceparent) is None:
         raise InvalidOption("traceparent is not a valid W3C trace context. Omit it to generate a new trace.")
+    if envelope.version == RAW_VERSION and external_publisher.get() is not None:
+        return envelope  # Its first attempt validates the payload.
     check_version(envelope.version)
     if envelope.unique is not None:
         unique_digest(envelope)

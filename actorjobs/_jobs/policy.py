@@ -10,10 +10,10 @@ import inspect
 import logging
 import time
 from collections.abc import Awaitable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, Protocol, TypeAlias
 
-from actorjobs._jobs.dispatch.routing import current_tenant
+from actorjobs._jobs.dispatch.routing import current_tenant, external_publisher
 from actorjobs._model.run import Envelope, Run
 from actorjobs.errors import InvalidOption, PolicyDenied
 
@@ -53,6 +53,11 @@ class Access:
         queue: The queue name, if the request concerns a single queue.
         run: The existing run that the operation applies to, if any.
         envelope: The run to be created by an `"enqueue"` or a `"replay"`, if any.
+        is_external: Whether an `"enqueue"` is for a job that was published to RabbitMQ,
+            by a `Producer` or any other client. `caller` is then the tenant that the
+            message claims, which nothing has verified.
+        publisher: The RabbitMQ user that published the job, or `None` if the message
+            has no `user_id` property. RabbitMQ verifies this property.
     """
 
     action: Action
@@ -62,6 +67,8 @@ class Access:
     queue: str | None = None
     run: Run | None = None
     envelope: Envelope | None = None
+    is_external: bool = False
+    publisher: str | None = None
 
 
 class Target(Protocol):
@@ -111,6 +118,10 @@ class Policy(Protocol):
         ...
 
 
+class PolicyFailed(PolicyDenied):
+    """The policy raised an error or timed out while checking a published job."""
+
+
 class Guard:
     """The enforcer of the application's policy. With no policy, it allows everything."""
 
@@ -123,7 +134,11 @@ class Guard:
     async def enqueue(self, envelope: Envelope) -> None:
         """Raise `PolicyDenied` unless the envelope may be dispatched."""
         if self._policy is not None:
-            await self._check(_access("enqueue", envelope, envelope=envelope))
+            access = _access("enqueue", envelope, envelope=envelope)
+            publisher = external_publisher.get()
+            if publisher is not None:
+                access = replace(access, is_external=True, publisher=publisher.user)
+            await self._check(access)
 
     async def run(self, action: Action, run: Run, envelope: Envelope | None = None) -> None:
         """Raise `PolicyDenied` unless the action is allowed on the run.
@@ -173,11 +188,18 @@ class Guard:
         return self._policy is None or await self._allows(_access("read", schedule))
 
     async def _check(self, access: Access) -> None:
-        if not await self._allows(access):
+        allowed = await self._decide(access)
+        if allowed is None and access.is_external:  # No caller is there to retry, so the worker must.
+            raise PolicyFailed("The application's policy raised an error or timed out. See the worker's log.")
+        if not allowed:
             target = access.job or access.queue or "runs"
             raise PolicyDenied(f"The application's policy denied the {access.action!r} action on {target!r}.")
 
     async def _allows(self, access: Access) -> bool:
+        return bool(await self._decide(access))
+
+    async def _decide(self, access: Access) -> bool | None:
+        """Return the policy's decision, or `None` if it failed to make one in time."""
         assert self._policy is not None
         started_at = time.monotonic()
         try:
@@ -187,9 +209,9 @@ class Guard:
                     allowed = await allowed
         except Exception:
             logger.exception("Policy raised an error for action %r; denying access", access.action)
-            return False
+            return None
         # A policy that blocks the event loop cannot be interrupted, so check the elapsed time as well.
-        return allowed is True and time.monotonic() - started_at < POLICY_TIMEOUT
+        return allowed is True if time.monotonic() - started_at < POLICY_TIMEOUT else None
 
 
 def _access(action: Action, target: Target, **details: Any) -> Access:

@@ -9,10 +9,20 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from datetime import datetime
+from typing import NamedTuple
 
 from actorjobs._model.lifecycle import WAITING, AttemptCounters, AttemptResult, Decision, decide
 from actorjobs._model.run import ErrorInfo, Outcome
 from actorjobs._support.frozen import frozen
+
+
+class NextAttempt(NamedTuple):
+    """The upcoming attempt of a waiting run, as named in a notification."""
+
+    queue: str
+    job: str
+    run_id: str
+    attempt: int
 
 
 @frozen

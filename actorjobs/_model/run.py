@@ -19,6 +19,12 @@ from actorjobs._support.frozen import frozen
 BLOCKED_UNTIL = datetime(9999, 1, 1, tzinfo=UTC)
 """The `available_at` of a run that is blocked by its dependencies (see `After`)."""
 
+RAW_VERSION = 0
+"""The version of a published payload that was stored without being validated.
+
+It is in the job's current external format, which uses aliases instead of field names.
+"""
+
 
 class RunState(StrEnum):
     """The state of a run.
@@ -298,7 +304,8 @@ class Run:
         id: The run ID, a time-ordered UUID (version 7).
         namespace: The namespace that contains the run.
         job: The job name.
-        version: The payload version.
+        version: The payload version, or 0 for a published payload that was stored as it
+            was received, because it was invalid or its job was unknown.
         queue: The queue name.
         state: The state of the run when it was read.
         tenant: The tenant that the run belongs to, if any.

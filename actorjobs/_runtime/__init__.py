@@ -7,6 +7,7 @@ from actorjobs._admin.diagnostics.pending import IncompatibleRuns, PendingReport
 from actorjobs._admin.queues import Queues
 from actorjobs._admin.runs import Runs
 from actorjobs._admin.tail import Change
+from actorjobs._runtime.external.producer import Producer
 from actorjobs._runtime.runtime import Runtime
 from actorjobs._runtime.session import PoolsFailing
 
@@ -18,6 +19,7 @@ __all__ = [
     "IncompatibleRuns",
     "PendingReport",
     "PoolsFailing",
+    "Producer",
     "Queues",
     "Runs",
     "Runtime",

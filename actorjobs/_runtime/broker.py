@@ -17,7 +17,7 @@ from actorjobs.telemetry import _conventions as conventions
 from actorjobs.telemetry._conventions import Destination
 
 if TYPE_CHECKING:
-    from actorjobs._brokers.rabbitmq import Difference
+    from actorjobs._brokers.rabbitmq import Difference, JobPublisher
 
 MISSING_DRIVER = "The RabbitMQ driver is not installed. Install actorjobs[rabbitmq]."
 UNSUPPORTED_BROKER = (
@@ -46,7 +46,7 @@ class OpenTopology:
 
     def describe(self) -> list[str]:
         """Return a one-line description of each resource."""
-        groups = [self._topology.ladder(), *map(self._topology.queue, self.queues)]
+        groups = [self._topology.shared(), *map(self._topology.queue, self.queues)]
         return [self._rabbitmq.describe_resource(resource) for group in groups for resource in group]
 
     async def apply(self) -> None:
@@ -57,12 +57,12 @@ class OpenTopology:
         """
         async with self._rabbitmq.connect_first(self._url, name="actorjobs:topology") as connection:
             declarer = self._rabbitmq.Declarer(self._topology, on_mismatch="error")
-            await declarer.ladder(connection)
+            await declarer.shared(connection)
             for queue in self.queues:
                 await declarer.queue(connection, queue)
 
     async def delete(self) -> None:
-        """Delete the resources, including any pending notifications."""
+        """Delete the resources, including the messages in the queues."""
         async with self._rabbitmq.connect_first(self._url, name="actorjobs:topology") as connection:
             await self._rabbitmq.Declarer(self._topology).delete(connection, self.queues)
 
@@ -129,3 +129,20 @@ def open_notifier(settings: Settings, *, store: Store, clock: Clock, random: Ran
         on_mismatch=settings.broker_on_mismatch,
     )
     return notifier
+
+
+def new_job_publisher(settings: Settings) -> JobPublisher:
+    """Create a producer's publisher, without connecting.
+
+    Returns:
+        The publisher.
+
+    Raises:
+        InvalidOption: The broker URL is missing or invalid, or the driver is not
+            installed.
+    """
+    if settings.broker_url == EMBEDDED:
+        raise InvalidOption("A Producer requires RabbitMQ. Pass an amqp:// URL, or set ACTORJOBS_BROKER_URL.")
+    rabbitmq = _import_rabbitmq(settings)
+    publisher: JobPublisher = rabbitmq.JobPublisher(rabbitmq.parse_broker_url(settings.broker_url), settings.namespace)
+    return publisher

@@ -855,7 +855,7 @@ class Runtime(DispatchMixin, Dispatcher):
         return [
             *repaired,
             *await diagnose(session.store, self.startup_errors),
-            *await diagnose_broker(session.broker, session.store),
+            *await diagnose_broker(session.broker, session.store, self._registry.queue_names),
         ]
 
     def statistics(self) -> dict[str, Any]:

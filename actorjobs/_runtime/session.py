@@ -46,6 +46,7 @@ from actorjobs._model.run import CancelReason, Observation, RunState
 from actorjobs._runtime.app_context import AppContext, AppFactory
 from actorjobs._runtime.authorization import new_authorizer
 from actorjobs._runtime.broker import get_destination, open_notifier
+from actorjobs._runtime.external.recorder import JobRecorder
 from actorjobs._store import Store, is_in_memory, open_store
 from actorjobs._store.sql.cipher import Cipher
 from actorjobs._support.clock import Clock, VirtualClock
@@ -287,6 +288,7 @@ class RuntimeSession:
             meters,
             store=self.store,
             broker=self.broker,
+            queues=self._registry.queue_names,
             worker=lambda: self.worker,
             dropped=lambda: self._observers.dropped,
             destination=get_destination(self.settings),
@@ -329,6 +331,7 @@ class RuntimeSession:
             count_lost_attempts=self.settings.count_lost_attempts,
             owns_process=exit_when_stuck,
             claim_due=self._writer.claim,
+            record_job=JobRecorder(services, self.pipeline, queues).record,
             open_store=partial(self._new_store, inline=True),
             find_blocking_run=partial(_find_blocking_run, executor),
             errors=self._collect_errors,

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from actorjobs._jobs import Rule
+from actorjobs._model.claims import NextAttempt
 from actorjobs._model.run import Accepted, Envelope, ErrorInfo, Observation, Run, RunState
 
 
@@ -115,6 +116,8 @@ class QueueInfo:
         ready: The number of waiting runs that are due.
         oldest_age: The time since the oldest ready run became due, in seconds.
         running: The number of running runs.
+        unrecorded: The estimated number of jobs that were published to RabbitMQ and
+            that no worker has recorded yet. `waiting` and `ready` include them.
     """
 
     name: str
@@ -125,6 +128,7 @@ class QueueInfo:
     ready: int = 0
     oldest_age: float = 0.0
     running: int = 0
+    unrecorded: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,6 +143,8 @@ class QueueCounts:
         running: The number of running runs.
         dead_lettered: The number of dead-lettered runs.
         ready_retries: The number of ready runs that are retries.
+        unrecorded: The estimated number of jobs that were published to RabbitMQ and
+            that no worker has recorded yet. `ready` includes them.
     """
 
     ready: int = 0
@@ -148,6 +154,7 @@ class QueueCounts:
     running: int = 0
     dead_lettered: int = 0
     ready_retries: int = 0
+    unrecorded: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -511,7 +518,7 @@ class UnblockResult:
     """The result of unblocking dependent runs.
 
     Attributes:
-        queues: The number of runs that can now start, by queue.
+        due: The runs that can now start.
         canceled: The runs that were canceled.
         failed: The runs that were dead-lettered because their input is missing.
         callbacks: The batch callbacks that were dispatched.
@@ -522,7 +529,7 @@ class UnblockResult:
             result but the handler's run was locked.
     """
 
-    queues: Mapping[str, int] = field(default_factory=dict[str, int])
+    due: Sequence[NextAttempt] = ()
     canceled: Sequence[RunSummary] = ()
     failed: Sequence[RunSummary] = ()
     callbacks: Sequence[Envelope] = ()

@@ -28,6 +28,7 @@ from actorjobs._store.limits.breakers import BreakerHook
 from actorjobs._store.limits.claims import PartitionClaimer
 from actorjobs._store.limits.keys import KeyLocks
 from actorjobs._store.limits.overrides import LimitStore
+from actorjobs._store.queues.depth import DepthStore
 from actorjobs._store.queues.state import QueueStore
 from actorjobs._store.records import Notification
 from actorjobs._store.retention import Retention
@@ -90,6 +91,7 @@ class Store:
         )
         self.workers = Workers(context)
         self.queues = QueueStore(context)
+        self.depth = DepthStore(context)
         self.runs = RunStore(context)
         self.steps = Steps(context, user_transactions)
         self.retention = Retention(context)

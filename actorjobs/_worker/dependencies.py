@@ -39,7 +39,6 @@ class DependencyResolver(Subscriber):
         self._store = services.store
         self._clock = services.clock
         self._events = services.events
-        self._notifier = services.notifier
         self._run_ids: list[str] = []
         self._batch_ids: set[str] = set()
         """The batches in which a run has finished."""
@@ -131,8 +130,7 @@ class DependencyResolver(Subscriber):
         """Report the changes in `result`, and return whether there were any."""
         if result == UnblockResult():
             return False
-        for queue, count in result.queues.items():
-            self._notifier.notify(queue, count)
+        self._events.due(result.due)
         for run in result.canceled:
             self._events.run_changed("canceled", run)
         for run in result.failed:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from actorjobs._brokers.notifier import RecordJob
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.fetcher import ClaimDue, PoisonCandidates
 from actorjobs._engine.pool import Pool
@@ -47,6 +48,7 @@ class WorkerOptions:
     count_lost_attempts: bool
     owns_process: bool
     claim_due: ClaimDue
+    record_job: RecordJob
     open_store: OpenStore
     """A function that opens a store for the heartbeat thread."""
     find_blocking_run: FindBlockingRun
@@ -107,6 +109,7 @@ def build_worker(services: Services, executor: Executor, options: WorkerOptions)
         heartbeat=heartbeat,
         maintenance=maintenance,
         status=status,
+        record_job=options.record_job,
         owns_process=options.owns_process,
     )
 

@@ -55,8 +55,8 @@ class IdleCheck:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no attempt, write, or dependency check is in flight."""
-        return self._is_quiet() and not self._has_runs()
+        """Whether no attempt, write, dependency check, or published job is in flight."""
+        return self._is_quiet() and not self._has_runs() and self._worker.services.notifier.is_idle
 
     async def wait(self, after_test: bool) -> None:
         """Wait until all due work is done or every remaining handler is waiting."""

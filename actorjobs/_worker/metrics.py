@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Collection
 from functools import partial
 
+from actorjobs._brokers.backlog import fetch_backlog
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.events import Subscriber
 from actorjobs._model.claims import Claim, Settlement
@@ -48,6 +49,7 @@ class RuntimeMetrics(Subscriber):
         *,
         store: Store,
         broker: Notifier,
+        queues: Collection[str],
         worker: Callable[[], Worker | None],
         dropped: Callable[[], int],
         destination: Destination,
@@ -63,7 +65,7 @@ class RuntimeMetrics(Subscriber):
         self._is_timing = False
         self._totals: dict[str, int] = {}
         self._reading: Reading = {}
-        self._backlog = BacklogMeter(store=store, owner=self._owner)
+        self._backlog = BacklogMeter(store=store, broker=broker, queues=queues, owner=self._owner)
         self._sampler = Background(name="actorjobs-metrics", work=self._sample_forever)
 
     @property
@@ -140,6 +142,8 @@ class RuntimeMetrics(Subscriber):
         if stats is not None:
             for outcome, count in stats.notifications.items():
                 self._export_counter(metrics.BROKER_NOTIFICATIONS, (outcome,), count)
+            for outcome, count in stats.external_jobs.items():
+                self._export_counter(metrics.EXTERNAL_JOBS, (outcome,), count)
 
     def _export_counter(self, metric: metrics.Metric, values: Values, count: int) -> None:
         key = f"{metric.name} {values}"
@@ -186,12 +190,16 @@ class BacklogMeter:
     Only the worker that has held its lease the longest does the counting.
     """
 
-    def __init__(self, *, store: Store, owner: Callable[[], str | None]) -> None:
+    def __init__(
+        self, *, store: Store, broker: Notifier, queues: Collection[str], owner: Callable[[], str | None]
+    ) -> None:
         """Create the meter.
 
         `owner()` returns the worker's ID while its lease is valid.
         """
         self._store = store
+        self._broker = broker
+        self._queues = queues
         self._owner = owner
         self._backlog: Backlog | None = None
         self._schedule_delay = 0.0
@@ -208,7 +216,7 @@ class BacklogMeter:
             self._backlog = None
             return
         self._schedule_delay = max((await self._store.schedules.overdue()).values(), default=0.0)
-        self._backlog = await self._store.queues.backlog()
+        self._backlog = await fetch_backlog(self._store, self._broker, self._queues)
         elapsed = time.monotonic() - now
         self._next_count_at = now + BACKOFF_FACTOR * elapsed
         self._fresh_until = self._next_count_at + STALE_SECONDS

@@ -12,7 +12,7 @@ from actorjobs._engine.attempt import RunningAttempt
 from actorjobs._engine.group_commit import LOCKED_SECONDS, GroupCommit, GroupCommitWriter, RetryItem
 from actorjobs._engine.services import Services
 from actorjobs._jobs.steps.names import RUN_WAIT, awaited_run_id
-from actorjobs._model.claims import Fence
+from actorjobs._model.claims import Fence, NextAttempt
 from actorjobs._model.lifecycle import AttemptResult
 from actorjobs._model.run import CancelReason, Outcome, Run, StepRecord
 from actorjobs._model.transaction import Transaction
@@ -32,7 +32,7 @@ class StepWriter:
         """See `store.steps.save`."""
         self.loads = GroupCommit[str, Mapping[str, StepRecord]]("step loads", store.steps.list_for_runs)
         """The grouped reads of the steps of resumed runs."""
-        self.messages = GroupCommit[Message, str | None]("messages", self._send, LOCKED_SECONDS)
+        self.messages = GroupCommit[Message, NextAttempt | None]("messages", self._send, LOCKED_SECONDS)
         """See `store.steps.send`."""
         self._next_messages: WeakValueDictionary[str, asyncio.Future[None]] = WeakValueDictionary()
         writer.register(self.saves, self.loads, self.messages)
@@ -41,7 +41,7 @@ class StepWriter:
         """Return a future for the next message that this process sends to the run."""
         return self._next_messages.setdefault(run_id, asyncio.get_running_loop().create_future())
 
-    async def _send(self, messages: Sequence[Message]) -> Sequence[str | Exception | None]:
+    async def _send(self, messages: Sequence[Message]) -> Sequence[NextAttempt | Exception | None]:
         results = await self._store.steps.send(messages)
         for message, result in zip(messages, results, strict=True):
             if result is None:

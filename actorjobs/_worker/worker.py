@@ -14,6 +14,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from actorjobs._brokers.notifier import RecordJob
 from actorjobs._engine.attempt import CANCEL_GRACE_SECONDS
 from actorjobs._engine.executor import Executor
 from actorjobs._engine.pool import Pool
@@ -42,6 +43,7 @@ class Worker:
     heartbeat: Heartbeat | VirtualHeartbeat
     maintenance: Maintenance
     status: WorkerStatus
+    record_job: RecordJob
     owns_process: bool
     """Whether the process exists only for this worker, as with `actorjobs worker`."""
     _started: AsyncExitStack = field(default_factory=AsyncExitStack, init=False)
@@ -57,7 +59,7 @@ class Worker:
         async with AsyncExitStack() as started:
             await self.heartbeat.start()
             started.push_async_callback(self.heartbeat.stop)
-            await services.notifier.listen(queues)
+            await services.notifier.listen(queues, self.record_job)
             started.push_async_callback(services.notifier.stop_listening)
             await self.status.publish()  # Publish before the first claim, which may move runs to new partitions.
             self.maintenance.start(started)

@@ -20,7 +20,7 @@ except ModuleNotFoundError as missing:
     raise ImportError("The aiohttp integration requires aiohttp. Install actorjobs[aiohttp].") from missing
 
 from actorjobs._jobs.dispatch.routing import tenant
-from actorjobs._runtime import Runtime
+from actorjobs._runtime import Producer, Runtime
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations._tenants import Resolve, resolve_tenant
 from actorjobs.telemetry._tracing.propagation import within_trace_of
@@ -28,15 +28,17 @@ from actorjobs.telemetry._tracing.propagation import within_trace_of
 __all__ = ["Resolve", "cleanup_ctx", "tenant_middleware", "trace_middleware"]
 
 
-def cleanup_ctx(runtime: Runtime, *, embed: bool = False) -> Callable[[web.Application], AsyncIterator[None]]:
+def cleanup_ctx(
+    runtime: Runtime | Producer, *, embed: bool = False
+) -> Callable[[web.Application], AsyncIterator[None]]:
     """Create a cleanup context that keeps the runtime open while the application runs.
 
     On shutdown, the server waits until running handlers finish or their runs are
     released.
 
     Args:
-        runtime: The runtime to open.
-        embed: Whether to also run a worker in the web process.
+        runtime: The runtime to open, or a `Producer`.
+        embed: Whether to also run a worker in the web process. This requires a runtime.
 
     Returns:
         A function to append to `app.cleanup_ctx`.

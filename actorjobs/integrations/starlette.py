@@ -27,7 +27,7 @@ except ModuleNotFoundError as missing:
     raise ImportError("The Starlette integration requires Starlette. Install actorjobs[starlette].") from missing
 
 from actorjobs._jobs.dispatch.routing import tenant
-from actorjobs._runtime import Runtime
+from actorjobs._runtime import Producer, Runtime
 from actorjobs.errors import InvalidOption
 from actorjobs.integrations._tenants import Resolve, resolve_tenant
 from actorjobs.telemetry._tracing.propagation import within_trace_of
@@ -42,20 +42,20 @@ POLICY_VIOLATION = 1008
 
 
 @overload
-def lifespan(runtime: Runtime, app_lifespan: None = None, *, embed: bool = False) -> Opened[Any]: ...
+def lifespan(runtime: Runtime | Producer, app_lifespan: None = None, *, embed: bool = False) -> Opened[Any]: ...
 @overload
-def lifespan(runtime: Runtime, app_lifespan: Lifespan[A], *, embed: bool = False) -> Opened[A]: ...
-def lifespan(runtime: Runtime, app_lifespan: Lifespan[A] | None = None, *, embed: bool = False) -> Opened[A]:
+def lifespan(runtime: Runtime | Producer, app_lifespan: Lifespan[A], *, embed: bool = False) -> Opened[A]: ...
+def lifespan(runtime: Runtime | Producer, app_lifespan: Lifespan[A] | None = None, *, embed: bool = False) -> Opened[A]:
     """Create a lifespan that keeps the runtime open while the application runs.
 
     On shutdown, the server waits until running handlers finish or their runs are
     released.
 
     Args:
-        runtime: The runtime to open.
+        runtime: The runtime to open, or a `Producer`.
         app_lifespan: The application's lifespan, if any. It starts after the runtime opens and
             ends before the runtime closes.
-        embed: Whether to also run a worker in the web process.
+        embed: Whether to also run a worker in the web process. This requires a runtime.
 
     Returns:
         A function to pass as the application's `lifespan`.

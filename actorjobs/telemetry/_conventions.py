@@ -38,6 +38,7 @@ SERVICE_NAME: Final = "service.name"
 
 CREATE: Final = "create"
 SEND: Final = "send"
+RECEIVE: Final = "receive"
 PROCESS: Final = "process"
 RABBITMQ: Final = "rabbitmq"
 EXCEPTION: Final = "exception"

@@ -10,6 +10,7 @@ from typing import Final
 
 from actorjobs._admin.diagnostics.explain import load_workers
 from actorjobs._admin.runs import UNIQUE_SUFFIX_LENGTH
+from actorjobs._brokers.backlog import fetch_backlog
 from actorjobs._model.run import BatchInfo, Run
 from actorjobs._runtime import Runtime
 from actorjobs._runtime.titles import JobLabels
@@ -57,7 +58,9 @@ class Queries:
 
     async def backlog(self) -> Backlog:
         """Return the backlog of each queue."""
-        return await self._cache.fresh("backlog", self._runtime.store.queues.backlog)
+        runtime = self._runtime
+        load = partial(fetch_backlog, runtime.store, runtime.broker, runtime.declared_queues)
+        return await self._cache.fresh("backlog", load)
 
     async def queues(self) -> Sequence[QueueInfo]:
         """Return the queues with their operator settings."""

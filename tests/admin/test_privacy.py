@@ -274,7 +274,7 @@ def test_every_text_column_is_searched_or_known_to_be_impersonal() -> None:
         "dependencies": {"depends_on_id", "dependent_id", "input_fields"},
         "batches": {"parent"},
         "workers": {"host", "boot_id", "lock_path", "blocking_run_id", "schedules", "queues", "metadata"},
-        "queues": {"name"},
+        "queues": {"name", "reconciler"},
         "schedules": {"timing", "schedules_digest", "previous_digests", "last_run"},
         "limit_settings": {"rule"},
         "audit_log": {"action", "principal", "via"},  # Operators cannot erase their own audit entries.

@@ -32,6 +32,6 @@ async def topology(connection: Connection, namespace: str) -> Topology:
     """Declare the topology for a single queue named `work`."""
     topology = Topology(namespace)
     declarer = Declarer(topology)
-    await declarer.ladder(connection)
+    await declarer.shared(connection)
     await declarer.queue(connection, "work")
     return topology

@@ -29,7 +29,7 @@ class Ladder:
 
     def __init__(self, *queues: str) -> None:
         self.topology = topology = Topology("test")
-        resources = [*topology.ladder(), *(resource for queue in queues for resource in topology.queue(queue))]
+        resources = [*topology.shared(), *(resource for queue in queues for resource in topology.queue(queue))]
         self.bindings = [resource for resource in resources if isinstance(resource, Binding)]
         self.queues = {resource.name: resource for resource in resources if isinstance(resource, BrokerQueue)}
 
@@ -68,7 +68,7 @@ def test_notification_for_an_undeclared_queue_is_dropped() -> None:
     assert Ladder("b").send(5, "a")[0] == []
 
 
-@given(st.floats(0, 1600))
+@given(st.floats(0, 29 * 3600))
 def test_notification_is_at_most_200_ms_early(seconds: float) -> None:
     early = seconds - delay_to_units(seconds) * UNIT_SECONDS
     assert -1e-6 <= early <= 0.2 + 1e-6
@@ -77,6 +77,14 @@ def test_notification_is_at_most_200_ms_early(seconds: float) -> None:
 @pytest.mark.parametrize(("seconds", "units"), [(-1.0, 0), (0.0, 0), (0.19, 0), (0.25, 1), (1.0, 9), (1e9, MAX_UNITS)])
 def test_delay_is_converted_to_units(seconds: float, units: int) -> None:
     assert delay_to_units(seconds) == units
+
+
+@pytest.mark.parametrize(
+    ("level", "name"),
+    [(0, "00.100ms"), (4, "04.1.6s"), (9, "09.51.2s"), (11, "11.3m25s"), (16, "16.1h49m"), (19, "19.14h34m")],
+)
+def test_delay_queue_is_named_for_its_ttl(level: int, name: str) -> None:
+    assert Topology("shop").delay(level) == f"aj.v2:shop:delay.{name}"
 
 
 def test_broker_queue_names_do_not_collide() -> None:
@@ -88,7 +96,7 @@ def test_broker_queue_names_do_not_collide() -> None:
 
 
 def test_each_queue_is_a_quorum_queue() -> None:
-    resources = [*Topology("x").ladder(), *Topology("x").queue("q")]
+    resources = [*Topology("x").shared(), *Topology("x").queue("q")]
     assert {resource.arguments["x-queue-type"] for resource in resources if isinstance(resource, BrokerQueue)} == {
         "quorum"
     }

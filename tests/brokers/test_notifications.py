@@ -91,12 +91,10 @@ async def test_dispatch_publishes_a_notification_that_the_pool_consumes(
             assert await prefetches(node, work) == [2]
             await client.dispatch(wait)
             await until(lambda: len(latch.started) == 2)
-            # Both slots are busy, so the pool leaves notifications to other workers.
-            await becomes(lambda: has_consumers(node, work, []))
-            # The second run may have been claimed before its message was read.
-            returned = await count_ready(node, work)
+            # Both slots are busy, so the next notification stays ready for other workers.
             await client.dispatch(quick)
-            await becomes(lambda: has_message_count(node, work, returned + 1))
+            await becomes(lambda: has_message_count(node, work, 1))
+            assert await prefetches(node, work) == [2]
             latch.is_open.set()
             await handle.result(timeout=60)
             await becomes(lambda: has_consumers(node, work, [2]))
@@ -172,15 +170,15 @@ async def has_messages(node: Node, queue: str) -> bool:
     return await count_ready(node, queue) > 0
 
 
-async def test_foreign_message_is_acknowledged_and_counted(
-    node: Node, options: dict[str, Any], caplog: pytest.LogCaptureFixture, work: str
+async def test_unreadable_message_is_rejected_and_counted(
+    node: Node, options: dict[str, Any], topology: Topology, work: str
 ) -> None:
     async with aj.Runtime(**options) as worker:
-        async with connect_first(parse_broker_url(node.url), name="test:foreign") as connection:
+        async with connect_first(parse_broker_url(node.url), name="test:unreadable") as connection:
             await call_driver((await connection.channel()).basic_publish(b"\x00\xff", routing_key=work))
-        await until(lambda: notifier_of(worker).stats.notifications["foreign"] == 1)
+        await until(lambda: notifier_of(worker).stats.external_jobs["rejected"] == 1)
         await becomes(lambda: has_message_count(node, work, 0))
-        assert "not an actorjobs notification" in caplog.text
+        await becomes(lambda: has_message_count(node, topology.rejected, 1))
         assert await (await worker.dispatch(quick)).result(timeout=60) == "done"
 
 

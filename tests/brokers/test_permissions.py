@@ -13,19 +13,23 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+import aio_pika
 import pytest
+from aiormq.exceptions import ChannelAccessRefused
 
 import actorjobs as aj
 from actorjobs._model.run import Outcome, RunState
 from actorjobs.errors import TopologyMismatch
 from tests.brokers.pools import Latch, notifier_of, quick, wait
-from tests.support.rabbitmq.nodes import Node, NodeError, has_programs
-from tests.support.waiting import until
+from tests.support.rabbitmq.nodes import USER, Node, NodeError, at_vhost, has_programs
+from tests.support.waiting import becomes, until
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 DEFINITIONS = DEPLOY / "rabbitmq-definitions.json"
-USERS = ("actorjobs-admin", "actorjobs-worker", "actorjobs-client", "actorjobs-operator")
+USERS = ("actorjobs-admin", "actorjobs-worker", "actorjobs-client", "actorjobs-producer", "actorjobs-operator")
 PASSWORD = "a-password"
+WORK_QUEUE = "aj.v2:default:q.work"
+REJECTED_QUEUE = "aj.v2:default:rejected"
 
 pytestmark = [
     pytest.mark.skipif(not has_programs(), reason="needs rabbitmq-server"),
@@ -61,6 +65,7 @@ async def _prepare(node: Node, definitions: Path) -> None:
     assert "actorjobs-" not in await node.ctl("list_users")
     for _ in range(2):  # The import is idempotent.
         await node.ctl("import_definitions", str(definitions))
+    await node.ctl("set_permissions", "--vhost", "actorjobs", USER, ".*", ".*", ".*")
 
 
 def with_hashes(copy: Path) -> Path:
@@ -163,13 +168,75 @@ async def test_operator_cancels_a_run(node: Node, options: dict[str, Any], worke
     assert "[monitoring]" in await node.ctl("list_users")
 
 
+async def test_producer_dispatches_but_cannot_consume(node: Node, worker: aj.Runtime) -> None:
+    url = broker_url(node, "actorjobs-producer")
+    async with aj.Producer(url) as producer:
+        handle = await producer.dispatch(quick)
+        with pytest.raises(aj.UnknownQueue):
+            await producer.dispatch(quick.options(queue="absent"))
+        assert not producer.health
+    await becomes(lambda: worker.runs.list(state=RunState.SUCCEEDED))
+    assert (await worker.runs.get(handle.id)).result == "done"
+    async with await aio_pika.connect(url) as connection:
+        queue = await (await connection.channel()).get_queue(WORK_QUEUE, ensure=False)
+        with pytest.raises(ChannelAccessRefused):
+            await queue.get()
+
+
+async def test_publisher_is_confined_to_its_exchange(node: Node, worker: aj.Runtime) -> None:
+    await node.ctl("add_user", "billing", PASSWORD)
+    await node.ctl("set_permissions", "--vhost", "actorjobs", "billing", "^$", "^billing$", "^$")
+    async with await aio_pika.connect(at_vhost(node.url, "actorjobs")) as connection:
+        channel = await connection.channel()
+        exchange = await channel.declare_exchange("billing", "fanout", durable=True)
+        await (await channel.get_queue(WORK_QUEUE)).bind(exchange)
+    url = broker_url(node, "billing")
+    async with await aio_pika.connect(url) as connection:
+        channel = await connection.channel()
+        exchange = await channel.get_exchange("billing", ensure=False)
+        message = aio_pika.Message(b"{}", type="brokers:quick")
+        await exchange.publish(message, routing_key="")
+        with pytest.raises(ChannelAccessRefused):
+            await channel.default_exchange.publish(message, routing_key=WORK_QUEUE)
+    await becomes(lambda: worker.runs.list(state=RunState.SUCCEEDED))
+    async with aj.Producer(url) as producer:
+        with pytest.raises(aj.BrokerUnavailable, match=r"refused a message.*amq\.default"):
+            await producer.dispatch(quick)
+    assert len(await worker.runs.list()) == 1
+
+
+@pytest.mark.parametrize("user", ["actorjobs-client", "actorjobs-operator"])
+async def test_unrecorded_and_rejected_messages_are_counted(
+    node: Node, options: dict[str, Any], without_declaring: None, user: str
+) -> None:
+    async def has_unrecorded() -> bool:
+        return [queue.unrecorded for queue in await observer.queues.list() if queue.name == "work"] == [1]
+
+    async def has_rejected() -> bool:
+        return any(f"1 message in {REJECTED_QUEUE}" in finding.message for finding in await observer.diagnose())
+
+    async with (
+        await aio_pika.connect(at_vhost(node.url, "actorjobs")) as connection,
+        aj.Runtime(broker=broker_url(node, user), **options).client() as observer,
+    ):
+        channel = await connection.channel()
+        await (await channel.get_queue(WORK_QUEUE)).purge()
+        await channel.default_exchange.publish(aio_pika.Message(b"no type"), routing_key=WORK_QUEUE)
+        await becomes(has_unrecorded)
+        async with aj.Runtime(broker=broker_url(node, "actorjobs-worker"), **options) as worker:
+            await until(lambda: notifier_of(worker).stats.external_jobs["rejected"])
+            await becomes(has_rejected)
+            assert not worker.health
+        await (await channel.get_queue(REJECTED_QUEUE)).purge()
+
+
 async def test_denied_declaration_names_the_missing_permission(node: Node, options: dict[str, Any]) -> None:
     with pytest.raises(TopologyMismatch) as caught:
         async with aj.Runtime(broker=broker_url(node, "actorjobs-worker"), **options):
             pass
     message = str(caught.value)
     for text in (
-        "permission to configure aj.v1:default:",
+        "permission to configure aj.v2:default:",
         "actorjobs-worker",
         "ACTORJOBS_BROKER_DECLARE=false",
         "apply",

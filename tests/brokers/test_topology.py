@@ -30,7 +30,7 @@ async def topology(rabbitmq_server: str) -> AsyncIterator[Topology]:
 async def test_declaration_is_idempotent(connection: Connection, topology: Topology) -> None:
     declarer = Declarer(topology, on_mismatch="error")
     for _ in range(2):
-        await declarer.ladder(connection)
+        await declarer.shared(connection)
         await declarer.queue(connection, "work")
     assert await declarer.verify(connection, ["work"]) == []
 
@@ -40,21 +40,22 @@ async def test_verify_reports_missing_resources_without_creating_them(
 ) -> None:
     missing = await Declarer(topology).verify(connection, ["work"])
     resources = [
-        resource for resource in (*topology.ladder(), *topology.queue("work")) if not isinstance(resource, Binding)
+        resource for resource in (*topology.shared(), *topology.queue("work")) if not isinstance(resource, Binding)
     ]
     assert {difference.kind for difference in missing} == {"missing"}
     assert len(missing) == len(resources)
-    assert str(missing[0]) == f"exchange {topology.delay_out} is missing"
+    assert str(missing[0]) == f"queue {topology.rejected} is missing"
+    assert str(missing[1]) == f"exchange {topology.delay_out} is missing"
     assert len(await Declarer(topology).verify(connection, ["work"])) == len(resources)
 
 
 async def test_difference_names_the_argument_and_both_values(connection: Connection, topology: Topology) -> None:
     await _declare_mismatched_queue(connection, topology)
-    await Declarer(topology).ladder(connection)
+    await Declarer(topology).shared(connection)
     [difference] = await Declarer(topology).verify(connection, ["work"])
-    assert (difference.argument, difference.expected, difference.actual) == ("x-max-length", "1000", "5")
+    assert (difference.argument, difference.expected, difference.actual) == ("x-delivery-limit", "1000000", "5")
     name = topology.work_queue("work")
-    assert str(difference) == f"queue {name}: expected x-max-length to be 1000, got 5"
+    assert str(difference) == f"queue {name}: expected x-delivery-limit to be 1000000, got 5"
 
 
 async def test_mismatched_queue_is_used_with_a_warning_or_rejected(
@@ -62,17 +63,17 @@ async def test_mismatched_queue_is_used_with_a_warning_or_rejected(
 ) -> None:
     await _declare_mismatched_queue(connection, topology)
     lenient = Declarer(topology, on_mismatch="use")
-    await lenient.ladder(connection)
+    await lenient.shared(connection)
     await lenient.queue(connection, "work")
     name = topology.work_queue("work")
-    assert f"despite a mismatch: queue {name}: expected x-max-length to be 1000, got 5" in caplog.text
-    with pytest.raises(TopologyMismatch, match=r"x-max-length to be 1000, got 5\. Delete it"):
+    assert f"despite a mismatch: queue {name}: expected x-delivery-limit to be 1000000, got 5" in caplog.text
+    with pytest.raises(TopologyMismatch, match=r"x-delivery-limit to be 1000000, got 5\. Drain and delete it"):
         await Declarer(topology, on_mismatch="error").queue(connection, "work")
 
 
 async def test_delete_removes_all_resources(connection: Connection, topology: Topology) -> None:
     declarer = Declarer(topology)
-    await declarer.ladder(connection)
+    await declarer.shared(connection)
     await declarer.queue(connection, "work")
     assert await declarer.verify(connection, ["work"]) == []
     await declarer.delete(connection, ["work"])
@@ -83,10 +84,10 @@ async def test_delete_removes_all_resources(connection: Connection, topology: To
 async def test_passive_declarer_only_checks_resources(connection: Connection, topology: Topology) -> None:
     passive = Declarer(topology, declare_missing=False)
     with pytest.raises(TopologyMismatch, match=r"is missing\. .*topology apply"):
-        await passive.ladder(connection)
-    await Declarer(topology).ladder(connection)
+        await passive.shared(connection)
+    await Declarer(topology).shared(connection)
     await Declarer(topology).queue(connection, "work")
-    await passive.ladder(connection)
+    await passive.shared(connection)
     await passive.queue(connection, "work")
 
 
@@ -99,16 +100,16 @@ async def test_channel_rejection_keeps_the_connection_open(connection: Connectio
 
 
 async def _declare_mismatched_queue(connection: Connection, topology: Topology) -> None:
-    """Declare the work queue with a different maximum length."""
-    await Declarer(topology).ladder(connection)
+    """Declare the work queue with a different delivery limit."""
+    await Declarer(topology).shared(connection)
     queue = topology.queue("work")[0]
     assert isinstance(queue, BrokerQueue)
     channel = await connection.channel()
-    arguments = {**queue.arguments, "x-max-length": 5}
+    arguments = {**queue.arguments, "x-delivery-limit": 5}
     await call_driver(channel.queue_declare(queue.name, durable=True, arguments=arguments))
 
 
 def test_resources_are_described_without_a_server() -> None:
     lines = [describe_resource(resource) for resource in Topology("shop").queue("emails")]
-    assert lines[0].startswith("queue aj.v1:shop:q.emails {'x-queue-type': 'quorum'")
-    assert lines[1].startswith("binding aj.v1:shop:delay.out -> queue aj.v1:shop:q.emails [*.*.")
+    assert lines[0].startswith("queue aj.v2:shop:q.emails {'x-queue-type': 'quorum'")
+    assert lines[1].startswith("binding aj.v2:shop:delay.out -> queue aj.v2:shop:q.emails [*.*.")

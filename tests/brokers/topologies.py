@@ -16,7 +16,7 @@ async def forget(url: str, namespace: str, queues: Iterable[str] = QUEUES) -> No
     topology = Topology(namespace)
     async with connect_first(parse_broker_url(url), name="test:forget") as connection:
         channel = await connection.channel()
-        for resource in (*topology.ladder(), *(resource for queue in queues for resource in topology.queue(queue))):
+        for resource in (*topology.shared(), *(resource for queue in queues for resource in topology.queue(queue))):
             if isinstance(resource, BrokerQueue):
                 await call_driver(channel.queue_delete(resource.name))
             elif not isinstance(resource, Binding):

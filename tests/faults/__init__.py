@@ -1,7 +1,7 @@
 """Fault injection on real servers, verified by tests/system/support/checker.py.
 
     test_connections    broken RabbitMQ connections, and a blocked event loop
-    test_queues         purged, deleted or locked queues, and foreign messages
+    test_queues         purged, deleted or locked queues, and unreadable messages
     test_nodes          killed, wiped, partitioned or full RabbitMQ nodes (`make faults`)
     test_driver         cancellations raised by the driver, and canceled callers
     test_processes      workers and clients that die, freeze, or have a skewed clock

@@ -11,6 +11,9 @@ import aio_pika
 import aiormq
 import pytest
 
+from actorjobs._brokers.rabbitmq.notifications import BATCH_SIZE
+from actorjobs._model.claims import NextAttempt
+from actorjobs._model.run import new_id
 from tests.brokers.pools import notifier_of
 from tests.faults.app import Work
 from tests.faults.bench import Bench, until
@@ -81,15 +84,12 @@ async def test_spurious_cancellation_costs_only_a_connection(
     await bench.check_history(max_attempts=1)
 
 
-async def test_connection_lost_while_publishing_costs_one_notification(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_connection_lost_while_publishing_costs_one_batch(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     notifier = notifier_of(bench.client)
     await until(lambda: notifier.stats.is_connected)
     cancellations = SpuriousCancellations(monkeypatch, *patch_target("basic_publish"), after=False)
     cancellations.remaining = 1
-    for delay in (0, 5, 10, 20):
-        notifier.notify("work", delay=delay)
+    notifier.notify("work", [NextAttempt("work", "faults:work", new_id(), 1) for _ in range(BATCH_SIZE + 3)])
     await until(lambda: notifier.stats.notifications["published"] == 3)
     await bench.client.close()
 

@@ -14,28 +14,30 @@ from tests.brokers.topologies import forget
 from tests.faults.app import Work
 from tests.faults.bench import Bench, until
 
-FOREIGN: dict[str, tuple[bytes, dict[str, Any]]] = {
+UNREADABLE: dict[str, tuple[bytes, dict[str, Any]]] = {
     "empty": (b"", {}),
     "bytes": (b"\x00\xff\xfe", {"content_type": "text/plain", "message_id": "\x01"}),
     "large": (b"x" * 3_000_000, {}),
     "headers": (b"1", {"headers": {"bytes": bytearray(b"\xff\x00"), "nested": {"a": [1, None]}, "x-death": []}}),
-    "another type": (b"1", {"message_type": "invoice"}),
+    "another type": (b"{", {"message_type": "invoice"}),
     "notification type with a negative count": (b"-1", {"message_type": MESSAGE_TYPE}),
     "notification type with an oversized count": (b"9" * 5000, {"message_type": MESSAGE_TYPE}),
 }
 
 
-async def test_foreign_messages_are_acknowledged_and_ignored(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+async def test_unreadable_messages_are_moved_to_the_rejected_queue(bench: Bench) -> None:
     worker = await bench.worker(concurrency=2)
     async with bench.channel() as channel:
-        for body, properties in FOREIGN.values():
+        for body, properties in UNREADABLE.values():
             amqp_properties = commands.Basic.Properties(**properties)
             await channel.basic_publish(body, routing_key=bench.work_queue, properties=amqp_properties)
-        await until(lambda: notifier_of(worker).stats.notifications["foreign"] == len(FOREIGN))
-        assert "Discarded a message that is not an actorjobs notification" in caplog.text
+        await until(lambda: notifier_of(worker).stats.external_jobs["rejected"] == len(UNREADABLE))
+        rejected = [await channel.basic_get(bench.topology.rejected, no_ack=True) for _ in range(len(UNREADABLE))]
+        assert sorted(message.body for message in rejected) == sorted(body for body, _ in UNREADABLE.values())
+        assert all("rejection-reason" in (message.header.properties.headers or {}) for message in rejected)
         await bench.wait_for_notification(worker)
         await worker.close()  # This requeues any unacknowledged messages.
-        responses = [await channel.basic_get(bench.work_queue) for _ in range(len(FOREIGN))]
+        responses = [await channel.basic_get(bench.work_queue) for _ in range(len(UNREADABLE))]
     requeued = [message for message in responses if isinstance(message.delivery, commands.Basic.GetOk)]
     assert {message.header.properties.message_type for message in requeued} <= {MESSAGE_TYPE}
     await bench.worker()

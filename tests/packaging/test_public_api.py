@@ -20,9 +20,9 @@ PUBLIC_API = {
         Custom DispatchNext DuplicateJob DuplicateRun EncryptionKeyMissing Envelope ErrorInfo Event Explanation
         Exponential Fail Fixed HistoryEntry IdempotencyConflict InvalidOption Job JobContext JobDefaults JobOptions
         JobRef Keys LeaseLost NoRuntime Observation Options Outcome PayloadInvalid Policy PolicyDenied Process
-        ProcessDied Queue Rate RegistrationClosed RestartActor ResultInvalid ResultTimeout Retry RetryLater Run
+        ProcessDied Producer Queue Rate RegistrationClosed RestartActor ResultInvalid ResultTimeout Retry RetryLater Run
         RunFailed RunFilter RunHandle RunNotFound RunState RunStateConflict Runtime Schedule SchemaOutdated Snooze
-        StepFailed StepRecord StorePermissionDenied StoreUnavailable SystemClock TopologyMismatch Traced
+        StepFailed StepRecord StorePermissionDenied StoreRequired StoreUnavailable SystemClock TopologyMismatch Traced
         TransactionRolledBack Unique UnknownJob UnknownQueue UnknownSchedule VirtualClock acting_as chain
         current_context current_tenant job listener tenant
     """,
@@ -37,8 +37,8 @@ PUBLIC_API = {
         ContextMissing DuplicateJob DuplicateRun EncryptionKeyMissing Fail FlowControl IdempotencyConflict
         IgnoredCancellation InvalidOption LeaseLost NoRuntime PayloadInvalid PolicyDenied ProcessDied
         RegistrationClosed RestartActor ResultInvalid ResultTimeout RetryLater RunFailed RunNotFound
-        RunStateConflict SchemaOutdated Snooze StepFailed StorePermissionDenied StoreUnavailable TopologyMismatch
-        TransactionRolledBack UnknownJob UnknownQueue UnknownSchedule ValueRejected
+        RunStateConflict SchemaOutdated Snooze StepFailed StorePermissionDenied StoreRequired StoreUnavailable
+        TopologyMismatch TransactionRolledBack UnknownJob UnknownQueue UnknownSchedule ValueRejected
     """,
     "actorjobs.events": "Event emit listener record",
     "actorjobs.integrations": "",

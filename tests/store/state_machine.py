@@ -22,7 +22,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.fetcher import Fetcher, Load, PoisonCandidates
-from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, Settlement
+from actorjobs._model.claims import Claim, ClaimRequest, ClaimResult, NextAttempt, Settlement
 from actorjobs._model.lifecycle import REOPENABLE, TABLE, AttemptCounters, AttemptResult, decide
 from actorjobs._model.run import Envelope, Outcome, RunState
 from actorjobs._store import Store, open_store
@@ -245,7 +245,8 @@ class DeliveryMachine(RuleBasedStateMachine):
     async def _dispatch_awaited(self, process: Process, envelope: Envelope) -> None:
         async with process.fetching(envelope.queue, 1) as arrived:
             await self._accept(process, envelope)
-            process.notifier.notify(envelope.queue, delay=envelope.delay or 0.0)
+            attempt = NextAttempt(envelope.queue, envelope.job, envelope.id, 1)
+            process.notifier.notify(envelope.queue, [attempt], envelope.delay or 0.0)
             await asyncio.sleep(0)
             if envelope.delay is not None:
                 assert await arrived() == []

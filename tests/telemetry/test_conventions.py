@@ -30,7 +30,7 @@ def test_names_match_the_semantic_conventions_package() -> None:
     assert {name: NAMES[name] for name in shared} == {name: upstream[name] for name in shared}
     assert Schemas.V1_44_0.value == conventions.SCHEMA_URL
     operations = {operation.value for operation in messaging.MessagingOperationTypeValues}
-    assert {conventions.CREATE, conventions.SEND, conventions.PROCESS} <= operations
+    assert {conventions.CREATE, conventions.SEND, conventions.RECEIVE, conventions.PROCESS} <= operations
     assert messaging.MessagingSystemValues.RABBITMQ.value == conventions.RABBITMQ
 
 

@@ -14,10 +14,12 @@ from uuid import uuid4
 import aio_pika
 import pytest
 from opentelemetry import baggage, context
+from opentelemetry.trace import SpanKind
 
 import actorjobs as aj
 from actorjobs._brokers.rabbitmq import Topology
 from tests.brokers.topologies import forget
+from tests.support.waiting import until
 from tests.telemetry.conftest import Traces
 from tests.telemetry.support.measured import Measured
 
@@ -78,6 +80,35 @@ async def test_metrics_and_spans_report_the_same_destination(
         assert set(measured.values(f"messaging.{name}", "server.address", "server.port")) == {server}, name
     kinds = "messaging.operation.name", "messaging.operation.type"
     assert set(measured.values("messaging.client.operation.duration", *kinds)) == {("send",) * 2, ("settle",) * 2}
+
+
+async def test_trace_continues_from_a_producer(
+    traces: Traces, sqlite_url: str, rabbitmq_server: str, namespace: str
+) -> None:
+    measured = Measured()
+    options = {"broker": rabbitmq_server, "namespace": namespace, "meter_provider": measured.provider}
+    async with (
+        traces.runtime(sqlite_url, twice, **options) as runtime,
+        aj.Producer(rabbitmq_server, namespace=namespace, tracer_provider=traces.provider) as producer,
+    ):
+        token = context.attach(baggage.set_baggage("plan", "gold"))
+        run = await producer.dispatch(twice)
+        context.detach(token)
+        await until(lambda: len(traces.spans) == 4)
+        assert (await runtime.store.runs.envelope(run.id)).baggage == "plan=gold"
+        await until(lambda: measured.total("actorjobs.broker.external_jobs"))
+        assert measured.values("actorjobs.broker.external_jobs", "actorjobs.message.outcome") == {"recorded": 1}
+    assert traces.tree == [
+        "send twice",
+        "  receive twice",
+        "    process twice #1 failed/retrying ERROR(ValueError) [creation: receive twice]",
+        "    process twice #2 succeeded/succeeded [creation: receive twice, previous_attempt: process twice #1]",
+    ]
+    assert len({span.context.trace_id for span in traces.spans}) == 1
+    kinds = {(span.attributes or {})["messaging.operation.type"]: span.kind for span in traces.spans}
+    assert kinds == {"send": SpanKind.PRODUCER, "receive": SpanKind.CLIENT, "process": SpanKind.CONSUMER}
+    destinations = {(span.attributes or {})["messaging.destination.name"] for span in traces.spans}
+    assert destinations == {Topology(namespace).work_queue("work")}
 
 
 async def test_instrumented_aio_pika_methods_are_not_called(

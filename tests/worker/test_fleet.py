@@ -77,11 +77,13 @@ def is_waiting(monkeypatch: pytest.MonkeyPatch) -> Callable[[aj.Runtime], bool]:
     waiting: set[notifier.Notifier] = set()
     wait = notifier.Notifier.wait
 
-    async def tracked_wait(worker_notifier: notifier.Notifier, queue: str, slots: int, timeout: float | None) -> int:
+    async def tracked_wait(
+        worker_notifier: notifier.Notifier, queue: str, timeout: float | None, *, is_drained: bool
+    ) -> None:
         if queue == "far" and timeout is None and worker_notifier.has_recent_poll(queue):
             waiting.add(worker_notifier)
         try:
-            return await wait(worker_notifier, queue, slots, timeout)
+            await wait(worker_notifier, queue, timeout, is_drained=is_drained)
         finally:
             waiting.discard(worker_notifier)
 

@@ -6,9 +6,8 @@ and expiry as a worker's maintenance tasks.
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, TypeAlias
@@ -24,6 +23,7 @@ from actorjobs._admin.diagnostics.explain import (
     list_running,
     load_snapshot,
 )
+from actorjobs._brokers.backlog import list_queues
 from actorjobs._brokers.notifier import Notifier
 from actorjobs._engine.events import Subscriber
 from actorjobs._engine.services import Services
@@ -48,7 +48,6 @@ LOW_DISK_BYTES: Final = 1 << 30
 CRITICAL_DISK_BYTES: Final = 100 << 20
 LATE_SECONDS: Final = 60.0
 VERY_LATE_SECONDS: Final = 600.0
-BLOCKED_SECONDS: Final = 0.6
 DAY: Final = timedelta(days=1)
 MAX_SHOWN: Final = 20
 OLD_TRANSACTION_SECONDS: Final = 600.0
@@ -413,11 +412,11 @@ async def _check_time_zones(store: Store) -> list[Finding]:
     return [Finding("time zones", "warning", message, advice)]
 
 
-async def diagnose_broker(broker: Notifier, store: Store) -> list[Finding]:
-    """Check RabbitMQ's connection, topology, and resource alarms, if it is in use."""
-    queues = [queue.name for queue in await store.queues.list()]
+async def diagnose_broker(broker: Notifier, store: Store, declared: Iterable[str] = ()) -> list[Finding]:
+    """Check RabbitMQ's connection, topology, queues, and alarms, if it is in use."""
+    queues = await list_queues(store, broker, declared)
     try:
-        info = await broker.info(queues)
+        info = await broker.info([queue.name for queue in queues])
     except BrokerUnavailable as error:
         advice = "Check the broker URL and the server. Until then, workers poll, which adds up to 1 s of latency."
         return [Finding("broker", "error", str(error), advice)]
@@ -425,12 +424,22 @@ async def diagnose_broker(broker: Notifier, store: Store) -> list[Finding]:
         return []
     findings = [Finding("broker", "ok", f"RabbitMQ {info.version} is reachable")]
     for difference in info.differences:
-        advice = "Delete any mismatched resources, then run `actorjobs topology apply` to create the missing ones."
+        advice = "Drain and delete any mismatched queues, then run `actorjobs topology apply`."
         findings.append(Finding("topology", "warning", difference, advice))
-    if queues:
-        # RabbitMQ reports memory and disk alarms only to connections that publish.
-        broker.notify(queues[0])
-        await asyncio.sleep(BLOCKED_SECONDS)
+    workers = await store.workers.list()
+    for queue in queues:
+        if queue.unrecorded and not active_metadata(workers, queue.name):
+            message = f"no active worker is consuming this queue; {plural(queue.unrecorded, 'published job')} waiting"
+            advice = "Start a worker for this queue with `actorjobs worker APP`."
+            findings.append(Finding(f"queue {queue.name}", "warning", message, advice))
+    if info.rejected:
+        message = f"{plural(info.rejected, 'message')} in {info.rejected_queue} could not become runs"
+        advice = "Read the rejection-reason header of each message, then republish or delete it."
+        findings.append(Finding("rejected messages", "warning", message, advice))
+    if info.is_blocked:
+        message = "RabbitMQ is blocking publishers because it is low on memory or disk space"
+        advice = "Free up memory or disk space. Until then, workers poll, and producers cannot dispatch."
+        findings.append(Finding("broker", "error", message, advice))
     for component, last_error in broker.health.items():
         advice = "Until this is fixed, workers poll, which adds up to 1 s of latency."
         findings.append(Finding(component, "error", last_error, advice))

@@ -416,7 +416,7 @@ def find_claim_obstacles(run: Run, snapshot: RunSnapshot) -> Iterator[tuple[str,
         total = plural(len(snapshot.active_workers), "active worker")
         yield "no worker", f"No active worker is consuming queue {run.queue} ({total} in total)."
         return
-    capable = [metadata for metadata in workers if run.version <= metadata.jobs.get(run.job, 0)]
+    capable = [metadata for metadata in workers if run.version <= metadata.jobs.get(run.job, -1)]
     if not capable:
         versions = sorted({metadata.jobs[run.job] for metadata in workers if run.job in metadata.jobs})
         startup_errors = [error for metadata in workers if (error := metadata.startup_errors.get(f"job {run.job}"))]

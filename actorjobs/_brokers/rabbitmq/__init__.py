@@ -1,5 +1,6 @@
-"""RabbitMQ notifications, with a broker queue per job queue and TTL queues for delays."""
+"""The RabbitMQ broker, with a work queue per job queue and TTL queues for delays."""
 
+from actorjobs._brokers.rabbitmq.confirms import JobPublisher
 from actorjobs._brokers.rabbitmq.connection import connect_first
 from actorjobs._brokers.rabbitmq.declaration import Declarer, Difference, describe_resource
 from actorjobs._brokers.rabbitmq.notifier import RabbitNotifier
@@ -10,6 +11,7 @@ __all__ = [
     "BrokerUrl",
     "Declarer",
     "Difference",
+    "JobPublisher",
     "RabbitNotifier",
     "Topology",
     "connect_first",

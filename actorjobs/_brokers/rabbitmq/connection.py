@@ -12,6 +12,7 @@ import logging
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar, copy_context
 from random import Random
 from typing import Any, TypeVar
 
@@ -25,6 +26,8 @@ from aiormq.exceptions import (
     InvalidFrameError,
     ProbableAuthenticationError,
 )
+from pamqp.commands import Basic
+from pamqp.header import ContentHeader
 
 from actorjobs._brokers.rabbitmq.url import BrokerUrl
 from actorjobs._support.clock import Clock
@@ -38,6 +41,12 @@ T = TypeVar("T")
 
 TIMEOUT_SECONDS = 10.0
 CLOSE_SECONDS = 2.0
+ALARM_SECONDS = 0.5
+FRAME_BUFFER_SIZE = 600
+"""The number of frames that a channel can receive per event loop iteration.
+
+The driver's default of 10 amounts to three messages, which a busy pool outpaces.
+"""
 INITIAL_BACKOFF = 0.2
 MAX_BACKOFF = 5.0
 SETTLED_SECONDS = 10.0
@@ -57,6 +66,31 @@ class BrokerConnectionRejected(BrokerUnavailable):
     Examples are a wrong password, an unknown virtual host, and an untrusted
     certificate.
     """
+
+
+class UnreadableProperties(Basic.Properties):
+    """The empty stand-in for message properties that the driver cannot decode."""
+
+
+_is_own_connection: ContextVar[bool] = ContextVar("actorjobs_amqp", default=False)
+_unmarshal_header = ContentHeader.unmarshal
+
+
+def _unmarshal_header_leniently(self: ContentHeader, data: bytes) -> None:
+    """Decode a message's properties, without failing on this library's connections.
+
+    RabbitMQ delivers some properties that the driver cannot represent. The driver then
+    closes the connection, and the redelivered message would stall the queue forever.
+    """
+    try:
+        _unmarshal_header(self, data)
+    except Exception:
+        if not _is_own_connection.get():
+            raise
+        self.properties = UnreadableProperties()
+
+
+ContentHeader.unmarshal = _unmarshal_header_leniently  # type: ignore[method-assign]  # The driver has no hook.
 
 
 async def call_driver(work: Awaitable[T], *, timeout: float | None = TIMEOUT_SECONDS) -> T:
@@ -114,7 +148,9 @@ class Connection:
         host_url = url.url(host, port)
         properties: Any = {"connection_name": name}
         driver_connection = aio_pika.Connection(make_url(host_url), client_properties=properties)
-        opening = asyncio.ensure_future(driver_connection.connect(timeout=TIMEOUT_SECONDS))
+        context = copy_context()  # The driver's reader task inherits this context.
+        context.run(_is_own_connection.set, True)
+        opening = asyncio.create_task(driver_connection.connect(timeout=TIMEOUT_SECONDS), context=context)
         try:
             await call_driver(opening, timeout=TIMEOUT_SECONDS + 1)
         except asyncio.CancelledError:
@@ -181,6 +217,14 @@ class Connection:
         finally:
             ready.cancel()
 
+    async def has_alarm(self) -> bool:
+        """Check for a memory or disk alarm, which leaves this connection blocked."""
+        # RabbitMQ reports an alarm only to connections that publish. This message is unroutable.
+        with suppress(BrokerUnavailable, ChannelRejected):
+            await call_driver((await self.channel()).basic_publish(b"", routing_key=""))
+        await asyncio.sleep(ALARM_SECONDS)
+        return await self.is_blocked()
+
     async def channel(self, *, confirms: bool = False) -> AbstractChannel:
         """Open a channel.
 
@@ -190,7 +234,10 @@ class Connection:
         Raises:
             BrokerUnavailable: The connection was lost.
         """
-        return await call_driver(self._connection.channel(publisher_confirms=confirms, on_return_raises=confirms))
+        opening = self._connection.channel(
+            publisher_confirms=confirms, on_return_raises=confirms, frame_buffer_size=FRAME_BUFFER_SIZE
+        )
+        return await call_driver(opening)
 
     async def close(self) -> None:
         """Close the connection, deferring any cancellation until it is closed."""

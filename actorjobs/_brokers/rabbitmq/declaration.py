@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
@@ -16,6 +16,7 @@ from aiormq.exceptions import (
     ChannelPreconditionFailed,
 )
 
+from actorjobs._brokers.notifier import BrokerDepth
 from actorjobs._brokers.rabbitmq.connection import Connection, call_driver, close_channel
 from actorjobs._brokers.rabbitmq.topology import Binding, BrokerQueue, Exchange, Resource, Topology
 from actorjobs._support.text import one_line
@@ -66,9 +67,9 @@ class Declarer:
         self.differing: set[str] = set()
         """The resources that are in use even though their arguments differ."""
 
-    async def ladder(self, connection: Connection) -> None:
-        """Declare the delay queues."""
-        await self._declare(connection, self.topology.ladder())
+    async def shared(self, connection: Connection) -> None:
+        """Declare the rejected-messages queue and the delay queues."""
+        await self._declare(connection, self.topology.shared())
 
     async def queue(self, connection: Connection, queue: str) -> None:
         """Declare a work queue."""
@@ -101,10 +102,10 @@ class Declarer:
             logger.warning("Using RabbitMQ resource despite a mismatch: %s", difference)
 
     async def delete(self, connection: Connection, queues: Sequence[str]) -> None:
-        """Delete all resources, including any pending notifications."""
+        """Delete all resources, including the messages in the queues."""
         channel = await connection.channel()
         try:
-            for resources in (self.topology.ladder(), *map(self.topology.queue, queues)):
+            for resources in (self.topology.shared(), *map(self.topology.queue, queues)):
                 for resource in resources:
                     if isinstance(resource, Exchange):
                         await call_driver(channel.exchange_delete(resource.name))
@@ -118,7 +119,7 @@ class Declarer:
         return [difference async for difference in self._differences(connection, queues)]
 
     async def _differences(self, connection: Connection, queues: Sequence[str]) -> AsyncIterator[Difference]:
-        for resources in (self.topology.ladder(), *map(self.topology.queue, queues)):
+        for resources in (self.topology.shared(), *map(self.topology.queue, queues)):
             for resource in resources:
                 if isinstance(resource, Binding):
                     continue
@@ -139,6 +140,27 @@ async def exists(connection: Connection, queue: str) -> bool:
     """
     error = await _try_declare(connection, BrokerQueue(queue, {}), passive=True)
     return not isinstance(error, ChannelNotFoundEntity) or _is_node_down(error)
+
+
+async def fetch_depths(connection: Connection, names: Iterable[str]) -> dict[str, BrokerDepth]:
+    """Return the depth of each RabbitMQ queue that exists and is accessible.
+
+    Raises:
+        BrokerUnavailable: The connection was lost.
+    """
+    depths: dict[str, BrokerDepth] = {}
+    channel = await connection.channel()
+    try:
+        for name in names:
+            try:
+                reply = await call_driver(channel.queue_declare(name, passive=True))
+            except _REJECTIONS:
+                channel = await connection.channel()
+            else:
+                depths[name] = BrokerDepth(messages=reply.message_count or 0, consumers=reply.consumer_count or 0)
+    finally:
+        await close_channel(channel)
+    return depths
 
 
 async def _try_declare(connection: Connection, resource: Resource, *, passive: bool) -> Exception | None:
@@ -209,7 +231,7 @@ def _suggest_fix(difference: Difference, resource: Resource, *, declare_missing:
             f"This user lacks permission to {permission}. Grant it, or run `actorjobs topology apply` as an "
             "administrator and set ACTORJOBS_BROKER_DECLARE=false."
         )
-    return "Delete it so that it can be redeclared, or set broker_on_mismatch=use."
+    return "Drain and delete it so that it can be redeclared, or set broker_on_mismatch=use."
 
 
 def describe_resource(resource: Resource) -> str:

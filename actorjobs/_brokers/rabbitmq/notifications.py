@@ -1,40 +1,40 @@
-"""Publish and consume RabbitMQ notifications.
+"""Publish RabbitMQ notifications.
 
-A notification contains only the number of new runs in a queue. It identifies no run, so
-workers claim the runs from the store.
+A notification stands for one run that has been committed. Its headers name the run for
+operators, but workers still claim runs from the store. The body is the number of runs
+that it announces, which is more than one if a burst has exhausted the budget.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
+from aiormq import Channel
 from aiormq.abc import AbstractChannel, DeliveredMessage
 from pamqp.commands import Basic
 
-from actorjobs._brokers.rabbitmq.connection import (
-    ChannelRejected,
-    Connection,
-    call_driver,
-    close_channel,
-    describe_close,
-    on_close,
-)
+from actorjobs._brokers.rabbitmq.connection import Connection, call_driver, describe_close, on_close
 from actorjobs._brokers.rabbitmq.declaration import Declarer
-from actorjobs._brokers.rabbitmq.topology import delay_to_units
-from actorjobs._support.clock import Clock, Timer
+from actorjobs._brokers.rabbitmq.topology import MAX_DELAY, delay_to_units
+from actorjobs._model.claims import NextAttempt
 from actorjobs.errors import BrokerUnavailable
 from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
-
-logger = logging.getLogger("actorjobs.broker")
 
 MESSAGE_TYPE = "actorjobs.notification"
 MAX_DIGITS = 9
 
-MAX_PENDING = 1000
-"""The maximum number of unsent (queue, delay) pairs. Polling covers any excess."""
+BURST_BUDGET = 4000
+"""The number of runs in a burst that get a notification of their own."""
+BUDGET_PER_SECOND = 100
+"""The rate at which the budget refills. Runs beyond the budget share notifications."""
+MAX_BUFFERED = 2 * BURST_BUDGET
+MAX_SHARED = 1000
+"""The maximum number of unsent shared notifications. Polling covers any excess."""
+BATCH_SIZE = 100
 GATHER_SECONDS = 0.002
 """The pause between publishing rounds, during which notifications are coalesced."""
 BLOCKED_SECONDS = 0.25
@@ -43,12 +43,18 @@ REJECTION_SECONDS = 10.0
 
 The error must expire, because only another publish can show that it is resolved.
 """
-BUSY_SECONDS = 0.2
-"""The time after which a busy pool stops consuming, so other workers are notified."""
+
+
+class Notification(NamedTuple):
+    """A notification of `runs` runs, the first of which is named by `attempt`."""
+
+    attempt: NextAttempt
+    runs: int = 1
+    delay_units: int = 0
 
 
 class Publisher:
-    """A publisher that coalesces pending notifications with the same queue and delay.
+    """A buffered publisher of notifications.
 
     It does not use publisher confirms, because a lost notification delays a run only
     until the next poll.
@@ -56,7 +62,11 @@ class Publisher:
 
     def __init__(self, declarer: Declarer) -> None:
         self._declarer = declarer
-        self._pending: dict[tuple[str, int], int] = {}
+        self._buffer: deque[Notification] = deque()
+        self._shared: dict[tuple[str, int], Notification] = {}
+        """The notifications beyond the budget, by queue and delay."""
+        self._budget = float(BURST_BUDGET)
+        self._refilled_at = time.monotonic()
         self._has_pending = asyncio.Event()
         self.is_idle = asyncio.Event()
         """An event that is set while no notifications are pending."""
@@ -75,13 +85,49 @@ class Publisher:
             return "RabbitMQ has blocked the connection because it is low on memory or disk space."
         return self._rejection if time.monotonic() - self._rejected_at < REJECTION_SECONDS else None
 
-    def put(self, queue: str, count: int, delay: float) -> None:
-        """Buffer a notification that `count` runs are due in `delay` seconds."""
-        key = (queue, delay_to_units(delay))
-        if key not in self._pending and len(self._pending) >= MAX_PENDING:
-            self.dropped += 1
+    def announce(self, attempts: Sequence[NextAttempt], delay: float = 0.0, *, share: bool = False) -> None:
+        """Buffer notifications for runs of one queue that are due in `delay` seconds.
+
+        With `share`, the runs share a notification even if the budget covers them.
+        """
+        if not attempts or delay > MAX_DELAY:
             return
-        self._pending[key] = self._pending.get(key, 0) + count
+        now = time.monotonic()
+        refill = (now - self._refilled_at) * BUDGET_PER_SECOND
+        self._budget = min(self._budget + refill, max(BURST_BUDGET - len(self._buffer), 0))
+        self._refilled_at = now
+        units = delay_to_units(delay)
+        covered = 0 if share else min(len(attempts), int(self._budget))
+        self._budget -= covered
+        self.put(Notification(attempt, 1, units) for attempt in attempts[:covered])
+        if covered < len(attempts):
+            self._share(Notification(attempts[covered], len(attempts) - covered, units))
+
+    def put(self, notifications: Iterable[Notification]) -> None:
+        """Buffer notifications without charging the budget."""
+        for notification in notifications:
+            if len(self._buffer) < MAX_BUFFERED:
+                self._buffer.append(notification)
+                self._mark_pending()
+            else:
+                self.dropped += 1
+
+    def count_buffered(self, queue: str) -> int:
+        """Return the number of unsent notifications for the queue's due runs."""
+        return sum(attempt.queue == queue and not units for attempt, _, units in self._buffer)
+
+    def _share(self, notification: Notification) -> None:
+        key = (notification.attempt.queue, notification.delay_units)
+        pending = self._shared.get(key)
+        if pending is not None:
+            self._shared[key] = pending._replace(runs=pending.runs + notification.runs)
+        elif len(self._shared) < MAX_SHARED:
+            self._shared[key] = notification
+            self._mark_pending()
+        else:
+            self.dropped += 1
+
+    def _mark_pending(self) -> None:
         self._has_pending.set()
         self.is_idle.clear()
 
@@ -98,132 +144,70 @@ class Publisher:
         closed = on_close(channel, self._has_pending.set)
         while not closed.done():
             await self._has_pending.wait()
-            while self._pending and not closed.done():
-                if self.is_blocked or await connection.is_blocked():
-                    await self._wait_until_unblocked(connection)
-                oldest = next(iter(self._pending))
-                queue, units = oldest
-                count = self._pending.pop(oldest)
-                if queue not in declared:
-                    await self._declarer.queue(connection, queue)
-                    declared.add(queue)
-                await self._publish(channel, queue, units, count)
             self._has_pending.clear()
-            if not self._pending:
+            if self.is_blocked or await connection.is_blocked():
+                await self._wait_until_unblocked(connection)
+            batch = self._take_batch()
+            for queue in {notification.attempt.queue for notification in batch} - declared:
+                await self._declarer.queue(connection, queue)
+                declared.add(queue)
+            with suppress_instrumentation():
+                try:
+                    await call_driver(self._publish(channel, batch))
+                except BrokerUnavailable:
+                    if not closed.done():
+                        raise
+            if self._buffer or self._shared:
+                self._has_pending.set()
+            else:
                 self.is_idle.set()
-            await asyncio.sleep(GATHER_SECONDS)
+            if len(self._buffer) < BATCH_SIZE:
+                await asyncio.sleep(GATHER_SECONDS)
         # RabbitMQ rejects a message by closing the channel.
         self._rejection = f"RabbitMQ rejected a notification: {describe_close(closed)}"
         self._rejected_at = time.monotonic()
         raise BrokerUnavailable(self._rejection)
 
+    def _take_batch(self) -> list[Notification]:
+        batch = [self._buffer.popleft() for _ in range(min(len(self._buffer), BATCH_SIZE))]
+        batch += self._shared.values()
+        self._shared.clear()
+        if self._buffer:  # If this batch fails, the next connection must resume with the rest.
+            self._has_pending.set()
+        return batch
+
     async def _wait_until_unblocked(self, connection: Connection) -> None:
+        self._has_pending.set()
         while await connection.is_blocked():
             self.is_blocked = True
             await asyncio.sleep(BLOCKED_SECONDS)
         self.is_blocked = False
 
-    async def _publish(self, channel: AbstractChannel, queue: str, units: int, count: int) -> None:
-        exchange, key = self._declarer.topology.route(queue, units)
-        properties = Basic.Properties(message_type=MESSAGE_TYPE, content_type="text/plain")
-        with suppress_instrumentation():
-            await call_driver(
-                channel.basic_publish(b"%d" % count, exchange=exchange, routing_key=key, properties=properties)
+    async def _publish(self, channel: AbstractChannel, batch: Sequence[Notification]) -> None:
+        assert isinstance(channel, Channel)  # The abstract class omits `wait`.
+        for index, (attempt, runs, units) in enumerate(batch, 1):
+            exchange, key = self._declarer.topology.route(attempt.queue, units)
+            properties = Basic.Properties(
+                message_type=MESSAGE_TYPE,
+                message_id=attempt.run_id,
+                headers={"job": attempt.job, "run-id": attempt.run_id, "attempt": attempt.attempt},
+                # RabbitMQ 4.3 treats a missing priority as 4, which would overtake the
+                # job messages from aio-pika, whose default is 0.
+                priority=0,
             )
-        self.published += 1
+            await channel.basic_publish(
+                b"%d" % runs, exchange=exchange, routing_key=key, properties=properties, wait=index == len(batch)
+            )
+            self.published += 1
 
 
-class QueueConsumer:
-    """A consumer of one queue's notifications, active while its pool is waiting for work.
-
-    The prefetch count equals the pool's size. A notification is acknowledged once the
-    pool is ready to claim. If the pool stays busy for `BUSY_SECONDS`, unacknowledged
-    notifications are requeued.
-    """
-
-    def __init__(self, *, queue: str, name: str, wake: Callable[[str], None], clock: Clock) -> None:
-        """Create a consumer of the RabbitMQ queue `name` that calls `wake(queue)`."""
-        self.queue = queue
-        self.name = name
-        self.last_error: str | None = None
-        """The reason that consuming is currently failing, or `None`."""
-        self.received = 0
-        self.foreign = 0
-        self._wake = wake
-        self._clock = clock
-        self._slots = 1
-        self._announced = 0
-        self._is_waiting = asyncio.Event()
-        self._is_busy = asyncio.Event()
-        self._timer: Timer | None = None
-        self._channel: AbstractChannel | None = None
-
-    async def during(self, wait: Awaitable[object], slots: int) -> int:
-        """Consume while awaiting `wait`, and return the number of runs announced.
-
-        `slots` is the total number of slots in the pool.
-        """
-        if slots != self._slots:
-            self._slots = slots
-            self._is_busy.set()  # Restart the consumer with the new prefetch count.
-        if self._timer is not None:
-            self._timer.cancel()
-        self._is_waiting.set()
-        try:
-            await wait
-        finally:
-            self._is_waiting.clear()
-            self._timer = self._clock.call_later(BUSY_SECONDS, self._is_busy.set)
-        announced = self._announced
-        self._announced = 0
-        return announced
-
-    async def consume(self, connection: Connection) -> None:
-        """Consume until the pool is busy or the broker cancels the consumer.
-
-        Raises:
-            ChannelRejected: The broker rejected a request.
-            BrokerUnavailable: The connection was lost.
-        """
-        await self._is_waiting.wait()
-        self._is_busy.clear()
-        channel = self._channel = await connection.channel()
-        closed = on_close(channel, self._is_busy.set)
-        try:
-            await call_driver(channel.basic_qos(prefetch_count=self._slots))
-            with suppress_instrumentation():
-                await call_driver(channel.basic_consume(self.name, lambda message: self._on_message(channel, message)))
-            self.last_error = None
-            await self._is_busy.wait()
-        finally:
-            closed.cancel()
-            self._channel = None
-            await close_channel(channel)  # This requeues unacknowledged messages.
-
-    async def _on_message(self, channel: AbstractChannel, message: DeliveredMessage) -> None:
-        await self._is_waiting.wait()
-        if self._channel is not channel:
-            return  # Acknowledging on a closed channel would close the connection.
-        count = parse_run_count(message)
-        if count is None:
-            self.foreign += 1
-            logger.warning("Discarded a message that is not an actorjobs notification: queue=%s", self.name)
-        else:
-            self.received += 1
-            self._announced += count
-            self._wake(self.queue)
-        try:
-            await call_driver(channel.basic_ack(message.delivery_tag or 0))
-        except (BrokerUnavailable, ChannelRejected):
-            self._is_busy.set()  # Reopen the channel, or this message would keep using a prefetch slot.
-
-
-def parse_run_count(message: DeliveredMessage) -> int | None:
-    """Return the run count of a notification, or `None` for any other message."""
-    if (
-        message.header.properties.message_type != MESSAGE_TYPE
-        or not message.body.isdigit()
-        or len(message.body) > MAX_DIGITS
-    ):
+def parse_notification(queue: str, message: DeliveredMessage) -> Notification | None:
+    """Return the notification that a message holds, or `None` for any other message."""
+    properties = message.header.properties
+    if properties.message_type != MESSAGE_TYPE or not message.body.isdigit() or len(message.body) > MAX_DIGITS:
         return None
-    return int(message.body)
+    match properties.headers:
+        case {"job": str(job), "run-id": str(run_id), "attempt": int(attempt)} if len(job) <= 128 and len(run_id) <= 36:
+            return Notification(NextAttempt(queue, job, run_id, attempt), int(message.body))
+        case _:
+            return None

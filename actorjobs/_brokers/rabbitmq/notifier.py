@@ -1,22 +1,26 @@
-"""Deliver notifications through RabbitMQ. Workers still claim runs from the store."""
+"""Exchange notifications and jobs through RabbitMQ. Workers claim runs from the store."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from random import Random
 
 from aio_pika.abc import AbstractConnection
 from aiormq.exceptions import ChannelAccessRefused
 
-from actorjobs._brokers.notifier import BrokerInfo, BrokerStats, Notifier
+from actorjobs._brokers.notifier import BrokerDepth, BrokerInfo, BrokerStats, Notifier, RecordJob
 from actorjobs._brokers.rabbitmq.connection import ChannelRejected, Connection, Session, Work, connect_first
-from actorjobs._brokers.rabbitmq.declaration import Declarer, OnMismatch, exists
-from actorjobs._brokers.rabbitmq.notifications import Publisher, QueueConsumer
+from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
+from actorjobs._brokers.rabbitmq.declaration import Declarer, OnMismatch, exists, fetch_depths
+from actorjobs._brokers.rabbitmq.depth import DepthReconciler
+from actorjobs._brokers.rabbitmq.intake import Intake
+from actorjobs._brokers.rabbitmq.notifications import Publisher
 from actorjobs._brokers.rabbitmq.topology import Topology
 from actorjobs._brokers.rabbitmq.url import BrokerUrl
+from actorjobs._model.claims import NextAttempt
 from actorjobs._model.run import new_id
 from actorjobs._store import Store
 from actorjobs._support.clock import Clock
@@ -26,6 +30,11 @@ from actorjobs.errors import BrokerUnavailable, TopologyMismatch
 logger = logging.getLogger("actorjobs.broker")
 
 FLUSH_TIMEOUT = 5.0
+RELEASE_TIMEOUT = 2.0
+DEPTH_TIMEOUT = 3.0
+CONTENTION_SECONDS = 1.0
+"""The time for which claims must find nothing before overdue runs count as unclaimable."""
+CONTENTION_RETRY_DELAY = 0.05
 RETRY_DELAY = 0.5
 MISMATCH_RETRY_DELAY = 10.0
 REDECLARE_INTERVAL = 30.0
@@ -54,6 +63,8 @@ class RabbitNotifier(Notifier):
         self.topology = Topology(namespace)
         self._declarer = Declarer(self.topology, declare_missing=declare_missing, on_mismatch=on_mismatch)
         self._publisher = Publisher(self._declarer)
+        self._intake = Intake(topology=self.topology, connection=lambda: self._usable_connection, clock=clock)
+        self._reconciler = DepthReconciler(store=store, notifier=self, publisher=self._publisher, clock=clock)
         self._consumers: dict[str, QueueConsumer] = {}
         self._name = new_id()[-12:]
         self._publishing = self._create_session("publish", self._publish)
@@ -68,6 +79,8 @@ class RabbitNotifier(Notifier):
         errors = {f"broker {session.role}": message for session in sessions if (message := session.health) is not None}
         if self._publisher.last_error is not None:
             errors["broker publish"] = self._publisher.last_error
+        if self._intake.last_error is not None:
+            errors["job messages"] = self._intake.last_error
         errors |= {
             f"queue {consumer.queue}": consumer.last_error
             for consumer in self._consumers.values()
@@ -81,6 +94,10 @@ class RabbitNotifier(Notifier):
         return None if connection is None else connection.connection
 
     @property
+    def is_idle(self) -> bool:
+        return self._intake.is_idle
+
+    @property
     def stats(self) -> BrokerStats:
         consumers = self._consumers.values()
         return BrokerStats(
@@ -89,9 +106,9 @@ class RabbitNotifier(Notifier):
             notifications={
                 "published": self._publisher.published,
                 "dropped": self._publisher.dropped,
-                "received": sum(consumer.received for consumer in consumers),
-                "foreign": sum(consumer.foreign for consumer in consumers),
+                "received": sum(consumer.notifications for consumer in consumers),
             },
+            external_jobs={"recorded": self._intake.recorded, "rejected": self._intake.rejected},
         )
 
     async def open(self) -> None:
@@ -103,16 +120,25 @@ class RabbitNotifier(Notifier):
             async with asyncio.timeout(FLUSH_TIMEOUT):
                 if not self._publisher.is_idle.is_set():
                     await self._publishing.wait_for_first_attempt()
-                if self._is_connected:
+                if self._usable_connection is not None:
                     await self._publisher.is_idle.wait()
         await self._publishing.stop()
 
-    async def listen(self, queues: Sequence[str]) -> None:
+    async def listen(self, queues: Sequence[str], record: RecordJob | None = None) -> None:
         await super().listen(queues)
-        for queue in queues:
-            if queue not in self._consumers:  # Keep the counters across restarts.
-                name = self.topology.work_queue(queue)
-                self._consumers[queue] = QueueConsumer(queue=queue, name=name, wake=self.wake, clock=self._clock)
+        self._intake.record = record
+        self._consumers = {
+            queue: QueueConsumer(
+                queue=queue,
+                name=self.topology.work_queue(queue),
+                load=self.listener.loads[queue],
+                notifier=self,
+                publisher=self._publisher,
+                intake=self._intake,
+                clock=self._clock,
+            )
+            for queue in queues
+        }
         self._consuming.start()
         try:
             await self._consuming.wait_for_first_attempt()
@@ -121,51 +147,96 @@ class RabbitNotifier(Notifier):
             raise
 
     async def stop_listening(self) -> None:
-        await self._consuming.stop()
-        await super().stop_listening()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RELEASE_TIMEOUT):
+                    for consumer in self._consumers.values():
+                        await consumer.flush()
+        finally:
+            await self._consuming.stop()
+            await super().stop_listening()
 
-    def notify(self, queue: str, count: int = 1, delay: float = 0.0) -> None:
-        self._publisher.put(queue, count, delay)
-        self._notify_via_store = not self._is_connected
-        super().notify(queue, count, delay)
-
-    async def wait(self, queue: str, slots: int, timeout: float | None) -> int:
+    def notify(self, queue: str, attempts: Sequence[NextAttempt], delay: float = 0.0) -> None:
         consumer = self._consumers.get(queue)
-        waiting = super().wait(queue, slots, timeout)
-        return await (waiting if consumer is None else consumer.during(waiting, slots))
+        if consumer is None or delay > 0:
+            self._publisher.announce(attempts, delay)
+        else:
+            # A fast pool would finish the runs before separate messages could show them.
+            unannounced = [attempt for attempt in attempts if not consumer.hold_for(attempt)]
+            self._publisher.announce(unannounced, share=consumer.is_fast)
+        self._notify_via_store = self._usable_connection is None
+        super().notify(queue, attempts, delay)
+
+    def attempt_ended(self, queue: str) -> None:
+        self._consumers[queue].attempt_ended()
+
+    async def wait(self, queue: str, timeout: float | None, *, is_drained: bool) -> None:
+        consumer = self._consumers[queue]
+        if is_drained and consumer.has_claimed_within(CONTENTION_SECONDS) and self.is_overdue(queue):
+            # The claim probably lost its rows to other workers, so check again before
+            # treating the held messages as surplus.
+            is_drained = False
+            timeout = CONTENTION_RETRY_DELAY if timeout is None else min(timeout, CONTENTION_RETRY_DELAY)
+        consumer.pool_waiting(is_drained=is_drained)
+        try:
+            await super().wait(queue, timeout, is_drained=is_drained)
+        finally:
+            consumer.pool_woke()
+
+    async def depths(self, queues: Iterable[str]) -> Mapping[str, BrokerDepth]:
+        names = {self.topology.work_queue(queue): queue for queue in queues}
+        with suppress(TimeoutError, BrokerUnavailable, TopologyMismatch, ChannelRejected):
+            async with asyncio.timeout(DEPTH_TIMEOUT):
+                if not self._publishing.connections:  # The runtime has only just opened.
+                    await self._publishing.wait_for_first_attempt()
+                if names and (connection := self._usable_connection) is not None:
+                    return {names[name]: depth for name, depth in (await fetch_depths(connection, names)).items()}
+        return {}
 
     async def info(self, queues: Sequence[str]) -> BrokerInfo:
         async with connect_first(self.url, name=f"actorjobs:info:{self._name}") as connection:
             existing = [queue for queue in queues if await exists(connection, self.topology.work_queue(queue))]
             differences = await self._declarer.verify(connection, existing)
-            return BrokerInfo(version=connection.version, differences=[str(difference) for difference in differences])
+            rejected = await fetch_depths(connection, [self.topology.rejected])
+            return BrokerInfo(
+                version=connection.version,
+                differences=[str(difference) for difference in differences],
+                rejected_queue=self.topology.rejected,
+                rejected=sum(depth.messages for depth in rejected.values()),
+                is_blocked=await connection.has_alarm(),
+            )
 
     @property
-    def _is_connected(self) -> bool:
-        return self._publishing.connection is not None and not self._publisher.is_blocked
+    def _usable_connection(self) -> Connection | None:
+        return None if self._publisher.is_blocked else self._publishing.connection
 
     async def _publish(self, connection: Connection) -> None:
-        await self._declarer.ladder(connection)
+        await self._declarer.shared(connection)
         self._publishing.ready()
         await self._publisher.work(connection)
 
     async def _consume(self, connection: Connection) -> None:
         """Consume each queue in its own task, until one task loses the connection."""
-        await self._declarer.ladder(connection)
+        await self._declarer.shared(connection)
         for queue in self._consumers:
             await self._declarer.queue(connection, queue)
         logger.info("Connected to RabbitMQ %s at %s", connection.version, connection.host)
         self._consuming.ready()
         self.wake()  # Notifications may have been missed while disconnected.
         consumer_loops = (self._keep_consuming(connection, consumer) for consumer in self._consumers.values())
-        await run_concurrently(self._maintain_delay_queues(connection), *consumer_loops)
+        await run_concurrently(
+            *consumer_loops,
+            *map(self._reconciler.watch, self._consumers.values()),
+            self._reconciler.watch_unconsumed(self._consumers),
+            self._maintain_shared_queues(connection),
+        )
 
-    async def _maintain_delay_queues(self, connection: Connection) -> None:
-        """Redeclare the delay queues periodically, in case they have been deleted."""
+    async def _maintain_shared_queues(self, connection: Connection) -> None:
+        """Redeclare the shared queues periodically, in case they have been deleted."""
         while True:
             await self._clock.sleep(REDECLARE_INTERVAL)
             with suppress(TopologyMismatch):
-                await self._declarer.ladder(connection)
+                await self._declarer.shared(connection)
 
     async def _keep_consuming(self, connection: Connection, consumer: QueueConsumer) -> None:
         """Consume one queue, retrying after errors without affecting other queues.
@@ -183,13 +254,13 @@ class RabbitNotifier(Notifier):
 
     async def _redeclare(self, connection: Connection, consumer: QueueConsumer) -> None:
         try:
-            await self._declarer.ladder(connection)
+            await self._declarer.shared(connection)
             await self._declarer.queue(connection, consumer.queue)
         except TopologyMismatch as error:
             await self._back_off(consumer, error, MISMATCH_RETRY_DELAY)
 
     async def _back_off(self, consumer: QueueConsumer, error: Exception, seconds: float) -> None:
-        message = f"Cannot consume notifications from RabbitMQ: {error}"
+        message = f"Cannot consume from RabbitMQ: {error}"
         if consumer.last_error != message:
             logger.warning("Queue %s: %s", consumer.queue, message)
         consumer.last_error = message

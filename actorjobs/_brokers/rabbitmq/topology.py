@@ -16,16 +16,21 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-LEVELS = 14
-"""The number of delay queues, enough for delays of up to 27 minutes.
+LEVELS = 20
+"""The number of delay queues, enough for delays of up to 29 hours.
 
 Runs with longer delays are found by polling.
 """
 UNIT_SECONDS = 0.1
+MAX_DELAY = UNIT_SECONDS * (1 << LEVELS)
 
 QUORUM = {"x-queue-type": "quorum"}
-MAX_NOTIFICATIONS = 1000
-"""The maximum queue length. The oldest notifications are redundant and are dropped."""
+DELIVERY_LIMIT = 1_000_000
+"""The number of redeliveries after which RabbitMQ gives up on a message.
+
+RabbitMQ 4 defaults to 20, which a published job could reach through no fault of its
+own, and 3.10 has no value for "unlimited".
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +79,8 @@ class Topology:
     """
 
     def __init__(self, namespace: str) -> None:
-        self.prefix = f"aj.v1:{namespace}:"
+        self.prefix = f"aj.v2:{namespace}:"
+        self.rejected = self.prefix + "rejected"
         self.delay_out = self.prefix + "delay.out"
 
     def work_queue(self, queue: str) -> str:
@@ -82,7 +88,7 @@ class Topology:
 
     def delay(self, level: int) -> str:
         """Return the name that a delay level's exchange and queue share."""
-        return f"{self.prefix}delay.{level:02d}"
+        return f"{self.prefix}delay.{level:02d}.{_format_ttl(ttl_ms(level))}"
 
     def route(self, queue: str, units: int) -> tuple[str, str]:
         """Return the exchange and routing key for a notification.
@@ -94,10 +100,11 @@ class Topology:
             return "", self.work_queue(queue)
         return self.delay(units.bit_length() - 1), ".".join(format(units, f"0{LEVELS}b")) + "." + queue
 
-    def ladder(self) -> Sequence[Resource]:
-        """Return the resources for delays, which all work queues share."""
+    def shared(self) -> Sequence[Resource]:
+        """Return the rejected-messages queue and the delay ladder."""
         levels = range(LEVELS)
         return [
+            BrokerQueue(self.rejected, {**QUORUM, "x-delivery-limit": DELIVERY_LIMIT}),
             Exchange(self.delay_out, "topic"),
             *(Exchange(self.delay(level), "topic") for level in levels),
             *(BrokerQueue(self.delay(level), self._delay_arguments(level)) for level in levels),
@@ -113,8 +120,12 @@ class Topology:
         name = self.work_queue(queue)
         arguments = {
             **QUORUM,
-            "x-max-length": MAX_NOTIFICATIONS,
-            "x-overflow": "drop-head",
+            "x-delivery-limit": DELIVERY_LIMIT,
+            # Keep any message that RabbitMQ itself removes, such as one that has expired.
+            "x-dead-letter-exchange": "",
+            "x-dead-letter-routing-key": self.rejected,
+            "x-dead-letter-strategy": "at-least-once",
+            "x-overflow": "reject-publish",  # At-least-once dead-lettering requires this.
             "x-queue-leader-locator": "balanced",
         }
         return [BrokerQueue(name, arguments), Binding(self.delay_out, name, queue_binding_key(queue))]
@@ -133,6 +144,18 @@ def delay_to_units(seconds: float) -> int:
 
 def ttl_ms(level: int) -> int:
     return round(1000 * UNIT_SECONDS) << level
+
+
+def _format_ttl(milliseconds: int) -> str:
+    """Format a TTL for a queue name, such as `400ms`, `12.8s`, `3m25s`, or `7h17m`."""
+    seconds = milliseconds / 1000
+    if seconds < 1:
+        return f"{milliseconds}ms"
+    if seconds < 60:
+        return f"{seconds:g}s"
+    if seconds < 3600:
+        return "{}m{:02d}s".format(*divmod(round(seconds), 60))
+    return "{}h{:02d}m".format(*divmod(round(seconds / 60), 60))
 
 
 def wait_binding_key(level: int) -> str:

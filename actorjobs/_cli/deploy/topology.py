@@ -60,11 +60,17 @@ def delete(
     app_name: AppOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Delete all of the namespace's resources. Runs stay in the store."""
+    """Delete all of the namespace's resources.
+
+    Runs stay in the store, but rejected messages and published jobs that no worker has
+    recorded yet are lost.
+    """
     topology = _load_topology(app_name, queues)
     resources = topology.describe()
     if yes or typer.confirm(
-        f"Delete {plural(len(resources), 'resource')} in namespace {topology.namespace}?", err=True
+        f"Delete {plural(len(resources), 'resource')} in namespace {topology.namespace}, "
+        "including any unrecorded jobs and rejected messages?",
+        err=True,
     ):
         asyncio.run(topology.delete())
         if as_json:

@@ -11,7 +11,7 @@ from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from actorjobs._model.run import Accepted, Envelope, HistoryEntry, Run, new_traceparent
 from actorjobs._model.transaction import Transaction
@@ -79,6 +79,14 @@ class Dispatcher(Protocol):
         ...
 
 
+class ExternalPublisher(NamedTuple):
+    """The sender of a job message. `user` is set only if RabbitMQ has verified it."""
+
+    user: str | None
+
+
+external_publisher: ContextVar[ExternalPublisher | None] = ContextVar("actorjobs_publisher", default=None)
+"""The sender of the job message that is being recorded, or `None` for other dispatches."""
 _tenant: ContextVar[str | None] = ContextVar("actorjobs_tenant", default=None)
 running_handler: ContextVar[RunningHandler | None] = ContextVar("actorjobs_context", default=None)
 _dispatching: ContextVar[RunningHandler | None] = ContextVar("actorjobs_dispatching", default=None)

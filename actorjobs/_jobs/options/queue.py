@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
 from actorjobs._jobs.options.limits import By, Limit, check_by, check_limits
+from actorjobs._jobs.options.spec import check_job_name, check_tenant
 from actorjobs._support.validation import check_integer, check_number, set_fields
-from actorjobs.errors import InvalidOption
+from actorjobs.errors import InvalidOption, describe
 
 DEFAULT_CONCURRENCY: Final = 10
 MAX_CONCURRENCY: Final = 10_000
@@ -94,6 +95,13 @@ class Queue:
             the slots. Priority takes precedence over fairness.
         weights: The relative share of each `fair_by` value, from 0.01 to 1,000. Values
             that are not listed have a weight of 1. Requires `fair_by`.
+        external_jobs: The names of the jobs that may be published to this queue through
+            RabbitMQ, by a `Producer` or any other client. Other job messages go to the
+            rejected-messages queue. `None` allows all jobs, and an empty list allows
+            none. Dispatches through a runtime are not restricted.
+        external_tenants: The tenants for which jobs may be published in that way.
+            Include `None` in the list to allow jobs without a tenant. By default, all
+            tenants are allowed.
 
     Example:
         ```python
@@ -109,8 +117,15 @@ class Queue:
     limit: Limit | Sequence[Limit] | None = None
     fair_by: By | None = None
     weights: Mapping[str, float] = field(default_factory=dict[str, float])
+    external_jobs: Collection[str] | None = None
+    external_tenants: Collection[str | None] | None = None
 
     def __post_init__(self) -> None:
+        set_fields(
+            self,
+            external_jobs=_check_allowlist(self.external_jobs, "external_jobs", check_job_name),
+            external_tenants=_check_allowlist(self.external_tenants, "external_tenants", _check_optional_tenant),
+        )
         check_concurrency(self.concurrency)
         _check_actor(self.actor)
         _ = self.limits
@@ -127,6 +142,18 @@ class Queue:
     def limits(self) -> tuple[Limit, ...]:
         """The `limit` option as a tuple, which is empty if the queue has no limits."""
         return () if self.limit is None else check_limits(self.limit, "limit")
+
+
+def _check_allowlist(value: object, name: str, check: Callable[[object], str | None]) -> frozenset[str | None] | None:
+    if value is None:
+        return None
+    if not isinstance(value, list | tuple | set | frozenset):
+        raise InvalidOption(f"Expected {name} to be a list of names, got {describe(value)}.")
+    return frozenset(map(check, cast("Collection[object]", value)))
+
+
+def _check_optional_tenant(value: object) -> str | None:
+    return None if value is None else check_tenant(value, "each item of external_tenants")
 
 
 def _check_actor(value: object) -> None:

@@ -362,6 +362,9 @@ queues = Table(
     Column("is_paused", Flag, nullable=False, server_default=text("false")),
     Column("concurrency", Integer),
     Column("reason", LongText),
+    # The lease of the one process that corrects the queue's depth in RabbitMQ.
+    Column("reconciler", ShortText(36)),
+    Column("reconciler_expires_at", UtcDateTime),
 )
 
 schedules = Table(

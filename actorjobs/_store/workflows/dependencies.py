@@ -11,7 +11,6 @@ relies on two invariants:
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -23,6 +22,7 @@ import orjson
 from sqlalchemy import Connection, Table, bindparam, delete, or_, select, text, update
 
 from actorjobs._codec.encryption import is_encrypted
+from actorjobs._model.claims import NextAttempt
 from actorjobs._model.lifecycle import RESULT_REJECTED
 from actorjobs._model.run import BatchState, RunState, is_run_id
 from actorjobs._store.context import Repository, StoreContext, reads, writes
@@ -123,14 +123,14 @@ class DependencyStore(Repository):
         if not ended and not batch_ids:
             return UnblockResult()
         notify = partial(notify_parents, self._context, ended=ended)
-        queues, deferred = await self._context.database.write(notify) if ended else (None, ())
+        resumed, deferred = await self._context.database.write(notify) if ended else ((), ())
 
         def find(connection: Connection) -> Candidates:
             ids = {"ids": list(ended)}
             run_ids = connection.execute(_BLOCKED_BY.limit(BATCH_SIZE), ids).scalars().all() if ended else ()
             return run_ids, {*batch_ids, *find_dependent_batches(connection, ended)}
 
-        return replace(_with_queues(await self._advance(find), queues), deferred=list(deferred))
+        return replace(_with_due(await self._advance(find), resumed), deferred=list(deferred))
 
     async def sweep(self) -> UnblockResult:
         """Advance all runs and batches that a call to `unblock` has missed."""
@@ -140,8 +140,8 @@ class DependencyStore(Repository):
         )
         if not await check:
             return UnblockResult()
-        queues, _ = await self._context.database.write(partial(notify_parents, self._context))
-        return _with_queues(await self._advance(self._find_missed), queues)
+        resumed, _ = await self._context.database.write(partial(notify_parents, self._context))
+        return _with_due(await self._advance(self._find_missed), resumed)
 
     def _find_missed(self, connection: Connection) -> Candidates:
         namespace = self._context.namespace
@@ -192,14 +192,14 @@ class DependencyStore(Repository):
             free = [run_id for run_id, reason in decisions.items() if reason is None]
             ended = [batch_id for batch_id, action in actions.items() if isinstance(action, BatchState)]
             canceled = _start_unique(self._context, connection, free, payloads, now)
-            queues = _start(connection, free, payloads, now)
+            due = _start(connection, free, payloads, now)
             canceled += _cancel(connection, {run_id: reason for run_id, reason in decisions.items() if reason}, now)
             failed = _fail(connection, missing, now)
             taken, called = perform_actions(self._context, connection, actions)
             if not (decisions or failed or taken):  # Everything was left to other processes.
                 return UnblockResult()
             return UnblockResult(
-                queues=queues,
+                due=due,
                 canceled=canceled,
                 failed=failed,
                 callbacks=called,
@@ -266,8 +266,8 @@ def _lock_blocked(connection: Connection, run_ids: Collection[str]) -> Sequence[
     return connection.execute(query).mappings().all() if run_ids else ()
 
 
-def _with_queues(result: UnblockResult, more: Mapping[str, int] | None) -> UnblockResult:
-    return replace(result, queues=Counter(result.queues) + Counter(more)) if more else result
+def _with_due(result: UnblockResult, more: Sequence[NextAttempt]) -> UnblockResult:
+    return replace(result, due=(*result.due, *more)) if more else result
 
 
 _DEPENDENCIES = (
@@ -334,10 +334,10 @@ def _decide(connection: Connection, run_ids: Collection[str]) -> dict[str, str |
 
 def _start(
     connection: Connection, run_ids: Sequence[str], payloads: Mapping[str, str | None], now: datetime
-) -> dict[str, int]:
-    """Unblock these runs with their merged payloads, and count them by queue."""
+) -> Sequence[NextAttempt]:
+    """Unblock these runs with their merged payloads."""
     if not run_ids:
-        return {}
+        return ()
     merged = [{"of_run": run_id, "completed": payloads[run_id]} for run_id in run_ids if run_id in payloads]
     if merged:
         is_run = runs.c.id == bindparam("of_run")
@@ -351,7 +351,8 @@ def _start(
     is_selected = runs.c.id.in_(run_ids)
     connection.execute(update(runs).where(is_selected, *IS_BLOCKED).values(available_at=now, seq=runs.c.seq + 1))
     connection.execute(delete(dependencies).where(dependencies.c.dependent_id.in_(run_ids)))
-    return Counter(connection.execute(select(runs.c.queue).where(is_selected)).scalars())
+    query = select(runs.c.queue, runs.c.job, runs.c.id, runs.c.attempt + 1).where(is_selected)
+    return tuple(map(NextAttempt._make, connection.execute(query)))
 
 
 def _start_unique(

@@ -9,7 +9,7 @@ message therefore cannot be lost while its run is being suspended.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 
@@ -33,7 +33,7 @@ from actorjobs._jobs.steps.names import (
     wait_key,
 )
 from actorjobs._jobs.steps.values import dispatched_ids
-from actorjobs._model.claims import Fence, Settlement
+from actorjobs._model.claims import Fence, NextAttempt, Settlement
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._model.run import BLOCKED_UNTIL, Run, RunState, StepRecord, describe_state
 from actorjobs._model.transaction import Transaction
@@ -164,21 +164,21 @@ class Steps(Repository):
         return [steps_by_run[run_id] for run_id in run_ids]
 
     @writes
-    def send(self, connection: Connection, messages: Sequence[Message]) -> Sequence[str | Exception | None]:
+    def send(self, connection: Connection, messages: Sequence[Message]) -> Sequence[NextAttempt | Exception | None]:
         """Store messages and resume the runs that are waiting for them.
 
         Returns:
-            One result per message: the run's queue if the run became due, otherwise
+            One result per message: the next attempt if the run became due, otherwise
                 `None` or an error. The error is `RunNotFound`, `RunStateConflict` for a
                 finished run, or `RowLocked` for a locked run.
         """
         return send(self._context, connection, messages, skip_locked=True)
 
-    async def send_in(self, message: Message, tx: Transaction) -> str | None:
+    async def send_in(self, message: Message, tx: Transaction) -> NextAttempt | None:
         """Send a message in the caller's transaction.
 
         Returns:
-            The run's queue if the run became due, otherwise `None`.
+            The next attempt if the run became due, otherwise `None`.
 
         Raises:
             RunNotFound: The run does not exist.
@@ -186,7 +186,7 @@ class Steps(Repository):
         """
         return await self._user_transactions.run(tx, lambda connection: self._send_one(connection, message))
 
-    def send_sync(self, message: Message, tx: Transaction) -> str | None:
+    def send_sync(self, message: Message, tx: Transaction) -> NextAttempt | None:
         """Send a message like `send_in`, but synchronously in the caller's thread."""
         return self._user_transactions.run_sync(tx, lambda connection: self._send_one(connection, message))
 
@@ -206,7 +206,7 @@ class Steps(Repository):
             self._user_transactions.run_sync(tx, lambda connection: self._context.fetch_run_row(connection, run_id))
         )
 
-    def _send_one(self, connection: Connection, message: Message) -> str | None:
+    def _send_one(self, connection: Connection, message: Message) -> NextAttempt | None:
         [result] = send(self._context, connection, [message])
         if isinstance(result, Exception):
             raise result
@@ -243,7 +243,7 @@ class _Inbox:
 
 def send(
     context: StoreContext, connection: Connection, messages: Sequence[Message], *, skip_locked: bool = False
-) -> list[str | Exception | None]:
+) -> list[NextAttempt | Exception | None]:
     """Deliver messages like `Steps.send`, but wait for locks unless `skip_locked`."""
     locked, skipped = _lock_runs(context, connection, {message.run_id for message in messages}, skip_locked=skip_locked)
     inboxes = {run_id: _Inbox(run) for run_id, run in locked.items()}
@@ -253,7 +253,7 @@ def send(
         inboxes[row["run_id"]].add(sanitize_row(steps, row)[0])
     new: list[MessageRow] = []
     awaited: list[MessageRow] = []
-    results: list[str | Exception | None] = []
+    results: list[NextAttempt | Exception | None] = []
     woken: set[str] = set()
     for message in messages:
         inbox = inboxes.get(message.run_id)
@@ -274,7 +274,7 @@ def send(
             is_awaited = added["name"] in inbox.open
             (awaited if is_awaited else new).append(added)
             is_due = is_awaited and state is RunState.SCHEDULED
-            results.append(run["queue"] if is_due else None)
+            results.append(NextAttempt(run["queue"], run["job"], run["id"], run["attempt"] + 1) if is_due else None)
             if is_due:
                 woken.add(message.run_id)
     context.dialect.save_messages(connection, new, awaited)
@@ -342,14 +342,14 @@ def end_sleeps(connection: Connection, run_ids: Sequence[str], due: datetime) ->
 
 def notify_parents(
     context: StoreContext, connection: Connection, ended: Collection[str] | None = None
-) -> tuple[Counter[str], set[str]]:
+) -> tuple[list[NextAttempt], set[str]]:
     """Send a message to each handler that is waiting for a run that has finished.
 
     Only the runs in `ended` are considered, or all finished runs if it is `None`.
 
     Returns:
-        The number of runs per queue that became due, and the IDs of the finished runs
-            whose notification must be retried because a waiting run was locked.
+        The runs that became due, and the IDs of the finished runs whose notification
+            must be retried because a waiting run was locked.
     """
     other = runs.alias("other_runs")
     columns = (
@@ -386,7 +386,7 @@ def notify_parents(
                 dependencies.c.dependent_id == row["dependent_id"],
             )
             connection.execute(delete(dependencies).where(*is_wait_row))
-    return Counter(queue for queue in results if isinstance(queue, str)), deferred
+    return [result for result in results if isinstance(result, NextAttempt)], deferred
 
 
 def wake_for_early_messages(context: StoreContext, connection: Connection, suspended: Sequence[Settlement]) -> set[str]:
@@ -426,7 +426,7 @@ def _lock_runs(
 ) -> tuple[dict[str, Row], set[str]]:
     """Lock these runs in ID order, and return their rows and the skipped IDs."""
     conditions = runs.c.namespace == context.namespace, among(runs.c.id, sorted(filter(may_be_id, run_ids)))
-    query = select(runs.c.id, runs.c.state, runs.c.queue, runs.c.job).where(*conditions)
+    query = select(runs.c.id, runs.c.state, runs.c.queue, runs.c.job, runs.c.attempt).where(*conditions)
     rows = connection.execute(query.order_by(runs.c.id).with_for_update(skip_locked=skip_locked)).mappings()
     locked: dict[str, Row] = {row["id"]: row for row in rows}
     existing = connection.execute(query).scalars() if skip_locked and len(locked) < len(run_ids) else ()

@@ -42,9 +42,17 @@ class Poller:
 
     @property
     def listener(self) -> Listener:
-        """The callbacks with which the notifier triggers a poll."""
-        poll_now = partial(self.maintenance.run_soon, _TASK_NAME)
-        return Listener(owner=lambda: self.lease.owner, has_free_slot=self._has_free_slot, poll_now=poll_now)
+        """The notifier's view of this worker."""
+        running = self.executor.running
+        return Listener(
+            owner=lambda: self.lease.owner,
+            is_leader=lambda: self.lease.is_leader,
+            loads={pool.queue: pool.load for pool in self.pools},
+            has_free_slot=self._has_free_slot,
+            is_running=running.__contains__,
+            running=lambda: [attempt.claim for attempt in running.values()],
+            poll_now=partial(self.maintenance.run_soon, _TASK_NAME),
+        )
 
     def _has_free_slot(self, queue: str) -> bool:
         [pool] = (pool for pool in self.pools if pool.queue == queue)

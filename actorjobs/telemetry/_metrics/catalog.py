@@ -29,6 +29,7 @@ QUEUED_STATE: Final = "actorjobs.queue.state"
 SWEEP_NAME: Final = "actorjobs.sweep.name"
 WORKER_COMPONENT: Final = "actorjobs.worker.component"
 SWEEP_OUTCOME: Final = "actorjobs.sweep.outcome"
+MESSAGE_OUTCOME: Final = "actorjobs.message.outcome"
 NOTIFICATION_OUTCOME: Final = "actorjobs.notification.outcome"
 OTHER: Final = "_other"
 """The attribute value for all tenants that the application has not listed."""
@@ -180,7 +181,8 @@ STALE_SETTLES = _counter(
 QUEUE_DEPTH = _gauge(
     "actorjobs.queue.depth",
     "{run}",
-    "Number of runs by state: ready, scheduled, retrying, running or dead_lettered",
+    "Number of runs by state: ready (including published jobs still in RabbitMQ), scheduled, retrying, running or "
+    "dead_lettered",
     *_QUEUE,
     QUEUED_STATE,
     is_global=True,
@@ -229,8 +231,14 @@ BROKER_BLOCKED = _gauge(
 BROKER_NOTIFICATIONS = _counter(
     "actorjobs.broker.notifications",
     "{notification}",
-    "Number of notifications by outcome: published, received, dropped (no connection) or foreign (not from actorjobs)",
+    "Number of notifications by outcome: published, received or dropped (no connection)",
     NOTIFICATION_OUTCOME,
+)
+EXTERNAL_JOBS = _counter(
+    "actorjobs.broker.external_jobs",
+    "{message}",
+    "Number of job messages consumed from RabbitMQ, by outcome: recorded or rejected",
+    MESSAGE_OUTCOME,
 )
 
 METRICS: Final = tuple(_defined)

@@ -21,6 +21,7 @@ from opentelemetry.trace import Span, SpanContext, SpanKind, StatusCode
 
 from actorjobs import _codec as codec
 from actorjobs._jobs import Definition, running_context
+from actorjobs._jobs.dispatch.routing import external_publisher
 from actorjobs._model import tracestate
 from actorjobs._model.claims import Claim, Settlement
 from actorjobs._model.lifecycle import WAITING
@@ -233,7 +234,9 @@ class _SingleDispatchSpan(_DispatchSpan):
     """The span of one dispatch. Attempt spans are its children or link to it."""
 
     def __init__(self, tracer: trace.Tracer, builder: AttributeBuilder, envelopes: Sequence[Envelope]) -> None:
-        span, envelope = _start_dispatch_span(tracer, builder, envelopes[0], names.SEND)
+        # The publisher of a job message has sent it already.
+        operation = names.SEND if external_publisher.get() is None else names.RECEIVE
+        span, envelope = _start_dispatch_span(tracer, builder, envelopes[0], operation)
         super().__init__(span, [envelope])
 
 
@@ -274,7 +277,7 @@ def _start_dispatch_span(
         links.append(link(envelope_context, names.LINK_CREATION))
     span = tracer.start_span(
         f"{operation} {envelope.job}",
-        kind=SpanKind.PRODUCER,
+        kind=SpanKind.CLIENT if operation == names.RECEIVE else SpanKind.PRODUCER,
         attributes=builder.dispatch(envelope, operation),
         links=links,
     )

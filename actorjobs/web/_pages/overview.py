@@ -363,6 +363,8 @@ def _build_dead_letter_alerts(
 
 def _describe_backlog(row: QueueRow) -> str:
     ready = row.counts.ready
+    if ready == row.counts.unrecorded:  # The age of a job is unknown until it is recorded.
+        return f"{plural(ready, 'published job')} {'is' if ready == 1 else 'are'} waiting in RabbitMQ."
     age = format_duration(row.counts.oldest_age)
     if ready == 1:
         return f"1 run has been waiting for {age}."

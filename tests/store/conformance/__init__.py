@@ -12,6 +12,7 @@ uses the database's clock and omits the tests that advance time.
 from tests.store.conformance.backlog import Counting
 from tests.store.conformance.claim import Delivering
 from tests.store.conformance.features.dependencies import Waiting
+from tests.store.conformance.features.depth import Reconciling
 from tests.store.conformance.features.limits import Limiting
 from tests.store.conformance.features.schedules import Scheduling
 from tests.store.conformance.features.uniqueness import Uniqueness
@@ -43,6 +44,7 @@ class StoreSuite(
     Waiting,
     Searching,
     Limiting,
+    Reconciling,
 ):
     """All conformance tests."""
 

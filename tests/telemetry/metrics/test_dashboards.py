@@ -20,6 +20,7 @@ DEPLOY = Path(__file__).parents[3] / "deploy"
 DIRECTORY = DEPLOY / "grafana" / "dashboards"
 NAMES = ("broker", "job", "overview", "workers")
 RULES = DEPLOY / "prometheus" / "rules.yaml"
+RULE_FILES = (RULES, RULES.with_name("rabbitmq-rules.yaml"))
 
 
 @pytest.fixture(scope="session")
@@ -40,8 +41,8 @@ def dashboard(name: str) -> dict[str, Any]:
     return board
 
 
-def rules() -> list[dict[str, Any]]:
-    return [rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]]
+def rules(file: Path = RULES) -> list[dict[str, Any]]:
+    return [rule for group in yaml.safe_load(file.read_text())["groups"] for rule in group["rules"]]
 
 
 def expand_variables(expression: str) -> str:
@@ -116,25 +117,28 @@ def test_every_metric_of_a_rule_exists() -> None:
         promql.check(rule["expr"], recorded)
 
 
-def test_every_alert_has_a_severity_summary_and_action() -> None:
-    for rule in rules():
+@pytest.mark.parametrize("file", RULE_FILES, ids=lambda file: file.name)
+def test_every_alert_has_a_severity_summary_and_action(file: Path) -> None:
+    for rule in rules(file):
         if "alert" in rule:
             assert rule["labels"]["severity"] in ("page", "ticket")
             assert set(rule["annotations"]) == {"summary", "action"}
 
 
-def test_every_rule_is_tested() -> None:
-    tests = yaml.safe_load(RULES.with_name("rules_test.yaml").read_text())["tests"]
+@pytest.mark.parametrize("file", RULE_FILES, ids=lambda file: file.name)
+def test_every_rule_is_tested(file: Path) -> None:
+    tests = yaml.safe_load(file.with_stem(f"{file.stem}_test").read_text())["tests"]
     fired = {case["alertname"] for test in tests for case in test.get("alert_rule_test", ()) if case["exp_alerts"]}
     quiet = {case["alertname"] for test in tests for case in test.get("alert_rule_test", ()) if not case["exp_alerts"]}
-    assert fired == quiet == {rule["alert"] for rule in rules() if "alert" in rule}
+    assert fired == quiet == {rule["alert"] for rule in rules(file) if "alert" in rule}
 
 
 @pytest.mark.parametrize("subcommand", ["check", "test"])
-def test_promtool_accepts_the_rules(prometheus_programs: Programs, subcommand: str) -> None:
-    file = RULES if subcommand == "check" else RULES.with_name("rules_test.yaml")
+@pytest.mark.parametrize("file", RULE_FILES, ids=lambda file: file.name)
+def test_promtool_accepts_the_rules(prometheus_programs: Programs, file: Path, subcommand: str) -> None:
+    target = file if subcommand == "check" else file.with_stem(f"{file.stem}_test")
     completed = subprocess.run(
-        [prometheus_programs.promtool, subcommand, "rules", file], capture_output=True, text=True, timeout=300
+        [prometheus_programs.promtool, subcommand, "rules", target], capture_output=True, text=True, timeout=300
     )
     assert completed.returncode == 0, completed.stdout + completed.stderr
     assert "SUCCESS" in completed.stdout

@@ -19,6 +19,7 @@ from uuid import uuid4
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
 
+from actorjobs import Producer
 from actorjobs.errors import InvalidOption
 from actorjobs.telemetry._metrics import prometheus as metrics_prometheus
 from actorjobs.telemetry._metrics.catalog import METRICS, RETRIES
@@ -27,6 +28,7 @@ from tests.brokers.topologies import forget
 from tests.support.ports import free_port
 from tests.telemetry.metrics.test_dashboards import NAMES, RULES, expand_variables, expressions
 from tests.telemetry.support import promql
+from tests.telemetry.support.fleet import report
 from tests.telemetry.support.prometheus import Programs, Prometheus, fetch, running_prometheus
 
 ROOT = Path(__file__).parents[3]
@@ -66,6 +68,8 @@ def fleet(postgres_url: str, rabbitmq_server: str, tmp_path: Path) -> Iterator[F
     environment["ACTORJOBS_NAMESPACE"] = namespace
     fleet = Fleet(environment, two_free_ports())
     fleet.run("dispatch", "fleet:feed", json.dumps({"n": 0}), "--app", "tests.telemetry.support.fleet:runtime")
+    fleet.run("topology", "apply", "--app", "tests.telemetry.support.fleet:runtime")
+    asyncio.run(publish_job(rabbitmq_server, namespace))
     process = fleet.start(tmp_path / "workers.log")
     try:
         yield fleet
@@ -73,6 +77,11 @@ def fleet(postgres_url: str, rabbitmq_server: str, tmp_path: Path) -> Iterator[F
         process.send_signal(signal.SIGTERM)
         process.wait(60)
         asyncio.run(forget(rabbitmq_server, namespace, ("emails", "reports")))
+
+
+async def publish_job(broker: str, namespace: str) -> None:
+    async with Producer(broker, namespace=namespace) as producer:
+        await producer.accept(report.envelope(0))
 
 
 def two_free_ports() -> list[int]:

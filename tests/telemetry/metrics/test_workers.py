@@ -174,12 +174,35 @@ async def test_notifications_are_counted(make_runtime: MakeRuntime, rabbitmq_ser
             await measured.until(lambda: measured.values("actorjobs.broker.connected") == {(): 1})
             await (await latched.dispatch(Work())).result(timeout=60)
             await measured.until(lambda: notifications(measured).get("received") == 1)
-            assert notifications(measured) == {"published": 1, "received": 1, "dropped": 0, "foreign": 0}
+            assert notifications(measured) == {"published": 1, "received": 1, "dropped": 0}
             assert measured.values("actorjobs.broker.blocked") == {(): 0}
             assert measured.values("messaging.client.consumed.messages", "messaging.system") == {"rabbitmq": 1}
     finally:
         await forget(rabbitmq_server, namespace)
     assert notifications(measured)["received"] == 1  # The counter is not reset at shutdown.
+
+
+async def test_published_jobs_are_counted(make_runtime: MakeRuntime, rabbitmq_server: str) -> None:
+    measured = Measured()
+    latch = Latch()
+    namespace = f"metrics-{uuid4().hex[:12]}"
+    latch.event.set()
+
+    def outcomes() -> object:
+        return measured.values("actorjobs.broker.external_jobs", "actorjobs.message.outcome")
+
+    try:
+        async with (
+            make_runtime(measured, broker=rabbitmq_server, namespace=namespace, context=lambda: latch),
+            aj.Producer(rabbitmq_server, namespace=namespace) as producer,
+        ):
+            await measured.until(lambda: measured.values("actorjobs.broker.connected") == {(): 1})
+            await producer.accept(latched.options(idempotency_key="key").envelope(Work()))
+            await measured.until(lambda: outcomes() == {"recorded": 1})
+            await producer.accept(latched.options(idempotency_key="key").envelope(Work(n=1)))
+            await measured.until(lambda: outcomes() == {"recorded": 1, "rejected": 1})
+    finally:
+        await forget(rabbitmq_server, namespace)
 
 
 def notifications(measured: Measured) -> dict[str, float]:

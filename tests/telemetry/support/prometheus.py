@@ -70,15 +70,19 @@ class Prometheus:
 
 @contextmanager
 def running_prometheus(
-    programs: Programs, directory: Path, targets: Sequence[int], rules: Path
+    programs: Programs, directory: Path, targets: Sequence[int], rules: Path, *, scrapes: Sequence[Any] = ()
 ) -> Iterator[Prometheus]:
-    """Run a Prometheus server that scrapes the local ports in `targets` every second."""
+    """Run a Prometheus server that scrapes the local ports in `targets` every second.
+
+    `scrapes` holds additional scrape configurations.
+    """
     port = free_port()
     config = {
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
         "rule_files": [str(rules)],
         "scrape_configs": [
-            {"job_name": "actorjobs", "static_configs": [{"targets": [f"127.0.0.1:{target}" for target in targets]}]}
+            {"job_name": "actorjobs", "static_configs": [{"targets": [f"127.0.0.1:{target}" for target in targets]}]},
+            *scrapes,
         ],
     }
     (directory / "prometheus.yml").write_text(json.dumps(config))  # JSON is valid YAML.

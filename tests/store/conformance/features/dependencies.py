@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -22,6 +23,10 @@ def after(*ids: str, input_fields: tuple[str, ...] | None = None, **fields: Any)
 
 async def unblock(store: Store, *run_ids: str) -> UnblockResult:
     return await store.dependencies.unblock(run_ids, ())
+
+
+def count_by_queue(result: UnblockResult) -> Counter[str]:
+    return Counter(attempt.queue for attempt in result.due)
 
 
 async def advance_batches(store: Store, *batch_ids: str) -> None:
@@ -44,7 +49,7 @@ class Waiting(StoreFixtures):
         # Any process that sees a dependency finish may try to unblock concurrently.
         calls = [unblock(client, claim.run_id) for client in (store, peer) for claim in (first, second)]
         unblocked = await asyncio.gather(*calls)
-        assert sum(len(result.queues) for result in unblocked) >= 1
+        assert sum(len(result.due) for result in unblocked) >= 1
         [claim] = await take(store)
         assert (claim.run_id, claim.attempt) == (dependent, 1)
         await end(store, claim)
@@ -58,7 +63,7 @@ class Waiting(StoreFixtures):
         assert await store.dependencies.sweep() == UnblockResult()
         await end(store, dependency)
         assert await foreign.dependencies.sweep() == UnblockResult()
-        assert (await store.dependencies.sweep()).queues == {"suite": 1}
+        assert count_by_queue(await store.dependencies.sweep()) == {"suite": 1}
         assert [claim.run_id for claim in await take(store)] == [dependent]
         assert await store.dependencies.sweep() == UnblockResult()
 
@@ -80,7 +85,7 @@ class Waiting(StoreFixtures):
         await store.runs.reopen(dead.run_id, None, None)
         [claim] = await take(store, queue=dead.queue)
         await end(store, claim)
-        assert (await unblock(store, dead.run_id)).queues == {"suite": 1}
+        assert count_by_queue(await unblock(store, dead.run_id)) == {"suite": 1}
 
     async def test_retried_dependent_is_blocked_again(self, store: Store) -> None:
         dependency = await taken(store)
@@ -114,7 +119,7 @@ class Waiting(StoreFixtures):
         await store.dispatches.insert_all([again, after(again.id, queue="again")])
         [claim] = [claim for claim in await take(store) if claim.run_id == first.run_id]
         await end(store, claim)
-        assert (await unblock(store, first.run_id)).queues == {"suite": 1, "again": 1}
+        assert count_by_queue(await unblock(store, first.run_id)) == {"suite": 1, "again": 1}
 
     @pytest.mark.core
     async def test_dependency_result_is_merged_into_payload(self, store: Store) -> None:
@@ -259,7 +264,7 @@ class Waiting(StoreFixtures):
         await travel(1)
         assert await purge(store, KEEP_NOTHING) == 0
         await end(store, other)
-        assert (await unblock(store, other.run_id)).queues == {"suite": 1}
+        assert count_by_queue(await unblock(store, other.run_id)) == {"suite": 1}
         assert (await store.runs.get(dependent)).state is not RunState.CANCELED
         await travel(1)
         assert await purge(store, KEEP_NOTHING) == 3

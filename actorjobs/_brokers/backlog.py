@@ -1,0 +1,48 @@
+"""Add the published jobs that are still in the broker to the store's run counts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import TypeVar
+
+from actorjobs._brokers.notifier import Notifier
+from actorjobs._store import Store
+from actorjobs._store.records import Backlog, QueueCounts, QueueInfo
+
+Counts = TypeVar("Counts", QueueCounts, QueueInfo)
+
+
+async def fetch_backlog(store: Store, broker: Notifier, declared: Iterable[str] = ()) -> Backlog:
+    """Count each queue's runs by state, with unrecorded jobs counted as ready.
+
+    `declared` names queues that the store may not know, because no worker has started.
+
+    Returns:
+        The counts by queue.
+    """
+    queues = dict((await store.queues.backlog()).queues)
+    for name, unrecorded in (await _count_unrecorded(broker, queues, declared)).items():
+        counts = queues.get(name, QueueCounts())
+        queues[name] = replace(counts, ready=counts.ready + unrecorded, unrecorded=unrecorded)
+    return Backlog(queues=dict(sorted(queues.items())))
+
+
+async def list_queues(store: Store, broker: Notifier, declared: Iterable[str] = ()) -> Sequence[QueueInfo]:
+    """List the queues by name, with unrecorded jobs counted as waiting and ready."""
+    queues = {queue.name: queue for queue in await store.queues.list()}
+    for name, unrecorded in (await _count_unrecorded(broker, queues, declared)).items():
+        queue = queues.get(name, QueueInfo(name=name))
+        queues[name] = replace(
+            queue, waiting=queue.waiting + unrecorded, ready=queue.ready + unrecorded, unrecorded=unrecorded
+        )
+    return [queues[name] for name in sorted(queues)]
+
+
+async def _count_unrecorded(broker: Notifier, stored: Mapping[str, Counts], declared: Iterable[str]) -> dict[str, int]:
+    unrecorded: dict[str, int] = {}
+    for name, depth in (await broker.depths({*stored, *declared})).items():
+        counts = stored.get(name, QueueCounts())
+        if count := depth.count_unrecorded(ready=counts.ready, running=counts.running):
+            unrecorded[name] = count
+    return unrecorded

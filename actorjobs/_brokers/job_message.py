@@ -1,0 +1,174 @@
+"""The wire format of a job that is published to the broker.
+
+`docs/reference/wire-format.md` specifies the format for publishers in other languages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from decimal import Decimal
+from typing import Any, Final, TypeVar, cast
+
+from actorjobs import _codec as codec
+from actorjobs._model import tracestate
+from actorjobs._model.run import Envelope
+from actorjobs.errors import InvalidOption, StoreRequired, describe
+
+T = TypeVar("T")
+
+OPTIONS_HEADER: Final = "actorjobs-options"
+"""The header in which a `Producer` sends, as JSON, the options without a public header."""
+_OPTION_FIELDS: Final = frozenset(
+    {
+        "constructor_args",
+        "key_expires_in",
+        "max_attempts",
+        "meta",
+        "on_failed_key",
+        "priority",  # AMQP cannot tell priority 0 from none.
+        "retention",
+        "retry",
+        "tags",
+        "timeout",
+        "unique",
+    }
+)
+_STORE_FIELDS: Final = ("after", "batch", "replay_of", "replay_from", "deduplication_key")
+"""The envelope fields that refer to other runs."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobMessage:
+    """An AMQP message that requests a run. A received message is untrusted.
+
+    Attributes:
+        job: The `type` property.
+        message_id: The `message_id` property.
+        priority: The `priority` property.
+        user: The `user_id` property, which RabbitMQ verifies.
+        headers: The headers, with lowercase, hyphenated names.
+        body: The payload as JSON text.
+        run_id: The ID that a new run gets. It is the `run-id` header, if there is one.
+    """
+
+    job: str | None
+    message_id: str | None
+    priority: int | None
+    user: str | None = None
+    headers: Mapping[str, object]
+    body: bytes
+    run_id: str
+
+    @classmethod
+    def from_envelope(cls, envelope: Envelope, *, now: datetime) -> JobMessage:
+        """Build the message for an envelope that is published at `now`.
+
+        Returns:
+            The message.
+
+        Raises:
+            StoreRequired: The envelope has an option that needs the database.
+        """
+        for name in _STORE_FIELDS:
+            if getattr(envelope, name):
+                raise StoreRequired(needs_database(f"A dispatch with {name}="))
+        if envelope.unique is not None and envelope.unique.get("on_conflict") == "raise":
+            raise StoreRequired(needs_database('Unique(on_conflict="raise")'))
+        options = {name: getattr(envelope, name) for name in _OPTION_FIELDS & envelope.model_fields_set}
+        if relation := tracestate.read_member(envelope.tracestate).relation:
+            options["trace"] = relation
+        headers: dict[str, object] = {
+            "job": envelope.job,
+            "run-id": envelope.id,
+            "attempt": 1,
+            "version": envelope.version,
+            "tenant": envelope.tenant,
+            "traceparent": envelope.traceparent,
+            "tracestate": tracestate.other_members(envelope.tracestate),
+            "baggage": envelope.baggage,
+            "idempotency-key": envelope.idempotency_key,
+            # The driver would round a float to single precision.
+            "delay": None if envelope.delay is None else repr(envelope.delay),
+            "expires-in": None if envelope.expires_in is None else repr(envelope.expires_in),
+            "run-at": None if envelope.run_at is None else envelope.run_at.isoformat(),
+            "published-at": now.isoformat(),
+            OPTIONS_HEADER: codec.encode(options, what="options", error=InvalidOption),
+        }
+        return cls(
+            job=envelope.job,
+            message_id=envelope.id,
+            priority=envelope.priority,
+            headers={name: value for name, value in headers.items() if value is not None},
+            body=codec.encode(envelope.payload).encode(),
+            run_id=envelope.id,
+        )
+
+    @property
+    def is_deduplicated(self) -> bool:
+        """Whether a second delivery of this message resolves to the same run."""
+        return bool(self.message_id) or "run-id" in self.headers or "idempotency-key" in self.headers
+
+    @property
+    def text_headers(self) -> dict[str, str]:
+        """The headers that hold text, for extracting the trace context."""
+        return {name: value for name, value in self.headers.items() if isinstance(value, str)}
+
+    def read_text(self, name: str) -> str | None:
+        """Return a header that holds a string or an integer, as a string."""
+        return self._read(name, (str, int), str, "a string")
+
+    def read_seconds(self, name: str) -> float | None:
+        """Return a header that holds a number or a numeric string."""
+        return self._read(name, (str, int, float, Decimal), float, "a number of seconds")
+
+    def read_integer(self, name: str) -> int | None:
+        """Return a header that holds an integer or a string of digits."""
+        return self._read(name, (str, int), int, "an integer")
+
+    def read_time(self, name: str) -> datetime | None:
+        """Return a header that holds an AMQP timestamp or an RFC 3339 string."""
+        return self._read(name, (str, datetime), _to_datetime, "a time such as 2027-01-31T09:00:00Z")
+
+    def read_options(self) -> dict[str, Any] | None:
+        """Return the options that a `Producer` sent, or `None` for other publishers.
+
+        Raises:
+            InvalidOption: The header is malformed.
+        """
+        text = self.read_text(OPTIONS_HEADER)
+        if text is None:
+            return None
+        options = codec.parse(text, what=f"the {OPTIONS_HEADER} header", error=InvalidOption)
+        if not isinstance(options, dict) or cast("dict[str, Any]", options).keys() - _OPTION_FIELDS - {"trace"}:
+            raise InvalidOption(
+                f"The {OPTIONS_HEADER} header has an unsupported option. Upgrade workers before producers."
+            )
+        return cast("dict[str, Any]", options)
+
+    def _read(self, name: str, types: tuple[type, ...], convert: Callable[[Any], T], expected: str) -> T | None:
+        value = self.headers.get(name)
+        if value is None:
+            return None
+        if isinstance(value, bool) or not isinstance(value, types):
+            raise InvalidOption(f"Expected the {name} header to be {expected}, got {describe(value)}.")
+        try:
+            return convert(value)
+        except ValueError:  # The error would quote the value.
+            raise InvalidOption(f"Expected the {name} header to be {expected}, got text in another format.") from None
+
+
+def _to_datetime(value: str | datetime) -> datetime:
+    moment = datetime.fromisoformat(value) if isinstance(value, str) else value
+    if moment.utcoffset() is None:
+        raise ValueError("The time has no UTC offset.")
+    return moment
+
+
+def needs_database(operation: str) -> str:
+    """Return the error message for an operation that a `Producer` cannot perform."""
+    return (
+        f"{operation} needs the database, but a Producer connects only to RabbitMQ. "
+        "Use `async with runtime.client():` instead."
+    )

@@ -1,0 +1,183 @@
+"""Publish messages that must not be lost, with publisher confirms."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from random import SystemRandom
+from typing import Any
+from weakref import WeakValueDictionary
+
+from aiormq.abc import AbstractChannel
+from aiormq.exceptions import DeliveryError, PublishError
+from pamqp.commands import Basic
+
+from actorjobs._brokers.job_message import JobMessage
+from actorjobs._brokers.rabbitmq.connection import TIMEOUT_SECONDS, ChannelRejected, Connection, Session, call_driver
+from actorjobs._brokers.rabbitmq.topology import Topology
+from actorjobs._brokers.rabbitmq.url import BrokerUrl
+from actorjobs._model.run import new_id
+from actorjobs._support.clock import SystemClock
+from actorjobs._support.text import one_line
+from actorjobs.errors import BrokerUnavailable, UnknownQueue
+from actorjobs.telemetry._tracing.suppression import suppress_instrumentation
+
+PERSISTENT = 2
+RECONNECT_TIMEOUT = 5.0
+"""The time that a dispatch waits for a connection, which covers a node's failover."""
+RECONNECT_POLL_INTERVAL = 0.05
+
+
+class PublishRefused(BrokerUnavailable):
+    """RabbitMQ has definitely not stored the message."""
+
+
+class QueueNotDeclared(UnknownQueue, PublishRefused):
+    """The queue does not exist in RabbitMQ. It is misspelled or not declared yet."""
+
+
+class ConfirmedPublisher:
+    """A publisher that returns only after a queue has stored the message."""
+
+    def __init__(self) -> None:
+        self._opened: tuple[Connection, AbstractChannel] | None = None
+        self._opening = asyncio.Lock()
+        self._message_locks: WeakValueDictionary[str | None, asyncio.Lock] = WeakValueDictionary()
+
+    async def publish(self, connection: Connection, queue: str, body: bytes, properties: Basic.Properties) -> None:
+        """Publish a message to the RabbitMQ queue with this name.
+
+        Raises:
+            QueueNotDeclared: The queue does not exist.
+            PublishRefused: The user lacks permission, or the connection is blocked.
+            BrokerUnavailable: The message was not confirmed, but may have been stored.
+        """
+        # The driver matches a returned message to its publish by ID. If two with the
+        # same ID were in flight, one could be reported as stored although it was not.
+        async with self._message_locks.setdefault(properties.message_id, asyncio.Lock()):
+            try:
+                channel = await self._get_channel(connection)
+                with suppress_instrumentation():
+                    await call_driver(
+                        channel.basic_publish(body, routing_key=queue, properties=properties, mandatory=True)
+                    )
+            except ChannelRejected as error:
+                raise PublishRefused(f"RabbitMQ refused a message for {queue}: {one_line(str(error))}") from None
+            except BrokerUnavailable as error:
+                if isinstance(error.__cause__, PublishError):
+                    raise QueueNotDeclared(
+                        f"Queue {queue} does not exist in RabbitMQ. Check the queue name and the namespace, then "
+                        "start a worker for the queue or run `actorjobs topology apply`."
+                    ) from None
+                if isinstance(error.__cause__, DeliveryError):
+                    raise BrokerUnavailable(f"Queue {queue} is full or has lost its quorum.") from None
+                raise
+
+    async def _get_channel(self, connection: Connection) -> AbstractChannel:
+        async with self._opening:
+            if self._opened is None or self._opened[0] is not connection or self._opened[1].is_closed:
+                self._opened = connection, await connection.channel(confirms=True)
+            return self._opened[1]
+
+
+class JobPublisher:
+    """The connection of a `Producer`. It declares nothing, so a typo creates no queue."""
+
+    def __init__(self, url: BrokerUrl, namespace: str) -> None:
+        self._user = url.user
+        self._topology = Topology(namespace)
+        self._publisher = ConfirmedPublisher()
+        self._session = Session(
+            role="produce", url=url, name=new_id()[-12:], work=self._idle, clock=SystemClock(), random=SystemRandom()
+        )
+        self._in_flight = 0
+        self._is_idle = asyncio.Event()
+        self._is_idle.set()
+
+    @property
+    def health(self) -> str | None:
+        """A description of the current outage, or `None`."""
+        return self._session.health
+
+    async def open(self) -> None:
+        """Start connecting, and wait for the first attempt.
+
+        Raises:
+            BrokerUnavailable: The broker rejected the connection.
+        """
+        self._session.start()
+        await self._session.wait_for_first_attempt()
+
+    async def close(self) -> None:
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(TIMEOUT_SECONDS):
+                    await self._is_idle.wait()
+        finally:
+            await self._session.stop()
+
+    async def _idle(self, _connection: Connection) -> None:
+        self._session.ready()
+        await asyncio.Event().wait()
+
+    async def publish(self, queue: str, message: JobMessage) -> None:
+        """Publish a job message, and wait until RabbitMQ has stored it.
+
+        Raises:
+            QueueNotDeclared: The queue does not exist.
+            BrokerUnavailable: The message was not confirmed.
+        """
+        self._in_flight += 1
+        self._is_idle.clear()
+        try:
+            await self._publish(self._topology.work_queue(queue), message)
+        finally:
+            self._in_flight -= 1
+            if not self._in_flight:
+                self._is_idle.set()
+
+    async def _publish(self, queue: str, message: JobMessage) -> None:
+        """Publish, and resend after a lost connection. The run ID makes that safe."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + RECONNECT_TIMEOUT
+        unconfirmed: BrokerUnavailable | None = None
+        while loop.time() < deadline:
+            connection = self._session.connection
+            if connection is None or connection.is_lost:
+                await asyncio.sleep(RECONNECT_POLL_INTERVAL)
+                continue
+            if await connection.is_blocked():
+                reason = "RabbitMQ has blocked the connection because it is low on memory or disk space."
+                raise _dispatch_error(reason, may_be_published=unconfirmed is not None)
+            try:
+                await self._publisher.publish(connection, queue, message.body, self._build_properties(message))
+            except PublishRefused:
+                raise
+            except BrokerUnavailable as error:
+                unconfirmed = error
+                if not connection.is_lost:
+                    break
+            else:
+                return
+        reason = str(unconfirmed or f"Cannot connect to RabbitMQ. {self._session.health or ''}")
+        raise _dispatch_error(reason, may_be_published=unconfirmed is not None)
+
+    def _build_properties(self, message: JobMessage) -> Basic.Properties:
+        headers: Mapping[str, Any] = message.headers
+        return Basic.Properties(
+            message_type=message.job,
+            message_id=message.message_id,
+            priority=message.priority,
+            user_id=self._user,
+            headers=dict(headers),
+            content_type="application/json",
+            delivery_mode=PERSISTENT,
+        )
+
+
+def _dispatch_error(reason: str, *, may_be_published: bool) -> BrokerUnavailable:
+    advice = "Nothing was dispatched."
+    if may_be_published:
+        advice = "The job may have been published. Retry it with the same idempotency key or the same envelope."
+    return BrokerUnavailable(f"{reason.strip().removesuffix('.')}. {advice}")

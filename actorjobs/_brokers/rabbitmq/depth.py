@@ -1,0 +1,159 @@
+"""Correct the depth of RabbitMQ queues that have a backlog.
+
+The depth drifts from the number of runs that could start when messages are shared,
+purged, or lost in an outage, when a worker is killed, and when waiting runs are
+canceled. An idle pool empties its queue, so only a backlog needs correcting.
+
+A shortfall is published. A surplus may consist of stale notifications or of published
+jobs that have no run yet. To tell them apart, the consumer first rotates through the
+queue and records the jobs. Whatever surplus remains is stale.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from typing import NamedTuple
+
+from actorjobs._brokers.notifier import Notifier
+from actorjobs._brokers.rabbitmq.consumer import QueueConsumer
+from actorjobs._brokers.rabbitmq.notifications import Notification, Publisher
+from actorjobs._model.run import new_id
+from actorjobs._store import Store
+from actorjobs._support.clock import Clock
+from actorjobs.errors import StoreUnavailable
+
+logger = logging.getLogger("actorjobs.broker")
+
+INTERVAL = 5.0
+LEASE_SECONDS = 15.0
+ROTATION_STEP_SECONDS = 1.0
+MESSAGES_PER_SECOND = 500
+"""The rate of corrections, which bounds the CPU time that they take from the pool."""
+MAX_DEPTH = 100_000
+"""The depth up to which a shortfall is published, to bound RabbitMQ's memory use."""
+TOLERANCE = 0.01
+"""The drift to ignore, as a fraction of the backlog."""
+MAX_COUNTING_SHARE = 0.05
+"""The maximum fraction of time to spend counting a queue's runs."""
+
+
+class _Sample(NamedTuple):
+    messages: int
+    startable: int
+
+    @property
+    def drift(self) -> int:
+        return self.messages - self.startable
+
+
+class DepthReconciler:
+    """The task that keeps each queue's depth close to the store's backlog."""
+
+    def __init__(self, *, store: Store, notifier: Notifier, publisher: Publisher, clock: Clock) -> None:
+        self._store = store
+        self._notifier = notifier
+        self._publisher = publisher
+        self._clock = clock
+        self._holder = new_id()
+        self._drifts: dict[str, int] = {}
+        """The uncorrected drift in the previous sample, by queue."""
+        self._count_at: dict[str, float] = {}
+
+    async def watch(self, consumer: QueueConsumer) -> None:
+        """Correct a consumed queue whenever its pool has a backlog."""
+        await self._repeat(INTERVAL, partial(self._reconcile_consumed, consumer))
+
+    async def watch_unconsumed(self, consumed: Collection[str]) -> None:
+        """As the leader, top up queues without consumers, so that autoscalers see them."""
+        await self._repeat(2 * INTERVAL, partial(self._reconcile_unconsumed, consumed))
+
+    async def _repeat(self, seconds: float, reconcile: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            await self._clock.sleep(seconds)
+            try:
+                await reconcile()
+            except StoreUnavailable:  # Other components report the outage.
+                self._drifts.clear()
+            except Exception:  # An error here must not interrupt consuming.
+                logger.exception("Failed to correct the depth of a RabbitMQ queue")
+
+    async def _reconcile_consumed(self, consumer: QueueConsumer) -> None:
+        if not await self._is_responsible(consumer):
+            self._drifts.pop(consumer.queue, None)
+            return
+        surplus, messages = await self._top_up(consumer.queue)
+        if surplus:
+            await self._remove_surplus(consumer, surplus, messages)
+            self._drifts.pop(consumer.queue, None)
+
+    async def _reconcile_unconsumed(self, consumed: Collection[str]) -> None:
+        if not self._notifier.listener.is_leader():
+            return
+        queues = {queue.name for queue in await self._store.queues.list(count_waiting=False)}.difference(consumed)
+        for queue, depth in (await self._notifier.depths(queues)).items():
+            if depth.consumers:
+                self._drifts.pop(queue, None)
+            else:
+                await self._top_up(queue)
+
+    async def _is_responsible(self, consumer: QueueConsumer) -> bool:
+        """Return `True` if the pool has a backlog and this process holds the lease."""
+        if not consumer.is_backlogged(INTERVAL) or self._publisher.is_blocked:
+            return False
+        return await self._store.depth.acquire_lease(consumer.queue, self._holder, LEASE_SECONDS)
+
+    async def _top_up(self, queue: str) -> tuple[int, int]:
+        """Publish any lasting shortfall, and return the lasting surplus and the depth.
+
+        The broker and the store cannot be read atomically, so only the drift that two
+        consecutive samples have in common counts.
+        """
+        if self._clock.monotonic() < self._count_at.get(queue, 0.0):
+            return 0, 0
+        previous = self._drifts.pop(queue, 0)
+        sample = await self._sample(queue)
+        if sample is None:
+            return 0, 0
+        self._drifts[queue] = sample.drift
+        tolerance = TOLERANCE * sample.startable
+        surplus = min(sample.drift, previous)
+        shortfall = min(-sample.drift, -previous)
+        if shortfall > tolerance and sample.messages < MAX_DEPTH:
+            limit = min(shortfall, round(MESSAGES_PER_SECOND * INTERVAL), MAX_DEPTH - sample.messages)
+            attempts = await self._store.depth.list_due(queue, offset=sample.messages, limit=limit)
+            self._publisher.put(map(Notification, attempts))
+            self._drifts[queue] += len(attempts)
+        return (surplus if surplus > tolerance else 0), sample.messages
+
+    async def _sample(self, queue: str) -> _Sample | None:
+        depth = (await self._notifier.depths([queue])).get(queue)
+        if depth is None:
+            return None
+        messages = depth.messages + self._publisher.count_buffered(queue)
+        started_at = self._clock.monotonic()
+        startable = await self._store.depth.count_startable(queue)
+        self._count_at[queue] = started_at + (self._clock.monotonic() - started_at) / MAX_COUNTING_SHARE
+        return _Sample(messages, startable)
+
+    async def _remove_surplus(self, consumer: QueueConsumer, surplus: int, messages: int) -> None:
+        jobs_before = consumer.job_messages
+        target = consumer.received + messages
+        quota = round(MESSAGES_PER_SECOND * ROTATION_STEP_SECONDS)
+        step = quota
+        while consumer.received < target:
+            received = consumer.received
+            ended = consumer.attempts_ended
+            consumer.rotate(min(step, target - received))
+            try:
+                await self._clock.sleep(ROTATION_STEP_SECONDS)
+            finally:
+                consumer.rotate(0)
+            if consumer.received == received or not await self._is_responsible(consumer):
+                return
+            # A fast pool moves through the queue by itself.
+            step = max(quota - (consumer.attempts_ended - ended), 0)
+        sample = await self._sample(consumer.queue)
+        if sample is not None:
+            consumer.discard(min(surplus - (consumer.job_messages - jobs_before), sample.drift))

@@ -1,0 +1,181 @@
+"""Record the job messages that a consumer receives, or move them to the rejected queue."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from copy import copy
+from typing import Any, Literal
+
+from aiormq.abc import DeliveredMessage
+from pamqp.commands import Basic
+
+from actorjobs._brokers.job_message import JobMessage
+from actorjobs._brokers.notifier import RecordJob
+from actorjobs._brokers.rabbitmq.confirms import PERSISTENT, ConfirmedPublisher
+from actorjobs._brokers.rabbitmq.connection import Connection, UnreadableProperties
+from actorjobs._brokers.rabbitmq.notifications import MESSAGE_TYPE
+from actorjobs._brokers.rabbitmq.topology import Topology
+from actorjobs._codec import clip
+from actorjobs._model.run import new_id
+from actorjobs._support.clock import Clock
+from actorjobs._support.text import one_line
+from actorjobs._tasks import ErrorLog
+from actorjobs.errors import ActorJobsError, BrokerUnavailable, InvalidOption, NoRuntime, StoreUnavailable
+
+logger = logging.getLogger("actorjobs.broker")
+
+RETRY_DELAY = 1.0
+MAX_REASON_LENGTH = 1000
+MAX_PROPERTIES_SIZE = 100_000
+"""The largest properties to republish. They must fit in one 128 KiB frame."""
+
+Disposition = Literal["recorded", "rejected", "uncopyable"]
+"""The fate of a job message. An uncopyable one is invalid and cannot be republished."""
+
+
+class Intake:
+    """The handler of the job messages on a worker's queues.
+
+    While the database or the rejected-messages queue is unavailable, it keeps trying,
+    and the message stays unacknowledged.
+    """
+
+    def __init__(self, *, topology: Topology, connection: Callable[[], Connection | None], clock: Clock) -> None:
+        """Create the intake. `connection()` returns the publishing connection, if open."""
+        self.record: RecordJob | None = None
+        self.recorded = 0
+        self.rejected = 0
+        self._topology = topology
+        self._connection = connection
+        self._clock = clock
+        self._publisher = ConfirmedPublisher()
+        self._log = ErrorLog(
+            logger, failed="Cannot process job messages, retrying", recovered="Processing job messages"
+        )
+        self._processing = 0
+        self._retrying = 0
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no message is being processed, other than those stuck in an outage."""
+        return self._processing == self._retrying
+
+    @property
+    def last_error(self) -> str | None:
+        """The reason that job messages are currently stuck, or `None`."""
+        return self._log.last_error if self._retrying else None
+
+    async def process(self, queue: str, message: DeliveredMessage, job: JobMessage) -> Disposition:
+        """Commit the message's run, or else copy the message to the rejected queue."""
+        self._processing += 1
+        try:
+            await self._record(queue, message, job)
+        except Exception as error:  # Dispatch middleware may raise anything.
+            return await self._reject(queue, message, error)
+        finally:
+            self._processing -= 1
+        self.recorded += 1
+        return "recorded"
+
+    async def _record(self, queue: str, message: DeliveredMessage, job: JobMessage) -> None:
+        assert self.record is not None
+        if isinstance(message.header.properties, UnreadableProperties):
+            raise InvalidOption("Cannot decode the message's AMQP properties. Check their types and ranges.")
+        if job.job == MESSAGE_TYPE:
+            raise InvalidOption(f"The type {MESSAGE_TYPE} is reserved for notifications from actorjobs.")
+        while True:
+            try:
+                await self.record(queue, job)
+            except (StoreUnavailable, NoRuntime) as error:
+                await self._back_off(str(error))
+            else:
+                return
+
+    async def _reject(self, queue: str, message: DeliveredMessage, error: Exception) -> Disposition:
+        # The message of an application's error could expose a secret to RabbitMQ's users.
+        detail = one_line(str(error)) if isinstance(error, ActorJobsError) else "See the worker's log."
+        reason = clip(f"{type(error).__name__}: {detail}", MAX_REASON_LENGTH)
+        properties = _build_rejection(message, queue=self._topology.work_queue(queue), reason=reason)
+        while properties is not None:
+            try:
+                await self._publish(message.body, properties)
+            except BrokerUnavailable as unavailable:
+                await self._back_off(str(unavailable))
+            else:
+                break
+        self.rejected += 1
+        logger.warning(
+            "Queue %s: moved a message to %s: %s",
+            queue,
+            self._topology.rejected,
+            reason,
+            exc_info=None if isinstance(error, ActorJobsError) else error,
+        )
+        return "uncopyable" if properties is None else "rejected"
+
+    async def _publish(self, body: bytes, properties: Basic.Properties) -> None:
+        connection = self._connection()
+        if connection is None:
+            raise BrokerUnavailable("The publishing connection is unavailable.")
+        await self._publisher.publish(connection, self._topology.rejected, body, properties)
+
+    async def _back_off(self, reason: str) -> None:
+        self._log.record(reason)
+        self._retrying += 1
+        try:
+            await self._clock.sleep(RETRY_DELAY)
+        finally:
+            self._retrying -= 1
+
+
+def read_job_message(message: DeliveredMessage) -> JobMessage:
+    """Convert a delivery to a job message, without validating it."""
+    properties = message.header.properties
+    headers = {
+        name.lower().replace("_", "-"): _decode(value)
+        for name, value in (properties.headers or {}).items()
+        if value is not None
+    }
+    return JobMessage(
+        job=properties.message_type,
+        message_id=properties.message_id or None,
+        priority=properties.priority,
+        user=properties.user_id or None,
+        headers=headers,
+        body=message.body,
+        run_id=str(headers["run-id"]) if "run-id" in headers else new_id(),
+    )
+
+
+def _decode(value: object) -> object:
+    """Convert a byte string to text, because some clients send all strings as bytes."""
+    try:
+        return value.decode() if isinstance(value, bytes | bytearray) else value
+    except UnicodeDecodeError:
+        return value
+
+
+def _build_rejection(message: DeliveredMessage, *, queue: str, reason: str) -> Basic.Properties | None:
+    """Return the properties of the rejected copy, or `None` if they cannot be encoded."""
+    original = message.header.properties
+    if isinstance(original, UnreadableProperties):
+        return None
+    # RabbitMQ would act on these in the copy: it would expire it, refuse it, or send it
+    # to more queues.
+    given: Mapping[str, Any] = original.headers or {}
+    displaced = {"expiration": original.expiration, "user-id": original.user_id, "cc": given.get("CC")}
+    properties = copy(original)
+    properties.expiration = None
+    properties.user_id = None
+    properties.delivery_mode = PERSISTENT
+    properties.headers = {
+        **{name: value for name, value in given.items() if name not in ("CC", "BCC")},
+        **{f"original-{name}": value for name, value in displaced.items() if value},
+        "original-queue": queue,
+        "rejection-reason": reason,
+    }
+    try:
+        return properties if len(properties.marshal()) <= MAX_PROPERTIES_SIZE else None
+    except Exception:  # The driver decodes some values that it cannot encode.
+        return None

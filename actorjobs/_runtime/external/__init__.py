@@ -1,0 +1,1 @@
+"""Jobs that reach a worker as broker messages instead of through the database."""

@@ -1,0 +1,102 @@
+"""The queries with which workers correct the depth of a queue in the broker."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+from typing import Any
+
+from sqlalchemy import Connection, Select, func, or_, select, update
+
+from actorjobs._jobs.partitions import parse_limit_keys
+from actorjobs._model.claims import NextAttempt
+from actorjobs._store.context import Repository, reads, writes
+from actorjobs._store.limits.limiter import Limiter
+from actorjobs._store.limits.statements import RUNNING_LIMITED_SQL
+from actorjobs._store.schema.columns import among, to_micros
+from actorjobs._store.schema.tables import WAITING_SQL, as_indexed, limit_keys, queues, runs
+from actorjobs._store.sql.scan_cursor import PRIORITIES
+from actorjobs._store.sql.syntax import statement
+
+MAX_KEYS_PER_QUERY = 1000
+
+
+class DepthStore(Repository):
+    """The repository behind `store.depth`."""
+
+    @writes
+    def acquire_lease(self, connection: Connection, queue: str, holder: str, seconds: float) -> bool:
+        """Acquire or renew the queue's reconciler lease, and return `True` on success."""
+        now = self._context.now(connection)
+        expires_at = queues.c.reconciler_expires_at
+        until = now + timedelta(seconds=seconds)
+        # An expiry time beyond a full lease means that the clock was set back.
+        is_available = or_(queues.c.reconciler == holder, expires_at.is_(None), expires_at < now, expires_at > until)
+        acquire = update(queues).where(queues.c.namespace == self._context.namespace, queues.c.name == queue)
+        acquire = acquire.where(is_available).values(reconciler=holder, reconciler_expires_at=until)
+        return connection.execute(acquire).rowcount == 1
+
+    @reads
+    def count_startable(self, connection: Connection, queue: str) -> int:
+        """Count the due runs that neither a pause nor a limit keeps from starting."""
+        is_queue = queues.c.namespace == self._context.namespace, queues.c.name == queue
+        if connection.execute(select(queues.c.is_paused).where(*is_queue)).scalar():
+            return 0
+        due = self._select_due(connection, queue, runs.c.partition_key, func.count()).group_by(runs.c.partition_key)
+        # Listing the priorities lets the index skip the runs that are due later.
+        plain = due.where(runs.c.partition_key == "", runs.c.priority.in_(range(PRIORITIES)))
+        rows: list[Any] = [*connection.execute(plain), *connection.execute(due.where(runs.c.partition_key > ""))]
+        counts: dict[str, int] = {row[0]: row[1] for row in rows}
+        capacity = self._read_capacity(connection, {key for partition in counts for key in parse_limit_keys(partition)})
+        startable = 0
+        for partition_key, count in counts.items():
+            keys = [key for key in parse_limit_keys(partition_key) if key in capacity]
+            allowed = min([count, *(capacity[key] for key in keys)])
+            capacity.subtract(dict.fromkeys(keys, allowed))
+            startable += allowed
+        return startable
+
+    @reads
+    def list_due(self, connection: Connection, queue: str, *, offset: int, limit: int) -> Sequence[NextAttempt]:
+        """List the next attempts of due runs, in index order."""
+        query = self._select_due(connection, queue, runs.c.queue, runs.c.job, runs.c.id, runs.c.attempt + 1)
+        query = query.order_by(runs.c.partition_key, runs.c.priority, runs.c.available_at).offset(offset).limit(limit)
+        return list(map(NextAttempt._make, connection.execute(query)))
+
+    def _select_due(self, connection: Connection, queue: str, *columns: Any) -> Select[Any]:
+        context = self._context
+        query = select(*columns).where(runs.c.namespace == context.namespace, runs.c.queue == queue)
+        query = query.where(as_indexed(WAITING_SQL), runs.c.available_at <= context.now(connection))
+        hinted: Select[Any] = context.dialect.index_hint(query, runs, "actorjobs_runs_due")
+        return hinted
+
+    def _read_capacity(self, connection: Connection, keys: set[str]) -> Counter[str]:
+        """Return how many runs may start for each limited key, without locking it."""
+        context = self._context
+        rules = {key: rule for key in keys if (rule := context.partitions.rule(key)) is not None}
+        capacity: Counter[str] = Counter()
+        if not rules:
+            return capacity
+        running: Counter[str] = Counter()
+        by_partition = statement(context.dialect.syntax, f"SELECT partition_key, count(*) {RUNNING_LIMITED_SQL}")
+        for partition_key, count in map(tuple[Any, ...], connection.execute(by_partition, {"ns": context.namespace})):
+            running.update(dict.fromkeys(parse_limit_keys(partition_key), count))
+        states = self._read_states(connection, sorted(rules))
+        now = to_micros(context.now(connection))
+        for key, rule in rules.items():
+            limiter = Limiter.load(rule, states.get(key))
+            limiter.running = running[key]
+            limiter.now = now
+            capacity[key] = limiter.available
+        return capacity
+
+    def _read_states(self, connection: Connection, keys: Sequence[str]) -> Mapping[str, str | None]:
+        query = select(limit_keys.c.name, limit_keys.c.state).where(limit_keys.c.namespace == self._context.namespace)
+        return {
+            row[0]: row[1]
+            for start in range(0, len(keys), MAX_KEYS_PER_QUERY)
+            for row in connection.execute(
+                query.where(among(limit_keys.c.name, keys[start : start + MAX_KEYS_PER_QUERY]))
+            )
+        }
