@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import secrets
 import shutil
+import signal
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib import resources
@@ -21,13 +24,16 @@ import actorjobs as aj
 from actorjobs import _codec as codec
 from actorjobs._cli.connection import connected_store
 from actorjobs._cli.demo.jobs import Signup, deliver, make_runtime, welcome
+from actorjobs._cli.demo.rabbitmq import QueueMonitor, temporary_namespace
 from actorjobs._cli.demo.servers import Servers, running_servers
+from actorjobs._cli.demo.traces import TraceExport
 from actorjobs._cli.deploy.dashboard import DEFAULT_PORT, serve
 from actorjobs._cli.manage.runs import print_run
 from actorjobs._cli.output import STYLES, cell, console, print_line, print_table
 from actorjobs._model.lifecycle import TERMINAL
 from actorjobs._support.text import plural
-from actorjobs.config import load_settings
+from actorjobs.config import EMBEDDED, Settings, load_settings
+from actorjobs.errors import InvalidOption
 
 FILE_NAME = "signups.jsonl"
 CHUNK_SIZE = 500
@@ -46,39 +52,75 @@ class Result:
     seconds: float
 
 
-def run_demo(*, with_dashboard: bool = False) -> int:
-    """Run the demo, and return 1 if the runs do not match what the servers received.
+def run_demo(*, with_dashboard: bool = False, with_rabbitmq: bool = False, otlp_url: str | None = None) -> int:
+    """Run the demo, and return 1 if a check or the trace export fails.
 
     With `with_dashboard`, keep serving the dashboard until a signal arrives.
     """
     logging.getLogger("mail.log").setLevel(logging.CRITICAL)
-    return 1 if asyncio.run(_run(with_dashboard=with_dashboard)) else 0
-
-
-async def _run(*, with_dashboard: bool) -> Sequence[str]:
-    namespace = f"demo-{datetime.now(UTC):%Y%m%d-%H%M%S}"
+    # The random suffix keeps concurrent demos from deleting each other's data.
+    namespace = f"demo-{datetime.now(UTC):%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
     has_store_url = "ACTORJOBS_STORE_URL" in os.environ or os.environ.get("ACTORJOBS_STORE_URL_FILE")
     store = None if has_store_url else f"sqlite:///{Path.cwd() / DATABASE}"
+    settings = load_settings(store_url=store, namespace=namespace)
+    if with_rabbitmq and settings.broker_url == EMBEDDED:
+        raise InvalidOption("--rabbitmq needs a server. Set ACTORJOBS_BROKER_URL, or let scripts/demo start one.")
+    export = None if otlp_url is None else TraceExport(otlp_url)
+    # Clean up after SIGTERM as after Ctrl-C, even in a background job, where the shell has disabled SIGINT.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, lambda _number, _frame: signal.raise_signal(signal.SIGINT))
+    demo = _run(settings, store, export, with_dashboard=with_dashboard, with_rabbitmq=with_rabbitmq)
+    return 1 if asyncio.run(demo) else 0
+
+
+async def _run(
+    settings: Settings, store: str | None, export: TraceExport | None, *, with_dashboard: bool, with_rabbitmq: bool
+) -> Sequence[str]:
     envelopes = read_signups()
-    async with connected_store(load_settings(store_url=store)) as connected:
+    async with connected_store(settings) as connected:
         await connected.migrate()
-    async with running_servers() as servers:
-        runtime = make_runtime(namespace=namespace, store=store, smtp_port=servers.smtp_port, web_port=servers.web_port)
+    async with temporary_namespace(settings) if with_rabbitmq else nullcontext(), running_servers() as servers:
+        runtime = make_runtime(
+            namespace=settings.namespace, store=store, smtp_port=servers.smtp_port, web_port=servers.web_port
+        )
         async with runtime:
-            result = await dispatch_and_wait(runtime, envelopes)
+            monitor = QueueMonitor(settings) if with_rabbitmq else None
+            async with nullcontext() if monitor is None else monitor.polling(servers.mail):
+                result = await dispatch_and_wait(runtime, envelopes)
             await print_report(runtime, result)
-            errors = await verify(runtime, servers, envelopes, result)
+            errors = list(await verify(runtime, servers, envelopes, result))
+            if monitor is not None:
+                monitor.print_queues()
+                if not monitor.retries:
+                    errors.append("No retry appeared in RabbitMQ's delay queues.")
+            if export is not None:
+                errors += await finish_export(export)
             for error in errors:
                 console().print(cell(f"ERROR: {error}"), style="bold red")
-            variables = f"ACTORJOBS_NAMESPACE={namespace}"
-            variables += f" ACTORJOBS_STORE_URL={runtime.store.url}" if store else ""
-            print_line("")
-            print_line(f"All runs are in {runtime.store.url}. To inspect them:")
-            for command in ("runs count", "runs list --state dead_lettered", "runs show RUN"):
-                print_line(f"  {variables} {executable_name()} {command}")
+            if not with_rabbitmq:
+                print_commands(runtime, settings.namespace, with_store_url=store is not None)
             if with_dashboard:
                 await serve(runtime, "127.0.0.1", DEFAULT_PORT)
     return errors
+
+
+async def finish_export(export: TraceExport) -> Sequence[str]:
+    """Flush the traces, and return any errors."""
+    error = await asyncio.to_thread(export.finish)
+    if error is not None:
+        return [f"Could not export the traces. Check the --otlp URL and OTEL_EXPORTER_OTLP_PROTOCOL. {error}"]
+    print_line("Exported the traces. To find a run's trace, search for its actorjobs.run.id attribute.")
+    return []
+
+
+def print_commands(runtime: aj.Runtime, namespace: str, *, with_store_url: bool) -> None:
+    """Print some commands for inspecting the runs."""
+    variables = f"ACTORJOBS_NAMESPACE={namespace}"
+    variables += f" ACTORJOBS_STORE_URL={runtime.store.url}" if with_store_url else ""
+    print_line("")
+    print_line(f"All runs are in {runtime.store.url}. To inspect them:")
+    for command in ("runs count", "runs list --state dead_lettered", "runs show RUN"):
+        print_line(f"  {variables} {executable_name()} {command}")
 
 
 def read_signups() -> list[aj.Envelope]:

@@ -18,6 +18,8 @@ import actorjobs as aj
 
 Plan = Literal["free", "team"]
 
+QUEUES = {"mail": 20, "webhooks": 10}
+
 
 class Signup(BaseModel):
     """One row of the signup file."""
@@ -44,7 +46,7 @@ class DemoContext:
 
 
 # A greylisting SMTP server rejects the first delivery, so retry until it accepts.
-@aj.job("signup:welcome", queue="mail", retry=aj.Retry(attempts=6, backoff=aj.Exponential(0.5, cap=4)), timeout=20)
+@aj.job("signup:welcome", queue="mail", retry=aj.Retry(attempts=6, backoff=aj.Exponential(3, cap=4)), timeout=20)
 async def welcome(signup: Signup, ctx: aj.JobContext[DemoContext]) -> str:
     message = EmailMessage()
     message["From"] = "hello@example.org"
@@ -83,6 +85,6 @@ def make_runtime(*, namespace: str, store: str | None, smtp_port: int, web_port:
         store=store,
         namespace=namespace,
         jobs=[welcome, deliver],
-        queues={"mail": 20, "webhooks": 10},
+        queues=QUEUES,
         context=services,
     )

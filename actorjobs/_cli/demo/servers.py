@@ -22,6 +22,8 @@ from aiosmtpd.smtp import SMTP, Envelope, Session
 GREYLISTED_SECONDS = 4.0
 DOWN_SECONDS = 3.0
 GREYLIST_ONE_IN = 5
+MAX_REJECTIONS = 4
+"""The limit per recipient, which keeps an email from running out of attempts."""
 UNSUBSCRIBED_ONE_IN = 40
 
 
@@ -30,15 +32,19 @@ class MailServer:
 
     def __init__(self) -> None:
         self.delivered: Counter[str] = Counter()
-        self.rejected = 0
+        self.rejected: Counter[str] = Counter()
+        self.keep_greylisting = False
+        """Whether to greylist beyond the usual period."""
         self._available_at = 0.0
 
     async def handle_RCPT(
         self, server: SMTP, session: Session, envelope: Envelope, address: str, options: list[str]
     ) -> str:
         self._available_at = self._available_at or time.monotonic() + GREYLISTED_SECONDS
-        if time.monotonic() < self._available_at and crc32(address.encode()) % GREYLIST_ONE_IN == 0:
-            self.rejected += 1
+        is_greylisting = self.keep_greylisting or time.monotonic() < self._available_at
+        is_listed = crc32(address.encode()) % GREYLIST_ONE_IN == 0 and self.rejected[address] < MAX_REJECTIONS
+        if is_greylisting and is_listed:
+            self.rejected[address] += 1
             return "451 4.7.1 Greylisted, try again later"
         envelope.rcpt_tos.append(address)
         return "250 OK"
