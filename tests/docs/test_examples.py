@@ -20,6 +20,9 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 WEB = {"web_starlette", "web_fastapi", "web_aiohttp"}
 """Server examples, which tests/integrations covers."""
 
+PUBLISHERS = {"producer", "publish_pika"}
+"""Examples that need a worker, which test_publishers.py covers."""
+
 EXPECTED_OUTPUT = {
     "welcome_mail": ("sent: succeeded", "rejected before dispatch: payload.title", "without a mailer: Run"),
     "reports_generate": (
@@ -57,7 +60,7 @@ EXPECTED_OUTPUT = {
 
 
 def test_every_example_is_tested() -> None:
-    assert {path.stem for path in EXAMPLES.glob("*.py")} == set(EXPECTED_OUTPUT) | WEB
+    assert {path.stem for path in EXAMPLES.glob("*.py")} == set(EXPECTED_OUTPUT) | WEB | PUBLISHERS
 
 
 def run_python(command: list[str], directory: Path, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -113,7 +116,7 @@ def test_demo(on: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """The demo fails if its stored runs differ from what its servers received."""
     variables = request.getfixturevalue("servers") if on == "servers" else {}
     result = run_python(["-m", "actorjobs", "demo"], tmp_path, PYTHONPATH=str(EXAMPLES.parent), **variables)
-    for namespace in set(re.findall(r"demo-\d{8}-\d{6}", result.stdout)) if variables else ():
+    for namespace in set(re.findall(r"demo-\d{8}-\d{6}-\w{4}", result.stdout)) if variables else ():
         asyncio.run(forget(variables["ACTORJOBS_BROKER_URL"], namespace, ("mail", "webhooks")))
     assert result.returncode == 0, result.stdout + result.stderr
     assert "never retrieved" not in result.stderr
