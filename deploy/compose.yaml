@@ -91,6 +91,7 @@ services:
     restart: unless-stopped
 
   rabbitmq:
+    # This image enables the rabbitmq_prometheus plugin, which serves metrics on port 15692.
     image: rabbitmq:4-management-alpine
     # RabbitMQ stores its data under the node name, which comes from the host name.
     hostname: rabbitmq

@@ -23,6 +23,7 @@ from actorjobs.telemetry._conventions import (
 )
 from actorjobs.telemetry._metrics import catalog
 from actorjobs.telemetry._metrics.catalog import (
+    MESSAGE_OUTCOME,
     NOTIFICATION_OUTCOME,
     QUEUED_STATE,
     SLOT_STATE,
@@ -40,7 +41,7 @@ TABLE_END = "<!-- end of table -->\n"
 VARIABLES = {QUEUE_NAME: "$queue", MESSAGING_DESTINATION_NAME: "(.*:q[.])?($queue)", JOB_NAME: "$job"}
 """The pattern for each filterable attribute.
 
-On RabbitMQ, a destination has the form `aj.v1:<namespace>:q.<queue>`.
+On RabbitMQ, a destination has the form `aj.v2:<namespace>:q.<queue>`.
 """
 INSTANCE = "instance"
 """The Prometheus label that identifies the scraped process."""
@@ -345,6 +346,12 @@ BROKER = [
         "Notifications",
         "Notifications per second, by outcome",
         rates(catalog.BROKER_NOTIFICATIONS, NOTIFICATION_OUTCOME),
+        unit="ops",
+    ),
+    graph(
+        "Published jobs",
+        "Job messages consumed from RabbitMQ per second, by outcome",
+        rates(catalog.EXTERNAL_JOBS, MESSAGE_OUTCOME),
         unit="ops",
     ),
     graph(

@@ -2,7 +2,7 @@
 global:
   scrape_interval: 15s
 
-rule_files: [/etc/prometheus/rules.yaml]
+rule_files: [/etc/prometheus/rules.yaml, /etc/prometheus/rabbitmq-rules.yaml]
 
 scrape_configs:
   - job_name: actorjobs
@@ -11,5 +11,12 @@ scrape_configs:
         type: A
         port: 9464
   - job_name: rabbitmq
+    static_configs:
+      - targets: ["rabbitmq:15692"]
+  # The default endpoint adds up all queues. In a cluster, list every node in both jobs.
+  - job_name: rabbitmq-queues
+    metrics_path: /metrics/detailed
+    params:
+      family: [queue_coarse_metrics, queue_consumer_count]
     static_configs:
       - targets: ["rabbitmq:15692"]

@@ -119,12 +119,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no connection to RabbitMQ"
           action: Check that the broker is up, and run `actorjobs doctor`. Until it recovers, workers find new runs by polling.
-      - alert: ActorjobsUnexpectedMessages
-        expr: sum (increase(actorjobs_broker_notifications_total{actorjobs_notification_outcome="foreign"}[15m])) > 0
-        labels: { severity: ticket }
-        annotations:
-          summary: Workers ignored messages that did not come from actorjobs
-          action: Another program is publishing to the actorjobs queues. Give actorjobs its own virtual host.
       - alert: ActorjobsComponentFailing
         expr: max by (instance, actorjobs_worker_component) (actorjobs_worker_errors) > 0
         for: 5m

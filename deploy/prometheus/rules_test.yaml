@@ -175,19 +175,16 @@ tests:
               summary: The event loop of a lags by more than 0.5 s
               action: The worker's log identifies the blocking run. Make the handler a `def` function, or set isolation="process".
 
-  - name: a disconnected broker, a blocked broker and foreign messages raise alerts
+  - name: a disconnected broker and a blocked broker raise alerts
     interval: 1m
     input_series:
       - { series: 'actorjobs_broker_connected{instance="a"}', values: 1x5 0x20 }
       - { series: 'actorjobs_broker_connected{instance="b"}', values: 1x25 }
       - { series: 'actorjobs_broker_blocked{instance="a"}', values: 0x25 }
       - { series: 'actorjobs_broker_blocked{instance="b"}', values: 0x5 1x20 }
-      - { series: 'actorjobs_broker_notifications_total{actorjobs_notification_outcome="foreign"}', values: 0x5 4x20 }
-      - { series: 'actorjobs_broker_notifications_total{actorjobs_notification_outcome="received"}', values: 0+100x25 }
     alert_rule_test:
       - { eval_time: 5m, alertname: ActorjobsBrokerDisconnected, exp_alerts: [] }
       - { eval_time: 5m, alertname: ActorjobsBrokerBlocked, exp_alerts: [] }
-      - { eval_time: 5m, alertname: ActorjobsUnexpectedMessages, exp_alerts: [] }
       - eval_time: 10m
         alertname: ActorjobsBrokerDisconnected
         exp_alerts:
@@ -202,13 +199,6 @@ tests:
             exp_annotations:
               summary: RabbitMQ is low on memory or disk space and is blocking b
               action: Free memory or disk space on the broker. Until then, workers find new runs by polling.
-      - eval_time: 10m
-        alertname: ActorjobsUnexpectedMessages
-        exp_alerts:
-          - exp_labels: { severity: ticket }
-            exp_annotations:
-              summary: Workers ignored messages that did not come from actorjobs
-              action: Another program is publishing to the actorjobs queues. Give actorjobs its own virtual host.
 
   - name: a component that keeps failing raises an alert, but a brief failure does not
     interval: 1m

@@ -14,6 +14,7 @@ import pytest
 import yaml
 
 import actorjobs as aj
+from actorjobs._brokers.rabbitmq import Topology
 from actorjobs.web._api.endpoints import ENDPOINTS, PREFIX
 from tests.telemetry.support.prometheus import Programs
 
@@ -21,7 +22,8 @@ ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"
 COMPOSE = DEPLOY / "compose.yaml"
 KEDA = DEPLOY / "kubernetes" / "keda.yaml"
-KUBERNETES = sorted({*(DEPLOY / "kubernetes").glob("*.yaml")} - {KEDA, DEPLOY / "kubernetes" / "kustomization.yaml"})
+KEDA_RABBITMQ = KEDA.with_name("keda-rabbitmq.yaml")
+KUBERNETES = sorted({*KEDA.parent.glob("*.yaml")} - {KEDA, KEDA_RABBITMQ, KEDA.with_name("kustomization.yaml")})
 CLEANUP_SECONDS = 5
 MARGIN_SECONDS = 15
 NO_KUBECTL = "kubectl is not installed. The manifests are still validated individually."
@@ -166,6 +168,23 @@ def test_keda_triggers_match_the_api() -> None:
         fields += re.fullmatch(r'#\(name=="default"\)\.(\w+)', trigger["metadata"]["valueLocation"]).groups()
         assert fields[-1] in item_type.__dataclass_fields__
     assert fields == ["ready", "running"]
+
+
+def test_keda_rabbitmq_trigger_matches_the_topology() -> None:
+    scaled, authentication = yaml.safe_load_all(KEDA_RABBITMQ.read_text(encoding="utf-8"))
+    [vhost] = json.loads((DEPLOY / "rabbitmq-definitions.json").read_text(encoding="utf-8"))["vhosts"]
+    [trigger] = scaled["spec"]["triggers"]
+    assert ("Deployment", scaled["spec"]["scaleTargetRef"]["name"]) in manifests()
+    assert trigger["authenticationRef"] == {"name": authentication["metadata"]["name"]}
+    assert trigger["metadata"]["vhostName"] == vhost["name"]
+    assert trigger["metadata"]["queueName"] == Topology("default").work_queue("default")
+    assert trigger["metadata"]["value"] == str(aj.Queue().concurrency)
+
+
+def test_prometheus_loads_every_rule_file() -> None:
+    config = yaml.safe_load((DEPLOY / "prometheus" / "prometheus.yaml").read_text(encoding="utf-8"))
+    files = {f"/etc/prometheus/{path.name}" for path in (DEPLOY / "prometheus").glob("*rules.yaml")}
+    assert set(config["rule_files"]) == files
 
 
 def test_compose_references_existing_files_and_services() -> None:
