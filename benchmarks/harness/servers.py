@@ -95,7 +95,7 @@ async def delete_namespace(broker: str, namespace: str, queues: Sequence[str]) -
     from actorjobs._brokers.rabbitmq.topology import BrokerQueue, Exchange, Topology  # The driver is optional.
 
     topology = Topology(namespace)
-    entities = [*topology.ladder(), *(entity for queue in queues for entity in topology.queue(queue))]
+    entities = [*topology.shared(), *(entity for queue in queues for entity in topology.queue(queue))]
     await delete_from_broker(
         broker,
         [entity.name for entity in entities if isinstance(entity, BrokerQueue)],
