@@ -77,6 +77,7 @@ nav:
           - docs/jobs/define.md
           - docs/jobs/dispatch.md
           - docs/jobs/transactions.md
+          - docs/jobs/publish.md
           - docs/jobs/retries.md
           - docs/jobs/deduplication.md
           - docs/jobs/progress.md
@@ -140,6 +141,7 @@ nav:
       - docs/reference/cli.md
       - docs/reference/configuration.md
       - docs/reference/admin-api.md
+      - docs/reference/wire-format.md
       - docs/reference/run-states.md
       - docs/reference/defaults.md
       - CHANGELOG.md

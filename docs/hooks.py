@@ -23,6 +23,8 @@ ROOT = Path(__file__).parents[1]
 PUBLISHED = (
     *("*.md", "docs/**/*.md", "docs/images/*", "docs/*.css", "deploy/**/*", "examples/*", "benchmarks/*.*"),
     "actorjobs/web/static/icon.svg",
+    "docs/reference/asyncapi.yaml",
+    "examples/nodejs/*.*",
     "compose.yaml",
 )
 CLI_PLACEHOLDER = "<!-- commands: written when the site is built -->"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
@@ -9,10 +10,12 @@ import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 import yaml
 
+from tests.brokers.topologies import forget
 from tests.docs.blocks import inline_code_of
 from tests.docs.command_line import check_mention
 
@@ -21,6 +24,8 @@ PAGES = [str(path.relative_to(ROOT)) for path in [ROOT / "README.md", *sorted(RO
 QUICK = {"docs/jobs/define.md"}
 """Pages with only Python blocks. The others run under `scripts/test --all`."""
 NEEDS_PYTHON = {"docs/integrations/django.md": (3, 12)}  # for Django 6
+NEEDS_RABBITMQ = ("docs/jobs/publish.md", "docs/production/rabbitmq.md")
+"""Pages that get a broker and a namespace of their own. They use only the `mail` queue."""
 
 
 @pytest.mark.parametrize(
@@ -28,7 +33,7 @@ NEEDS_PYTHON = {"docs/integrations/django.md": (3, 12)}  # for Django 6
     [
         page if page in QUICK else pytest.param(page, marks=pytest.mark.long)
         for page in PAGES
-        if not page.startswith("docs/tutorial/")
+        if not page.startswith("docs/tutorial/") and page not in NEEDS_RABBITMQ
     ],
 )
 def test_every_code_block_works(page: str, tmp_path: Path) -> None:
@@ -37,7 +42,17 @@ def test_every_code_block_works(page: str, tmp_path: Path) -> None:
     perform(page, tmp_path, seconds=500)
 
 
-def perform(page: str, directory: Path, *, seconds: float) -> None:
+@pytest.mark.long
+@pytest.mark.parametrize("page", NEEDS_RABBITMQ)
+def test_every_code_block_works_with_rabbitmq(page: str, rabbitmq_server: str, tmp_path: Path) -> None:
+    namespace = f"docs-{uuid4().hex[:12]}"
+    try:
+        perform(page, tmp_path, seconds=500, ACTORJOBS_BROKER_URL=rabbitmq_server, ACTORJOBS_NAMESPACE=namespace)
+    finally:
+        asyncio.run(forget(rabbitmq_server, namespace, ["mail"]))
+
+
+def perform(page: str, directory: Path, *, seconds: float, **variables: str) -> None:
     """Run all code blocks of a page, or of every page in a directory."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("ACTORJOBS_", "COLUMNS"))}
     search_path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -45,7 +60,7 @@ def perform(page: str, directory: Path, *, seconds: float) -> None:
         [sys.executable, "-m", "tests.docs.performer", ROOT / page],
         cwd=directory,
         # Disable buffering, so that output is ordered as in a terminal.
-        env=environment | {"PATH": search_path, "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"},
+        env=environment | variables | {"PATH": search_path, "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -68,8 +83,9 @@ def test_every_inline_command_is_valid(page: str) -> None:
 
 
 def test_runbooks_cover_every_paging_alert() -> None:
-    [group] = yaml.safe_load((ROOT / "deploy/prometheus/rules.yaml").read_text(encoding="utf-8"))["groups"]
-    alerts = {rule["alert"]: rule["labels"]["severity"] for rule in group["rules"] if "alert" in rule}
+    files = [yaml.safe_load(path.read_text(encoding="utf-8")) for path in ROOT.glob("deploy/prometheus/*rules.yaml")]
+    rules = [rule for file in files for group in file["groups"] for rule in group["rules"]]
+    alerts = {rule["alert"]: rule["labels"]["severity"] for rule in rules if "alert" in rule}
     named = set(
         re.findall(r"`(Actorjobs\w+)`", (ROOT / "docs/production/troubleshooting.md").read_text(encoding="utf-8"))
     )
