@@ -31,8 +31,9 @@ class DepthStore(Repository):
         now = self._context.now(connection)
         expires_at = queues.c.reconciler_expires_at
         until = now + timedelta(seconds=seconds)
-        # An expiry time beyond a full lease means that the clock was set back.
-        is_available = or_(queues.c.reconciler == holder, expires_at.is_(None), expires_at < now, expires_at > until)
+        # The margin keeps a concurrent acquisition from looking like a clock that was set back.
+        is_from_future = expires_at > until + timedelta(seconds=seconds)
+        is_available = or_(queues.c.reconciler == holder, expires_at.is_(None), expires_at < now, is_from_future)
         acquire = update(queues).where(queues.c.namespace == self._context.namespace, queues.c.name == queue)
         acquire = acquire.where(is_available).values(reconciler=holder, reconciler_expires_at=until)
         return connection.execute(acquire).rowcount == 1
