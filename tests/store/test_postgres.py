@@ -209,6 +209,7 @@ async def test_unresponsive_host_is_tried_only_once(
 ) -> None:
     """The first host never responds, so the driver would time out before trying the second."""
     monkeypatch.setattr(postgres, "HOST_TIMEOUT_SECONDS", 2.0)
+    monkeypatch.setattr(failover, "_server_status", dict[tuple[str, int], int]())  # Earlier tests have used the server.
     url = make_url(postgres_url)
     with socket.create_server(("127.0.0.1", 0)) as unresponsive:
         hosts = f"127.0.0.1:{unresponsive.getsockname()[1]},{url.host}:{url.port}"
