@@ -75,7 +75,7 @@ async def test_slot_and_backlog_gauges(make_runtime: MakeRuntime) -> None:
         await latched.options(delay=3600).dispatch(Work())
         await measured.until(lambda: measured.values("actorjobs.worker.slots", SLOT).get("busy") == 2)
         assert measured.values("actorjobs.worker.slots.limit", QUEUE) == {"work": 2}
-        assert measured.values("actorjobs.actor.mailbox.size", QUEUE) == {"work": 0}
+        await measured.until(lambda: measured.values("actorjobs.actor.mailbox.size", QUEUE) == {"work": 0})
         depth = {"ready": 3, "scheduled": 1, "retrying": 0, "running": 2, "dead_lettered": 0}
         await measured.until(lambda: measured.values("actorjobs.queue.depth", STATE) == depth)
         await measured.until(lambda: measured.values("actorjobs.queue.oldest_age", QUEUE)["work"] > 0.3)
