@@ -251,6 +251,23 @@ async def test_counts_follow_a_backlog_that_predates_the_worker(site: Site) -> N
         await site.expect(ready=ready, held=held)
 
 
+async def test_old_publishing_channel_is_replaced_and_closed_later(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    channels: list[aiormq.abc.AbstractChannel] = []
+    publish = notifications_module.Publisher._publish
+
+    async def record_channel(publisher: Any, channel: aiormq.abc.AbstractChannel, batch: Any) -> None:
+        if batch:
+            channels.append(channel)
+        await publish(publisher, channel, batch)
+
+    monkeypatch.setattr(notifications_module.Publisher, "_publish", record_channel)
+    monkeypatch.setattr(notifications_module, "MAX_CHANNEL_AGE", 0)
+    for batches in range(1, 5):
+        await site.dispatch(30)
+        await site.expect(ready=30 * batches, held=0, consumers=0)
+    assert [channel.is_closed for channel in channels] == [True, True, False, False]
+
+
 async def test_dispatches_to_a_blocked_pool_stay_ready(site: Site) -> None:
     await site.serve_backlog(3, concurrency=2)
     await site.dispatch(10)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from contextlib import suppress
+from collections import Counter
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import asynccontextmanager, suppress
 from random import SystemRandom
 from typing import Any
 from weakref import WeakValueDictionary
@@ -14,7 +15,14 @@ from aiormq.exceptions import DeliveryError, PublishError
 from pamqp.commands import Basic
 
 from actorjobs._brokers.job_message import JobMessage
-from actorjobs._brokers.rabbitmq.connection import TIMEOUT_SECONDS, ChannelRejected, Connection, Session, call_driver
+from actorjobs._brokers.rabbitmq.connection import (
+    TIMEOUT_SECONDS,
+    ChannelRejected,
+    Connection,
+    Session,
+    call_driver,
+    close_channel,
+)
 from actorjobs._brokers.rabbitmq.topology import Topology
 from actorjobs._brokers.rabbitmq.url import BrokerUrl
 from actorjobs._model.run import new_id
@@ -43,6 +51,7 @@ class ConfirmedPublisher:
     def __init__(self) -> None:
         self._opened: tuple[Connection, AbstractChannel] | None = None
         self._opening = asyncio.Lock()
+        self._in_flight: Counter[AbstractChannel] = Counter()
         self._message_locks: WeakValueDictionary[str | None, asyncio.Lock] = WeakValueDictionary()
 
     async def publish(self, connection: Connection, queue: str, body: bytes, properties: Basic.Properties) -> None:
@@ -57,11 +66,11 @@ class ConfirmedPublisher:
         # same ID were in flight, one could be reported as stored although it was not.
         async with self._message_locks.setdefault(properties.message_id, asyncio.Lock()):
             try:
-                channel = await self._get_channel(connection)
-                with suppress_instrumentation():
-                    await call_driver(
-                        channel.basic_publish(body, routing_key=queue, properties=properties, mandatory=True)
-                    )
+                async with self._use_channel(connection) as channel:
+                    with suppress_instrumentation():
+                        await call_driver(
+                            channel.basic_publish(body, routing_key=queue, properties=properties, mandatory=True)
+                        )
             except ChannelRejected as error:
                 raise PublishRefused(f"RabbitMQ refused a message for {queue}: {one_line(str(error))}") from None
             except BrokerUnavailable as error:
@@ -74,11 +83,32 @@ class ConfirmedPublisher:
                     raise BrokerUnavailable(f"Queue {queue} is full or has lost its quorum.") from None
                 raise
 
-    async def _get_channel(self, connection: Connection) -> AbstractChannel:
+    @asynccontextmanager
+    async def _use_channel(self, connection: Connection) -> AsyncGenerator[AbstractChannel]:
+        """Yield the shared channel, and replace it if the broker nacks a message.
+
+        On RabbitMQ 3.10, a channel that first publishes to a queue during a leader
+        election can nack every later message for it, even after the queue recovers.
+        """
         async with self._opening:
             if self._opened is None or self._opened[0] is not connection or self._opened[1].is_closed:
                 self._opened = connection, await connection.channel(confirms=True)
-            return self._opened[1]
+            opened = self._opened
+        channel = opened[1]
+        self._in_flight[channel] += 1
+        try:
+            yield channel
+        except BrokerUnavailable as error:
+            is_nack = isinstance(error.__cause__, DeliveryError) and not isinstance(error.__cause__, PublishError)
+            if is_nack and self._opened is opened:
+                self._opened = None
+            raise
+        finally:
+            self._in_flight[channel] -= 1
+            if not self._in_flight[channel]:
+                del self._in_flight[channel]
+                if self._opened is not opened:
+                    await close_channel(channel)
 
 
 class JobPublisher:

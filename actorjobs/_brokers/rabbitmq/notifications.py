@@ -17,7 +17,7 @@ from aiormq import Channel
 from aiormq.abc import AbstractChannel, DeliveredMessage
 from pamqp.commands import Basic
 
-from actorjobs._brokers.rabbitmq.connection import Connection, call_driver, describe_close, on_close
+from actorjobs._brokers.rabbitmq.connection import Connection, call_driver, close_channel, describe_close, on_close
 from actorjobs._brokers.rabbitmq.declaration import Declarer
 from actorjobs._brokers.rabbitmq.topology import MAX_DELAY, delay_to_units
 from actorjobs._model.claims import NextAttempt
@@ -38,6 +38,12 @@ BATCH_SIZE = 100
 GATHER_SECONDS = 0.002
 """The pause between publishing rounds, during which notifications are coalesced."""
 BLOCKED_SECONDS = 0.25
+MAX_CHANNEL_AGE = 10.0
+"""The number of seconds after which the next batch is published on a new channel.
+
+On RabbitMQ 3.10, a channel that first publishes to a queue during a leader election can
+drop every later message for it. Without confirms, a publisher cannot detect that.
+"""
 REJECTION_SECONDS = 10.0
 """The time for which a rejected publish is reported as an error.
 
@@ -140,6 +146,8 @@ class Publisher:
             TopologyMismatch: A work queue cannot be declared or used.
         """
         channel = await connection.channel()
+        opened_at = time.monotonic()
+        previous: AbstractChannel | None = None
         declared: set[str] = set()
         closed = on_close(channel, self._has_pending.set)
         while not closed.done():
@@ -147,6 +155,15 @@ class Publisher:
             self._has_pending.clear()
             if self.is_blocked or await connection.is_blocked():
                 await self._wait_until_unblocked(connection)
+            if time.monotonic() - opened_at > MAX_CHANNEL_AGE and not closed.done():
+                closed.cancel()
+                # Closing a channel loses the messages that a queue has not stored yet.
+                if previous is not None:
+                    await close_channel(previous)
+                previous = channel
+                channel = await connection.channel()
+                opened_at = time.monotonic()
+                closed = on_close(channel, self._has_pending.set)
             batch = self._take_batch()
             for queue in {notification.attempt.queue for notification in batch} - declared:
                 await self._declarer.queue(connection, queue)

@@ -164,7 +164,7 @@ async def test_confirmed_jobs_survive_the_loss_of_the_queue_leader(cluster: Clus
         leader = await cluster.leader_of(setup.work)
     survivor = next(node for node in cluster.nodes if node is not leader)
     login = urlsplit(leader.url).netloc.rpartition("@")[0]
-    numbers = numbers_from()
+    numbers = numbers_from(1)  # The first attempt of count(0) never ends.
     confirmed: dict[str, int] = {}
     is_publishing = True
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
+from aiormq.abc import AbstractChannel
 from fastapi import Depends, FastAPI
 from pydantic import BaseModel
 from starlette.applications import Starlette
@@ -20,6 +21,8 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 import actorjobs as aj
+from actorjobs._brokers.rabbitmq import Topology
+from actorjobs._brokers.rabbitmq.connection import Connection
 from actorjobs.integrations.aiohttp import cleanup_ctx, tenant_middleware, trace_middleware
 from actorjobs.integrations.fastapi import within_tenant
 from actorjobs.integrations.starlette import TenantMiddleware, TraceMiddleware, lifespan
@@ -182,6 +185,32 @@ async def test_unknown_queue_is_an_error_for_every_concurrent_dispatch(broker: B
         assert "q.misspelled does not exist" in str(result)
     await echo.dispatch("a")
     assert await broker.depth(broker.work) == 1
+
+
+async def test_nack_replaces_the_channel_without_failing_other_dispatches(
+    broker: Broker, producer: aj.Producer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    channels: list[AbstractChannel] = []
+    open_channel = Connection.channel
+
+    async def record_channel(connection: Connection, *, confirms: bool = False) -> AbstractChannel:
+        channels.append(await open_channel(connection, confirms=confirms))
+        return channels[-1]
+
+    monkeypatch.setattr(Connection, "channel", record_channel)
+    full = Topology(broker.namespace).work_queue("full")
+    await broker.channel.queue_declare(
+        full, exclusive=True, arguments={"x-max-length": 0, "x-overflow": "reject-publish"}
+    )
+    refused, *accepted = await asyncio.gather(
+        echo.options(queue="full").dispatch("a"), *(echo.dispatch("b") for _ in range(20)), return_exceptions=True
+    )
+    assert isinstance(refused, aj.BrokerUnavailable)
+    assert "is full" in str(refused)
+    assert not any(isinstance(result, BaseException) for result in accepted)
+    await echo.dispatch("c")
+    assert await broker.depth(broker.work) == 21
+    assert [channel.is_closed for channel in channels] == [True, False]
 
 
 async def test_operations_that_need_the_database_say_so(broker: Broker, producer: aj.Producer) -> None:
